@@ -41,7 +41,7 @@ from cluster_reconciler.decider.plan import (
 )
 from cluster_reconciler.decider.reconcile import number
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
-from cluster_reconciler.decider.steps import NOTHING, insert, next_moment
+from cluster_reconciler.decider.steps import NOTHING, Desired, insert, next_moment
 from cluster_reconciler.messages import LogicalNodeId
 
 Key = TypeVar("Key", datetime, Turn)
@@ -89,8 +89,9 @@ class IncrementalReconciler:
         self._nodes: dict[LogicalNodeId, ManagedNode] | None = None
         """The dict that the decisions belong to; another dict is another cluster."""
         self._desired: ExpandedShape | None = None
-        self._open: set[LogicalNodeId] = set()
-        """The nodes to decide about in the next pass."""
+        self._open: dict[LogicalNodeId, None] = {}
+        """The nodes to decide about in the next pass.  Unlike a set it keeps their order, so that
+        their actions are nearly sorted."""
         self._kept: dict[LogicalNodeId, NodeDecision] = {}
         """The latest decision about each node that is not steady."""
         self._alarms: _Heap[datetime] = _Heap(self._kept)
@@ -109,7 +110,7 @@ class IncrementalReconciler:
 
     def touch(self, node_id: LogicalNodeId) -> None:
         """Report that the node was added, changed or removed."""
-        self._open.add(node_id)
+        self._open[node_id] = None
 
     def reconcile(
         self, observed: ClusterState, desired: ExpandedShape, now: datetime
@@ -119,25 +120,31 @@ class IncrementalReconciler:
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
         while (moment := self._moments.first()) is not None and moment <= now:
-            self._open.add(self._moments.take())
-        opened, self._open = self._open, set()
+            self._open[self._moments.take()] = None
+        opened, self._open = self._open, {}
         actions: list[NodeAction] = []
+        asking: dict[Gate, list[LogicalNodeId]] = {}
         for node_id in opened:
-            self._decide(node_id, observed, desired, now, actions)
-        for gate in tuple(self._contended):
-            queue = self._queues[gate]
-            if queue.first() is None:
-                self._contended.remove(gate)
+            node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
+            action = self._decide(node_id, node, spec, now)
+            if action is None:
                 continue
-            taken = self._in_flight[gate]
-            # Each gate has at least one place, so a single node need not ask how many.
-            while queue.first() is not None and (
-                taken == 0 or taken < places_of(gate, desired.shape)
-            ):
-                node_id = queue.take()
-                self.waiting.remove(node_id)
-                self._act(node_id, actions)
-                taken += 1
+            if node is None or (gate := gate_of(action, node, spec)) is None:
+                actions.append(action)
+                self._open[node_id] = None
+            else:
+                asking.setdefault(gate, []).append(node_id)
+        for gate in self._contended:
+            asking.setdefault(gate, [])
+        for gate, new in asking.items():
+            free = places_of(gate, desired.shape, observed.next_attempt_id) - self._in_flight[gate]
+            # Where all have a place, their turns don't matter and no queue is needed.
+            all_fit = len(new) <= free and gate not in self._contended
+            for node_id in new if all_fit else self._take_turns(gate, new, free, observed):
+                action = self._kept[node_id].action
+                assert action is not None, f"{node_id}: has a place but no action"
+                actions.append(action)
+                self._open[node_id] = None
         numbered, exhausted = number(actions, observed.next_attempt_id)
         generation, requeue_at = desired.shape.generation, self._alarms.first()
         return ReconcilePlan(tuple(numbered), generation, requeue_at, (), exhausted)
@@ -150,9 +157,9 @@ class IncrementalReconciler:
         """Sorted: the nodes of which `is_overdue` is true."""
         nodes = observed.nodes
         if nodes is not self._nodes:
-            self._open.update(nodes)
+            self._open |= dict.fromkeys(nodes)
         while (alarm := self._alarms.first()) is not None and alarm <= now:
-            self._open.add(self._alarms.take())
+            self._open[self._alarms.take()] = None
         return sorted(n for n in self._open if n in nodes and is_overdue(nodes[n], now))
 
     def is_converged(self, observed: ClusterState, desired: ExpandedShape) -> bool:
@@ -160,29 +167,27 @@ class IncrementalReconciler:
         nodes, specs = observed.nodes, desired.nodes
         if nodes is not self._nodes:
             return is_converged(observed, desired)
-        if len(nodes) != len(specs) or not self._kept.keys() <= self._open:
+        if len(nodes) != len(specs) or not self._kept.keys() <= self._open.keys():
             return False
-        return all(n in nodes and is_steady(nodes[n], specs[n]) for n in self._open if n in specs)
+        for node_id in self._open:
+            node, spec = nodes.get(node_id), specs.get(node_id)
+            if spec is not None and (node is None or not is_steady(node, spec)):
+                return False
+        return True
 
     def _open_what_is_new(self, observed: ClusterState, desired: ExpandedShape) -> None:
         if observed.nodes is not self._nodes:
             self.forget()
             self._nodes = observed.nodes
-            self._open.update(observed.nodes)
+            self._open |= dict.fromkeys(observed.nodes)
         old = self._desired.nodes if self._desired is not None else {}
         new, self._desired = desired.nodes, desired
-        self._open.update(n for n in old.keys() | new.keys() if old.get(n) is not new.get(n))
+        self._open |= dict.fromkeys(n for n in new | old if old.get(n) is not new.get(n))
 
     def _decide(
-        self,
-        node_id: LogicalNodeId,
-        observed: ClusterState,
-        desired: ExpandedShape,
-        now: datetime,
-        actions: list[NodeAction],
-    ) -> None:
-        """Decide about the node, keep the decision, and plan or queue its action."""
-        node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
+        self, node_id: LogicalNodeId, node: ManagedNode | None, spec: Desired, now: datetime
+    ) -> NodeAction | None:
+        """Decide about the node, keep the decision, and return its action."""
         self._count(node_id, node)
         self.waiting.discard(node_id)
         if node is not None:
@@ -191,34 +196,39 @@ class IncrementalReconciler:
             decision = NOTHING if spec is None else insert(spec)
         if decision is NOTHING:
             self._kept.pop(node_id, None)
-            return
+            return None
         self._kept[node_id] = decision
         if decision.requeue_at is not None:
             self._alarms.put(decision.requeue_at, node_id, decision)
-        if decision.action is not None:
-            gate = gate_of(decision.action, node, spec)
-            if gate is None or node is None:
-                self._act(node_id, actions)
-                return
-            self._queues[gate].put(turn_of(node), node_id, decision)
-            self._contended.add(gate)
-            self.waiting.add(node_id)
         if node is not None and (moment := next_moment(node, now)) is not None:
             self._moments.put(moment, node_id, decision)
+        return decision.action
 
-    def _act(self, node_id: LogicalNodeId, actions: list[NodeAction]) -> None:
-        """Plan the node's action.  It may prove stale, so the next pass decides about it again."""
-        action = self._kept[node_id].action
-        assert action is not None, f"{node_id}: has a place but no action"
-        actions.append(action)
-        self._open.add(node_id)
+    def _take_turns(
+        self, gate: Gate, new: list[LogicalNodeId], free: int, observed: ClusterState
+    ) -> list[LogicalNodeId]:
+        """Add the new nodes to the gate's queue, and take out those that get the free places."""
+        queue = self._queues[gate]
+        for node_id in new:
+            queue.put(turn_of(observed.nodes[node_id]), node_id, self._kept[node_id])
+        self.waiting.update(new)
+        self._contended.add(gate)
+        admitted: list[LogicalNodeId] = []
+        while queue.first() is not None:
+            if len(admitted) >= free:
+                break
+            admitted.append(queue.take())
+        else:
+            self._contended.remove(gate)
+        self.waiting.difference_update(admitted)
+        return admitted
 
     def _count(self, node_id: LogicalNodeId, node: ManagedNode | None) -> None:
         """Update the gates at which the node holds a place."""
-        for gate in self._occupied.pop(node_id, ()):
-            self._in_flight[gate] -= 1
-        gates = occupied_gates(node) if node is not None else ()
-        if gates:
-            self._occupied[node_id] = gates
+        if node_id in self._occupied:
+            for gate in self._occupied.pop(node_id):
+                self._in_flight[gate] -= 1
+        if node is not None and (node.pending is not None or node.under_repair):
+            self._occupied[node_id] = gates = occupied_gates(node)
             for gate in gates:
                 self._in_flight[gate] += 1

@@ -6,18 +6,20 @@ of ids, nodes whose creates hang would keep the nodes behind them waiting for ev
 """
 
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, NodeAction
-from cluster_reconciler.decider.state import ManagedNode, is_lost
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ManagedNode, is_lost
 from cluster_reconciler.messages import (
     DEFAULT_IN_FLIGHT,
     ClusterShape,
     LogicalNodeId,
     LogicalNodeSpec,
+    NodeAttemptId,
     NodeGroupId,
     OperationKind,
     ProviderKind,
     is_adopt_only,
     kind_of,
 )
+from cluster_reconciler.messages.shape import NODES_MAX
 
 _ROUNDING = 1e-9
 """0.29 of 100 nodes are 29, and not the 28 that floating point makes of it."""
@@ -35,31 +37,21 @@ Turn = tuple[int, int, LogicalNodeId]
 """The order in which nodes get a place: the smallest first."""
 
 
-def gate_of(
-    action: NodeAction, node: ManagedNode | None, desired: LogicalNodeSpec | None
-) -> Gate | None:
+def gate_of(action: NodeAction, node: ManagedNode, desired: LogicalNodeSpec | None) -> Gate | None:
     """The gate where the action needs a place, or None.  An attempt counts for its own provider,
     even when the latest spec names another one.  A lost node that the shape removes or changes is
     not repaired, and needs no place."""
-    if isinstance(action, BeginDelete):
-        repairs = node is not None and is_lost(node) and node.record.desired == desired
-        return (node.record.group_id, None) if node is not None and repairs else None
-    if not isinstance(action, Dispatch):
-        return None
-    assert node is not None, f"{action.node}: an effect of a node that is not there"
-    command = action.effect.command
-    return _gate(node, kind_of(command), is_adopt_only(command))
-
-
-def occupied_gate(node: ManagedNode) -> Gate | None:
-    """The gate where the node's pending operation holds a place, or None."""
-    pending = node.pending
-    return None if pending is None else _gate(node, pending.kind, pending.adopt_only)
+    if type(action) is Dispatch:
+        command = action.effect.command
+        return _gate(node, kind_of(command), is_adopt_only(command))
+    repairs = type(action) is BeginDelete and is_lost(node) and node.record.desired == desired
+    return (node.record.group_id, None) if repairs else None
 
 
 def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
     """All gates where the node holds a place."""
-    gate = occupied_gate(node)
+    pending = node.pending
+    gate = None if pending is None else _gate(node, pending.kind, pending.adopt_only)
     held: tuple[Gate, ...] = () if gate is None else (gate,)
     return (*held, (node.record.group_id, None)) if node.under_repair else held
 
@@ -70,9 +62,11 @@ def turn_of(node: ManagedNode) -> Turn:
     return failures, node.next_operation_sequence, node.record.logical_node_id
 
 
-def places_of(gate: Gate, shape: ClusterShape) -> int:
+def places_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -> int:
     """How many operations, or repairs, may run there at once."""
     if gate[1] is None:
+        if next_attempt_id >= ATTEMPT_ID_MAX:
+            return NODES_MAX  # No repair can end, so a cleanup that waited for one would never run.
         share = next(g.count * g.repair_share for g in shape.groups if g.group_id == gate[0])
         return max(1, int(share + _ROUNDING))
     limit = shape.limits.get(gate[0])

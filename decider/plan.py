@@ -5,6 +5,7 @@ has changed since.
 """
 
 from datetime import datetime
+from typing import final
 
 from msgspec import Struct
 
@@ -20,6 +21,7 @@ UNASSIGNED = NodeAttemptId(0)
 """A placeholder in the decision of one node; `reconcile` replaces it by the next free id."""
 
 
+@final
 class Insert(Struct, frozen=True, gc=False, tag=True):
     """Start the first attempt of a desired node."""
 
@@ -32,6 +34,7 @@ class Insert(Struct, frozen=True, gc=False, tag=True):
         return self.desired.logical_node_id
 
 
+@final
 class BeginDelete(Struct, frozen=True, gc=False, tag=True):
     """Start to clean the attempt up.  This is never undone: a node that is wanted again gets a new
     attempt after the cleanup."""
@@ -40,6 +43,7 @@ class BeginDelete(Struct, frozen=True, gc=False, tag=True):
     expected_attempt: NodeAttemptId
 
 
+@final
 class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
     """Mark the attempt as destroyed: nothing of it is left."""
 
@@ -47,6 +51,7 @@ class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
     expected_attempt: NodeAttemptId
 
 
+@final
 class Restart(Struct, frozen=True, gc=False, tag=True):
     """Replace a destroyed attempt by a new one with the latest spec."""
 
@@ -56,6 +61,7 @@ class Restart(Struct, frozen=True, gc=False, tag=True):
     desired: LogicalNodeSpec
 
 
+@final
 class Reap(Struct, frozen=True, gc=False, tag=True):
     """Remove a destroyed node that is not desired."""
 
@@ -63,6 +69,7 @@ class Reap(Struct, frozen=True, gc=False, tag=True):
     expected_attempt: NodeAttemptId
 
 
+@final
 class Dispatch(Struct, frozen=True, gc=False, tag=True):
     """Record the operation as pending, then submit its effect."""
 

@@ -25,16 +25,20 @@ from cluster_reconciler.decider.places import (
     turn_of,
 )
 from cluster_reconciler.decider.plan import (
-    ALLOCATED,
     ExpandedShape,
     Insert,
     NodeAction,
     NodeDecision,
     ReconcilePlan,
+    Restart,
     expand_shape,
 )
-from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ClusterState
-from cluster_reconciler.decider.steps import ACTIVE, insert
+from cluster_reconciler.decider.state import (
+    ACTIVE,
+    ATTEMPT_ID_MAX,
+    ClusterState,
+)
+from cluster_reconciler.decider.steps import insert
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeAttemptId
 
 _NODE = attrgetter("node")
@@ -101,8 +105,7 @@ def _admit(
         if action is None:
             continue
         node = observed.nodes.get(action.node)
-        gate = gate_of(action, node, desired.nodes.get(action.node))
-        if gate is None or node is None:
+        if node is None or (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
             admitted.append(action)
         else:
             contenders.setdefault(gate, []).append((turn_of(node), action))
@@ -111,7 +114,8 @@ def _admit(
     held_back: list[LogicalNodeId] = []
     occupied = in_flight(observed)
     for gate, turns in contenders.items():
-        places = max(places_of(gate, desired.shape) - occupied.get(gate, 0), 0)
+        limit = places_of(gate, desired.shape, observed.next_attempt_id)
+        places = max(limit - occupied.get(gate, 0), 0)
         turns.sort(key=lambda contender: contender[0])
         admitted.extend(action for _, action in turns[:places])
         held_back.extend(action.node for _, action in turns[places:])
@@ -135,14 +139,14 @@ def number(
     action that gets no id is left out; the others go on."""
     numbered: list[NodeAction] = []
     exhausted = False
-    for action in sorted(actions, key=_NODE):
-        if not isinstance(action, ALLOCATED):
+    for action in sorted(actions, key=_NODE) if len(actions) > 1 else actions:
+        if type(action) is not Insert and type(action) is not Restart:
             numbered.append(action)
         elif next_attempt_id >= ATTEMPT_ID_MAX:  # The allocator cannot store a higher one.
             exhausted = True
         else:
             attempt, next_attempt_id = next_attempt_id, NodeAttemptId(next_attempt_id + 1)
-            if isinstance(action, Insert):
+            if type(action) is Insert:
                 numbered.append(Insert(attempt, action.desired))
             else:
                 numbered.append(replace(action, new_attempt=attempt))

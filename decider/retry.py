@@ -27,7 +27,9 @@ def later(moment: datetime, wait: timedelta) -> datetime:
 
 def deadline_after(moment: datetime, wait: timedelta, policy: RetryPolicy) -> datetime:
     """When a wait ends that begins at `moment`; it lasts at least `least_delay`."""
-    return later(moment, max(wait, policy.least_delay))
+    if wait < policy.least_delay:
+        return later(moment, policy.least_delay)
+    return later(moment, wait)
 
 
 def backoff(

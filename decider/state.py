@@ -15,6 +15,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeIntent,
     NodeRecord,
+    NodeStage,
     OperationId,
     OperationKind,
     SessionObservation,
@@ -24,6 +25,12 @@ ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """Never handed out: after each id the next one must still fit in 64 bits."""
 
 FIRST_SEQUENCE = 1
+
+# Python 3.11 takes 0.15 µs to read a member of an enumeration, and 0.01 µs for a module's name.
+ACTIVE, DELETING = NodeIntent.ACTIVE, NodeIntent.DELETING
+LEASE_REQUESTED, ENDPOINT_KNOWN = NodeStage.LEASE_REQUESTED, NodeStage.ENDPOINT_KNOWN
+BOOTSTRAP_RUNNING, SWACTOR_JOINED = NodeStage.BOOTSTRAP_RUNNING, NodeStage.SWACTOR_JOINED
+DORMANT, FAILED, DESTROYED = NodeStage.DORMANT, NodeStage.FAILED, NodeStage.DESTROYED
 
 
 class PendingOperation(Struct, frozen=True, gc=False):
@@ -63,6 +70,9 @@ class ProgressWait(StrEnum):
 
     ENDPOINT = auto()
     JOIN = auto()
+
+
+JOIN = ProgressWait.JOIN
 
 
 class ProgressDeadline(Struct, frozen=True, gc=False):
@@ -139,13 +149,9 @@ def has_ambiguous_start(node: ManagedNode) -> bool:
 
 def is_lost(node: ManagedNode) -> bool:
     """Whether the attempt was ready, and has ended by a loss that is not being repaired yet."""
-    return (
-        node.intent is NodeIntent.ACTIVE
-        and node.record.failed_at is not None
-        and node.ready_at is not None
-    )
+    return node.intent is ACTIVE and node.record.failed_at is not None and node.ready_at is not None
 
 
 def is_live(node: ManagedNode) -> bool:
     """Whether the attempt is neither failed nor being deleted."""
-    return node.intent is NodeIntent.ACTIVE and node.record.failed_at is None
+    return node.intent is ACTIVE and node.record.failed_at is None

@@ -16,7 +16,7 @@ from cluster_reconciler.decider.plan import (
     Reap,
     Restart,
 )
-from cluster_reconciler.decider.state import ManagedNode, is_lost
+from cluster_reconciler.decider.state import DELETING, FAILED, ManagedNode, is_lost
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
     BootstrapSessionSpec,
@@ -25,16 +25,12 @@ from cluster_reconciler.messages import (
     DestroyLease,
     LogicalNodeSpec,
     LookupEndpoint,
-    NodeIntent,
     NodeManagerCommand,
-    NodeStage,
     OperationId,
     PlannedEffect,
     StartBootstrap,
 )
 
-ACTIVE = NodeIntent.ACTIVE
-DESTROYED = NodeStage.DESTROYED
 NOTHING = NodeDecision()
 
 Desired = LogicalNodeSpec | None
@@ -56,7 +52,7 @@ def holds_nothing(node: ManagedNode) -> bool:
 
 def has_failed(node: ManagedNode) -> bool:
     """Whether the attempt has failed.  A record that a caller made may say so only by its stage."""
-    return node.record.failed_at is not None or node.record.stage is NodeStage.FAILED
+    return node.record.failed_at is not None or node.record.stage is FAILED
 
 
 def is_in_doubt(node: ManagedNode) -> bool:
@@ -68,7 +64,7 @@ def is_in_doubt(node: ManagedNode) -> bool:
 
 def is_deleting(node: ManagedNode) -> bool:
     """Whether the node is being cleaned up."""
-    return node.intent is not ACTIVE
+    return node.intent is DELETING
 
 
 def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
@@ -95,16 +91,17 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
 # -- the decisions -------------------------------------------------------------------------------
 
 
-def _earliest(*deadlines: datetime | None) -> datetime | None:
-    return min((d for d in deadlines if d is not None), default=None)
-
-
 def _progress_alarm(node: ManagedNode) -> datetime | None:
     """The deadline for the join, once a session is known.  Before that a node may be waiting for
     its turn under a limit, and must not fail for it."""
     if node.progress is None or node.active_bootstrap is None:
         return None
     return node.progress.deadline
+
+
+def _wait(node: ManagedNode, until: datetime) -> NodeDecision:
+    alarm = _progress_alarm(node)
+    return NodeDecision(None, until if alarm is None or until < alarm else alarm)
 
 
 def _dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
@@ -170,12 +167,13 @@ def wait_restart(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDe
 def wait_pending(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Wait for the result of the operation, or its deadline."""
     assert node.pending is not None, f"{node.record.logical_node_id}: nothing is pending"
-    return NodeDecision(None, _earliest(node.pending.deadline, _progress_alarm(node)))
+    return _wait(node, node.pending.deadline)
 
 
 def wait_backoff(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Wait until the next effect may start."""
-    return NodeDecision(None, _earliest(node.retry.next_effect_at, _progress_alarm(node)))
+    assert node.retry.next_effect_at is not None, f"{node.record.logical_node_id}: no backoff"
+    return _wait(node, node.retry.next_effect_at)
 
 
 def wait_join(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:

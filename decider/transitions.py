@@ -20,24 +20,26 @@ from cluster_reconciler.decider.plan import (
 )
 from cluster_reconciler.decider.retry import deadline_after, later
 from cluster_reconciler.decider.state import (
+    ACTIVE,
     ATTEMPT_ID_MAX,
+    DELETING,
+    DESTROYED,
     FIRST_SEQUENCE,
+    JOIN,
+    LEASE_REQUESTED,
     ClusterState,
     ManagedNode,
     PendingOperation,
     ProgressDeadline,
-    ProgressWait,
     RetryState,
     is_lost,
 )
-from cluster_reconciler.decider.steps import ACTIVE, DESTROYED, holds_nothing
+from cluster_reconciler.decider.steps import holds_nothing
 from cluster_reconciler.messages import (
     CreateLease,
     LogicalNodeSpec,
     NodeAttemptId,
-    NodeIntent,
     NodeRecord,
-    NodeStage,
     PlannedEffect,
     StartBootstrap,
     is_adopt_only,
@@ -49,18 +51,18 @@ from cluster_reconciler.messages.retry_policy import RetryPolicy
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
     """Why the action is stale, or None if it may be applied."""
     node = state.nodes.get(action.node)
-    if isinstance(action, Insert):
+    if type(action) is Insert:
         if node is not None:
             return f"{action.node} has attempt {node.attempt} already"
         return _allocator_refusal(state, action.attempt)
     if node is None:
         return f"{action.node} is not there any more"
     expected = (
-        action.effect.operation.attempt if isinstance(action, Dispatch) else action.expected_attempt
+        action.effect.operation.attempt if type(action) is Dispatch else action.expected_attempt
     )
     if node.attempt != expected:
         return f"{action.node} is at attempt {node.attempt}, the plan meant attempt {expected}"
-    if isinstance(action, Dispatch):
+    if type(action) is Dispatch:
         return _dispatch_refusal(node, action.effect)
     return _node_refusal(state, node, action)
 
@@ -71,22 +73,20 @@ def _node_refusal(
     action: BeginDelete | MarkDestroyed | Restart | Reap,
 ) -> str | None:
     destroyed = node.record.stage is DESTROYED
-    match action:
-        case BeginDelete():
-            return None if node.intent is ACTIVE else f"{action.node} is deleting"
-        case MarkDestroyed():
-            clean = node.pending is None and holds_nothing(node) and not destroyed
-            if node.intent is NodeIntent.DELETING and clean:
-                return None
-            return f"{action.node} is not cleaned up, or was marked before"
-        case Restart():
-            if not destroyed:
-                return f"{action.node} is at stage {node.record.stage}, not destroyed"
-            return _allocator_refusal(state, action.new_attempt)
-        case Reap():
-            return None if destroyed else f"{action.node} is at stage {node.record.stage}"
-        case _:
-            assert_never(action)
+    if type(action) is BeginDelete:
+        return None if node.intent is ACTIVE else f"{action.node} is deleting"
+    if type(action) is MarkDestroyed:
+        clean = node.pending is None and holds_nothing(node) and not destroyed
+        if node.intent is DELETING and clean:
+            return None
+        return f"{action.node} is not cleaned up, or was marked before"
+    if type(action) is Restart:
+        if not destroyed:
+            return f"{action.node} is at stage {node.record.stage}, not destroyed"
+        return _allocator_refusal(state, action.new_attempt)
+    if type(action) is Reap:
+        return None if destroyed else f"{action.node} is at stage {node.record.stage}"
+    assert_never(action)
 
 
 def _dispatch_refusal(node: ManagedNode, effect: PlannedEffect) -> str | None:
@@ -114,22 +114,20 @@ def apply(
     node: ManagedNode | None, action: NodeAction, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
     """The node after the action, or None when it is removed.  The action must have no `refusal`."""
-    if isinstance(action, Insert):
+    if type(action) is Insert:
         return fresh_node(action.attempt, action.desired, now)
     assert node is not None, f"{action}: only Insert meets an empty slot"
-    match action:
-        case Dispatch(effect):
-            return _record_pending(node, effect, now, retry)
-        case BeginDelete():
-            return _begin_delete(node, now, retry)
-        case MarkDestroyed():
-            return _mark_destroyed(node, now)
-        case Restart(_, _, new_attempt, desired):
-            return _restart(node, new_attempt, desired, now)
-        case Reap():
-            return None
-        case _:
-            assert_never(action)
+    if type(action) is Dispatch:
+        return _record_pending(node, action.effect, now, retry)
+    if type(action) is BeginDelete:
+        return _begin_delete(node, now, retry)
+    if type(action) is MarkDestroyed:
+        return _mark_destroyed(node, now)
+    if type(action) is Restart:
+        return _restart(node, action.new_attempt, action.desired, now)
+    if type(action) is Reap:
+        return None
+    assert_never(action)
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:
@@ -141,7 +139,7 @@ def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) 
         role=desired.role,
         desired=desired,
     )
-    return ManagedNode(attempt, NodeIntent.ACTIVE, record, started_at=now)
+    return ManagedNode(attempt, ACTIVE, record, started_at=now)
 
 
 def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
@@ -151,7 +149,7 @@ def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
     kept_wait = node.retry.next_effect_at if node.retry.ambiguous_operation else None
     return replace(
         node,
-        intent=NodeIntent.DELETING,
+        intent=DELETING,
         record=replace(node.record, ready=False),
         retry=replace(node.retry, next_effect_at=kept_wait),
         progress=None,
@@ -164,7 +162,7 @@ def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
 def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
     return replace(
         node,
-        record=replace(node.record, stage=NodeStage.DESTROYED, destroyed_at=now),
+        record=replace(node.record, stage=DESTROYED, destroyed_at=now),
         retry=replace(node.retry, next_effect_at=None),
     )
 
@@ -190,22 +188,19 @@ def _record_pending(
     command = effect.command
     assert node.next_operation_sequence >= FIRST_SEQUENCE, f"{node}: the sequence only grows"
     record, progress = node.record, node.progress
-    if node.intent is ACTIVE and isinstance(command, CreateLease):
-        record = replace(record, stage=NodeStage.LEASE_REQUESTED)
-    if node.intent is ACTIVE and isinstance(command, StartBootstrap):
+    if node.intent is ACTIVE and type(command) is CreateLease:
+        record = replace(record, stage=LEASE_REQUESTED)
+    if node.intent is ACTIVE and type(command) is StartBootstrap:
         # The first start sets the deadline; trying again does not move it.
         progress = progress or ProgressDeadline(
-            ProgressWait.JOIN, deadline_after(now, retry.join_timeout, retry)
+            JOIN, deadline_after(now, retry.join_timeout, retry)
         )
+    deadline = deadline_after(now, retry.operation_timeout, retry)
+    pending = PendingOperation(effect.operation, kind_of(command), deadline, is_adopt_only(command))
     return replace(
         node,
         record=record,
-        pending=PendingOperation(
-            id=effect.operation,
-            kind=kind_of(command),
-            deadline=deadline_after(now, retry.operation_timeout, retry),
-            adopt_only=is_adopt_only(command),
-        ),
+        pending=pending,
         next_operation_sequence=node.next_operation_sequence + 1,
         progress=progress,
     )

@@ -1,7 +1,7 @@
 """The commands that a plan can give to a provider."""
 
 from enum import StrEnum, auto
-from typing import assert_never
+from typing import final
 
 from msgspec import Struct
 
@@ -28,6 +28,7 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False):
     swarm_join: SwarmJoinSpec
 
 
+@final
 class CreateLease(Struct, frozen=True, gc=False, tag=True):
     """Rent a machine for the attempt.  `adopt_only`: only look for one that exists."""
 
@@ -35,12 +36,14 @@ class CreateLease(Struct, frozen=True, gc=False, tag=True):
     adopt_only: bool = False
 
 
+@final
 class LookupEndpoint(Struct, frozen=True, gc=False, tag=True):
     """Ask for the address of the leased machine, which may not have one yet."""
 
     lease: LeaseFacts
 
 
+@final
 class StartBootstrap(Struct, frozen=True, gc=False, tag=True):
     """Run the boot commands.  `adopt_only`: only look for a session that exists."""
 
@@ -48,6 +51,7 @@ class StartBootstrap(Struct, frozen=True, gc=False, tag=True):
     adopt_only: bool = False
 
 
+@final
 class BootstrapConvergenceObserved(Struct, frozen=True, gc=False, tag=True):
     """Tell the provider that the node has joined, so that its bootstrap session may end."""
 
@@ -55,12 +59,14 @@ class BootstrapConvergenceObserved(Struct, frozen=True, gc=False, tag=True):
     swactor_id: SwactorId
 
 
+@final
 class CancelBootstrap(Struct, frozen=True, gc=False, tag=True):
     """End the session and all that it started.  Succeeds when there is none."""
 
     session_id: BootstrapSessionId
 
 
+@final
 class DestroyLease(Struct, frozen=True, gc=False, tag=True):
     """End the lease.  Succeeds when there is none."""
 
@@ -88,28 +94,24 @@ class OperationKind(StrEnum):
     DESTROY_LEASE = auto()
 
 
+_KINDS: dict[type[NodeManagerCommand], OperationKind] = {
+    CreateLease: OperationKind.CREATE_LEASE,
+    LookupEndpoint: OperationKind.LOOKUP_ENDPOINT,
+    StartBootstrap: OperationKind.START_BOOTSTRAP,
+    BootstrapConvergenceObserved: OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED,
+    CancelBootstrap: OperationKind.CANCEL_BOOTSTRAP,
+    DestroyLease: OperationKind.DESTROY_LEASE,
+}
+
+
 def kind_of(command: NodeManagerCommand) -> OperationKind:
     """The kind of operation that runs this command."""
-    match command:
-        case CreateLease():
-            return OperationKind.CREATE_LEASE
-        case LookupEndpoint():
-            return OperationKind.LOOKUP_ENDPOINT
-        case StartBootstrap():
-            return OperationKind.START_BOOTSTRAP
-        case BootstrapConvergenceObserved():
-            return OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED
-        case CancelBootstrap():
-            return OperationKind.CANCEL_BOOTSTRAP
-        case DestroyLease():
-            return OperationKind.DESTROY_LEASE
-        case _:
-            assert_never(command)
+    return _KINDS[type(command)]
 
 
 def is_adopt_only(command: NodeManagerCommand) -> bool:
     """Whether the command may only look for what an earlier one made."""
-    return isinstance(command, CreateLease | StartBootstrap) and command.adopt_only
+    return (type(command) is CreateLease or type(command) is StartBootstrap) and command.adopt_only
 
 
 class PlannedEffect(Struct, frozen=True, gc=False):

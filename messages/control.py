@@ -3,6 +3,8 @@
 Several of them say only that something may have changed: a pass then looks at the whole state.
 """
 
+from typing import final
+
 from msgspec import Struct
 
 from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId
@@ -11,16 +13,19 @@ from cluster_reconciler.messages.outcomes import ExecutorResult
 from cluster_reconciler.messages.shape import ClusterShape
 
 
+@final
 class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
     """Ask for another shape."""
 
     shape: ClusterShape
 
 
+@final
 class Drain(Struct, frozen=True, gc=False, tag=True):
     """Ask for no nodes at all, in a new generation, and refuse every later shape."""
 
 
+@final
 class NodeObserved(Struct, frozen=True, gc=False, tag=True):
     """News of one attempt that answers no operation."""
 
@@ -29,14 +34,17 @@ class NodeObserved(Struct, frozen=True, gc=False, tag=True):
     observation: NodeObservation
 
 
+@final
 class Trigger(Struct, frozen=True, gc=False, tag=True):
     """Something may have changed."""
 
 
+@final
 class RunPass(Struct, frozen=True, gc=False, tag=True):
     """Compare the state with the shape, and act.  At most one is in the mailbox."""
 
 
+@final
 class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
     """A deadline has passed.  The driver then sends itself a second one, with `judged`, and only at
     that one fails what is overdue: results that are in the mailbox already are in time."""
@@ -44,6 +52,7 @@ class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
     judged: bool = False
 
 
+@final
 class SafetyTick(Struct, frozen=True, gc=False, tag=True):
     """Comes at a fixed interval, in case a pass was missed."""
 

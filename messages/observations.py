@@ -1,6 +1,6 @@
 """What can be observed of a node: results of its operations, and news from outside."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, final
 
 from msgspec import Struct
 
@@ -9,6 +9,7 @@ from cluster_reconciler.messages.ids import BootstrapSessionId, OperationId, Swa
 from cluster_reconciler.messages.outcomes import EffectError, OperationOutcome
 
 
+@final
 class OperationSucceeded(Struct, frozen=True, gc=False, tag=True):
     """The operation has an outcome.  It may be of the wrong kind."""
 
@@ -16,6 +17,7 @@ class OperationSucceeded(Struct, frozen=True, gc=False, tag=True):
     outcome: OperationOutcome
 
 
+@final
 class OperationFailed(Struct, frozen=True, gc=False, tag=True):
     """The operation ended without an outcome."""
 
@@ -23,6 +25,7 @@ class OperationFailed(Struct, frozen=True, gc=False, tag=True):
     error: EffectError
 
 
+@final
 class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
     """The session's stage, and the numbers of the last lines of output."""
 
@@ -34,6 +37,7 @@ class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
     """Details from the node, such as the check that failed."""
 
 
+@final
 class BootstrapFailed(Struct, frozen=True, gc=False, tag=True):
     """The session has failed: the node will not join."""
 
@@ -41,6 +45,7 @@ class BootstrapFailed(Struct, frozen=True, gc=False, tag=True):
     reason: str
 
 
+@final
 class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
     """The node has joined the swarm."""
 
@@ -52,18 +57,21 @@ class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
         def __init__(self, session_id: int, swactor_id: str) -> None: ...
 
 
+@final
 class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
     """The session has ended without being cancelled."""
 
     session_id: BootstrapSessionId
 
 
+@final
 class NodeLost(Struct, frozen=True, gc=False, tag=True):
     """The node has ended or left the swarm: the node or its machine says so itself."""
 
     reason: str
 
 
+@final
 class NodeMissing(Struct, frozen=True, gc=False, tag=True):
     """A listing of the provider lacks the node's machine; alone this proves nothing."""
 

@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from enum import StrEnum, auto
+from typing import final
 
 from msgspec import Struct
 
@@ -9,6 +10,7 @@ from cluster_reconciler.messages.facts import Endpoint, LeaseFacts
 from cluster_reconciler.messages.ids import BootstrapSessionId, LogicalNodeId, OperationId
 
 
+@final
 class LeaseCreated(Struct, frozen=True, gc=False, tag=True):
     """The attempt has a lease: a new one, or one that was found."""
 
@@ -16,38 +18,45 @@ class LeaseCreated(Struct, frozen=True, gc=False, tag=True):
     endpoint: Endpoint | None = None
 
 
+@final
 class LeaseAbsent(Struct, frozen=True, gc=False, tag=True):
     """The provider lists no lease of this attempt.  `conclusive`: it would list one by now."""
 
     conclusive: bool = True
 
 
+@final
 class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
     """The machine's address; None: it has none yet."""
 
     endpoint: Endpoint | None = None
 
 
+@final
 class BootstrapStarted(Struct, frozen=True, gc=False, tag=True):
     """The session was started.  If it has ended already, a `BootstrapClosed` follows."""
 
     session_id: BootstrapSessionId
 
 
+@final
 class BootstrapAbsent(Struct, frozen=True, gc=False, tag=True):
     """No session of this attempt was ever started.  `conclusive`: it would show by now."""
 
     conclusive: bool = True
 
 
+@final
 class BootstrapConvergenceAccepted(Struct, frozen=True, gc=False, tag=True):
     """The provider knows that the node has joined."""
 
 
+@final
 class BootstrapCancelled(Struct, frozen=True, gc=False, tag=True):
     """There is no session of this attempt."""
 
 
+@final
 class LeaseDestroyed(Struct, frozen=True, gc=False, tag=True):
     """`confirmed`: the lease is gone.  Otherwise its end was requested, and it is still there."""
 
@@ -103,6 +112,7 @@ class EffectError(Struct, frozen=True, gc=False):
     whether an earlier one had an effect."""
 
 
+@final
 class ExecutorResult(Struct, frozen=True, gc=False, tag=True):
     """The result of one operation, with either `outcome` or `error`."""
 

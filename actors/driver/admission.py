@@ -86,11 +86,11 @@ def news_of(
     try:
         # The state must be writable, so a value that cannot be encoded must not get into it.
         written = _WRITER.encode(message)
-        reader = _RESULTS if isinstance(message, ExecutorResult) else _OBSERVATIONS
+        reader = _RESULTS if type(message) is ExecutorResult else _OBSERVATIONS
         checked = reader.decode(written)
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
         raise ValueError(f"{error}") from error
-    if isinstance(checked, NodeObserved):
+    if type(checked) is NodeObserved:
         return checked.node, checked.attempt, checked.observation
     return checked.node, checked.operation.attempt, observation_of(checked)
 
@@ -108,8 +108,9 @@ def why_refused(
         reason = f"stale: it is of attempt {attempt}, the node is at attempt {node.attempt}"
     else:
         reason = refusal(node, observation)
-    found = id_in(observation.outcome) if isinstance(observation, OperationSucceeded) else ""
-    return f"{reason}; it has {found}" if reason and found else reason
+    if reason and type(observation) is OperationSucceeded and (found := id_in(observation.outcome)):
+        return f"{reason}; it has {found}"
+    return reason
 
 
 def observation_of(result: ExecutorResult) -> NodeObservation:

@@ -4,7 +4,7 @@ The runtime, the stepped clusters of tests, the bench and the replay of a trace 
 with a `DriverHost` of its own.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import InvalidStateError
 from contextlib import suppress
 from datetime import datetime
@@ -14,6 +14,7 @@ from cluster_reconciler.actors.driver.events import ClusterEvent
 from cluster_reconciler.actors.driver.interfaces import DriverHost
 from cluster_reconciler.actors.driver.outputs import (
     Answered,
+    Defect,
     Expire,
     Output,
     PassDone,
@@ -24,7 +25,6 @@ from cluster_reconciler.actors.driver.outputs import (
     WakeAt,
     Withdraw,
 )
-from cluster_reconciler.messages import OperationId
 
 
 def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: DriverHost) -> None:
@@ -37,8 +37,19 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
     failed: Exception | None = None
     for output in outputs:
         try:
-            answer = _carry_out_one(output, host)
-            if answer is not None:
+            if type(output) is ClusterEvent:
+                host.happened(output)
+            elif type(output) is Tell:
+                host.tell_driver(output.message)
+            elif type(output) is WakeAt:
+                host.wake_at(output.moment)
+            elif type(output) is PassDone:
+                host.pass_done(output.generation, output.converged)
+            elif type(output) is Reply:
+                _reply(output)
+            elif type(output) is Defect:
+                raise output.error
+            elif (answer := _ask_executors(output, host)) is not None:
                 carry_out(driver.handle(answer, now), driver, now, host)
         except Exception as error:  # noqa: BLE001 - raised below
             failed = failed or error
@@ -46,53 +57,23 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
         raise failed
 
 
-def _carry_out_one(output: Output, host: DriverHost) -> Answered | None:
-    """Returns what the driver must know at once.  The most frequent outputs come first."""
-    if isinstance(output, ClusterEvent):
-        host.happened(output)
-    elif isinstance(output, Tell):
-        host.tell_driver(output.message)
-    elif isinstance(output, Submit):
-        return _submit(output, host)
-    elif isinstance(output, WakeAt):
-        host.wake_at(output.moment)
-    elif isinstance(output, PassDone):
-        host.pass_done(output.generation, output.converged)
-    elif isinstance(output, Withdraw):
-        return _never_runs(output, host.withdraw)
-    elif isinstance(output, Expire):
-        return _never_runs(output, host.expire)
-    elif isinstance(output, Retire):
-        return _retire(output, host)
-    elif isinstance(output, Reply):
-        _reply(output)
-    else:
-        raise output.error
-    return None
-
-
-def _submit(output: Submit, host: DriverHost) -> Answered | None:
+def _ask_executors(
+    output: Submit | Withdraw | Expire | Retire, host: DriverHost
+) -> Answered | None:
+    """Returns what the driver must know at once."""
+    result = None
     try:
-        result = host.submit(output.effect)
+        if type(output) is Submit:
+            result = host.submit(output.effect)
+        elif type(output) is Retire:
+            host.retire(output.identity)
+        else:
+            drop = host.withdraw if type(output) is Withdraw else host.expire
+            return Answered(output, never_runs=bool(drop(output.operation)))
     except Exception as error:  # noqa: BLE001 - a host's executor may raise anything
         return Answered(output, error=error)
     if result is not None:
         host.tell_driver(result)
-    return None
-
-
-def _never_runs(output: Withdraw | Expire, ask: Callable[[OperationId], bool]) -> Answered:
-    try:
-        return Answered(output, never_runs=bool(ask(output.operation)))
-    except Exception as error:  # noqa: BLE001 - a host's executor may raise anything
-        return Answered(output, error=error)
-
-
-def _retire(output: Retire, host: DriverHost) -> Answered | None:
-    try:
-        host.retire(output.identity)
-    except Exception as error:  # noqa: BLE001 - the other nodes must not wait for this one
-        return Answered(output, error=error)
     return None
 
 

@@ -44,17 +44,12 @@ from cluster_reconciler.actors.driver.outputs import (
 from cluster_reconciler.actors.driver.planning import Planning
 from cluster_reconciler.actors.driver.status import ClusterStatus, FailureNote, cluster_status
 from cluster_reconciler.decider import (
-    BeginDelete,
     ClusterState,
     Dispatch,
     ExpandedShape,
-    Insert,
     ManagedNode,
-    MarkDestroyed,
     NodeAction,
     Reap,
-    ReconcilePlan,
-    Restart,
     RetryPolicy,
     expand_shape,
     expire,
@@ -71,7 +66,6 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeObservation,
     NodeObserved,
-    PlannedEffect,
     RunPass,
     SafetyTick,
     ShapeRefused,
@@ -118,7 +112,7 @@ class Driver:
         """The time of the message that is being handled."""
         self._outputs: list[Output] = []
         """What is to be done for it."""
-        self._guard = InvariantGuard(on=check_invariants)
+        self._guard = InvariantGuard() if check_invariants else None
         self._machines = Machines() if check_machines else None
         self._wake: datetime | None = None
         """When the next pass is due if no message comes before."""
@@ -134,8 +128,13 @@ class Driver:
         try:
             if type(message) is Answered:
                 self._take_answer(message)
+                return self._outputs
+            self.touched.clear()
+            if type(message) is RunPass:
+                self._run_pass()
+            elif type(message) is ExecutorResult or type(message) is NodeObserved:
+                self._receive(message)
             else:
-                self.touched.clear()
                 self._handle(message)
         except Exception as error:  # noqa: BLE001 - raised after the other outputs are carried out
             self._outputs.append(Defect(error))
@@ -150,16 +149,12 @@ class Driver:
 
     def _handle(self, message: object) -> None:
         match message:
-            case RunPass():
-                self._run_pass()
-            case ExecutorResult() | NodeObserved():
-                self._receive(message)
-            case Trigger() | SafetyTick():
-                self.request_pass(by_tick=isinstance(message, SafetyTick))
-            case DeadlineDue(judged=False):
+            case DeadlineDue() if message.judged is False:
                 self._outputs.append(Tell(DeadlineDue(judged=True)))
             case DeadlineDue():
                 self._expire_overdue()
+            case Trigger() | SafetyTick():
+                self.request_pass(by_tick=isinstance(message, SafetyTick))
             case Asked():
                 self._outputs += message.answer(self._answer)
             case UpdateDesired(shape):
@@ -171,7 +166,7 @@ class Driver:
                 self.drain()
             case UpdateRetry(RetryPolicy() as policy):
                 self._retry = policy
-            case Insert() | BeginDelete() | MarkDestroyed() | Restart() | Reap() | Dispatch():
+            case _ if isinstance(message, NodeAction):
                 # An action is valid only in the pass that planned it.
                 self._tell(EventKind.REFUSED, f"ignored, only a pass acts: {message}")
                 self.request_pass()
@@ -255,9 +250,10 @@ class Driver:
         if node is None or reason is not None:
             self._tell(EventKind.REFUSED, late_report(reason), node_id, attempt)
             return
-        if self._machines is not None:
+        if self._machines:
             observation = self._machines.checked(self.state.nodes, node_id, observation)
-        self._guard.fold(node_id, node, attempt, observation)
+        if self._guard:
+            self._guard.fold(node_id, node, attempt, observation)
         self._put(node_id, fold(node, observation, self._now, self._retry))
         self.request_pass()
 
@@ -307,17 +303,18 @@ class Driver:
     def _plan_and_apply(self) -> None:
         now = self._now
         plan = self.planning.decide(self.state, self.desired, now)
-        self._guard.plan(self.state, self.desired, now, plan)
+        if self._guard:
+            self._guard.plan(self.state, self.desired, now, plan)
         wake = plan.requeue_at
         allocating = True
         for action in plan.actions:
-            if isinstance(action, ALLOCATED) and not allocating:
+            if not allocating and type(action) in ALLOCATED:
                 continue
             reason = transitions.refusal(self.state, action)
             if reason is not None:
                 text = f"stale {type(action).__name__}: {reason}"
                 self._tell(EventKind.REFUSED, text, action.node)
-                allocating = allocating and not isinstance(action, ALLOCATED)
+                allocating = allocating and type(action) not in ALLOCATED
                 self.request_pass()
                 continue
             deadline = self._apply(action, now)
@@ -325,12 +322,10 @@ class Driver:
                 wake = deadline
         if self.state.observed_generation != plan.observed_generation:
             self.state = replace(self.state, observed_generation=plan.observed_generation)
-        self._guard.rest(self.state, self.desired)
+        if self._guard:
+            self._guard.rest(self.state, self.desired)
         self._wake = wake
         self._outputs.append(WakeAt(wake))
-        self._report(plan)
-
-    def _report(self, plan: ReconcilePlan) -> None:
         converged = self.planning.is_converged(self.state, self.desired)
         for kind, text in self._changes.after(plan, self.desired.shape, converged=converged):
             self._tell(kind, text)
@@ -340,26 +335,24 @@ class Driver:
         """Apply a valid action; returns the deadline of the operation that it recorded, if any."""
         node_id = action.node
         node = transitions.apply(self.state.nodes.get(node_id), action, now, self._retry)
-        self._put(node_id, node, allocated=isinstance(action, ALLOCATED))
-        if isinstance(action, Dispatch):
+        self._put(node_id, node, type(action) in ALLOCATED)
+        if type(action) is Dispatch:
             assert node is not None, f"{node_id}: dispatched and gone"
             assert node.pending is not None, f"{node_id}: dispatched and nothing pending"
-            self._submit(action.effect)
+            if self._guard:
+                self._guard.dispatch(self.state, action.effect)
+            self._outputs.append(Submit(action.effect))
             return node.pending.deadline
-        if not isinstance(action, Reap):
+        if type(action) is not Reap:
             self.request_pass()
         if node is not None:
             self._outputs += released_by(action, node)
         return None
 
-    def _submit(self, effect: PlannedEffect) -> None:
-        self._guard.dispatch(self.state, effect)
-        self._outputs.append(Submit(effect))
-
     # -- the only place that changes a node, and the events of it ---------------------------------
 
     def _put(
-        self, node_id: LogicalNodeId, node: ManagedNode | None, *, allocated: bool = False
+        self, node_id: LogicalNodeId, node: ManagedNode | None, allocated: bool = False
     ) -> None:
         old = self.state.nodes.get(node_id)
         if node is old:
@@ -378,17 +371,19 @@ class Driver:
             self.restarts.pop(node_id, None)
         else:
             self.state.nodes[node_id] = node
-        self._guard.change(node_id, old, node, (next_before, following))
+        if self._guard:
+            self._guard.change(node_id, old, node, (next_before, following))
         restarts = self.restarts.get(node_id, 0)
         for event in node_events(node_id, old, node, self._now, restarts):
-            if node is not None and event.kind in NOTED:
+            if event.kind in NOTED and node is not None:
                 reason = node.retry.last_error or event.text
                 self.failures[node_id] = FailureNote(event.at, node.attempt, reason)
             self._outputs.append(event)
 
     def _differs(self, how: str) -> None:
         self._tell(EventKind.WARNING, how)
-        self._guard.differs(how)
+        if self._guard:
+            self._guard.differs(how)
 
     def _tell(
         self,

@@ -8,18 +8,23 @@ import re
 from datetime import datetime
 from enum import StrEnum, auto
 from functools import lru_cache
+from typing import final
 
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES, counted
 from cluster_reconciler.decider import ManagedNode, ReconcilePlan
+from cluster_reconciler.decider.state import (
+    ACTIVE,
+    DELETING,
+    DESTROYED,
+    FAILED,
+)
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
     NodeAttemptId,
-    NodeIntent,
-    NodeStage,
 )
 
 
@@ -53,8 +58,7 @@ class EventKind(StrEnum):
 # are compared for every change of every node.
 _FAILED, _RETRY = EventKind.FAILED, EventKind.RETRY
 _STAGE, _READY = EventKind.STAGE, EventKind.READY
-_DELETING, _ACTIVE = NodeIntent.DELETING, NodeIntent.ACTIVE
-_DESTROYED, _ENDS = NodeStage.DESTROYED, (NodeStage.FAILED, NodeStage.DESTROYED)
+_GONE = EventKind.DESTROYED, "nothing of it is left"
 
 DETAILS_FOLLOW = "; its command: "
 """In the reason for the end of a command: behind it stand the command and its last output."""
@@ -83,10 +87,11 @@ older traces hold checksums of the reasons, and programs read `waits_for`."""
 _TRANSLATED = re.compile("|".join(map(re.escape, _SHOWN)))
 _ENDS_OF_COMMANDS = ("exited with ", "was ended by ")
 
-NOTED = (_FAILED, _RETRY)
+NOTED = frozenset({_FAILED, _RETRY})
 """The kinds that a status shows as the node's latest failure."""
 
 
+@final
 class ClusterEvent(Struct, frozen=True, gc=False):
     """One thing that happened."""
 
@@ -106,8 +111,6 @@ def node_events(
 ) -> list[ClusterEvent]:
     """The events between two values of one node, in the order in which they are shown.
     `restarts`: how often it was restarted until now."""
-    if old is new:
-        return []
     if new is None:
         assert old is not None, f"{node_id}: nothing became nothing"
         return [ClusterEvent(at, EventKind.REAPED, node_id, old.attempt, "stopped")]
@@ -116,39 +119,47 @@ def node_events(
     if old.attempt != new.attempt:
         text = f"restarting (restart {restarts})"
         return [ClusterEvent(at, EventKind.RESTARTED, node_id, new.attempt, text)]
-    if new.missing is not old.missing and new.record is old.record:
+    was, record, attempt = old.record, new.record, new.attempt
+    if new.missing is not old.missing and record is was:
         text = "its machine is there" if new.missing is None else _doubted(new.missing.reason)
-        return [ClusterEvent(at, EventKind.WARNING, node_id, new.attempt, text)]
-    if new.record is old.record and new.intent is old.intent and new.retry is old.retry:
-        return []
-    told = [*_failures(old, new, at, restarts), *_progress(old, new, restarts)]
-    if new.intent is not old.intent or new.record.stage is not old.record.stage:
-        told[:0] = _turns(old, new)
-    return [ClusterEvent(at, kind, node_id, new.attempt, text) for kind, text in told]
+        return [ClusterEvent(at, EventKind.WARNING, node_id, attempt, text)]
+    events = []
+    if new.intent is not old.intent:
+        events.append(ClusterEvent(at, EventKind.DELETING, node_id, attempt, "stopping"))
+    if new.retry is not old.retry and (failure := _failure(old, new, at, restarts)):
+        events.append(ClusterEvent(at, failure[0], node_id, attempt, failure[1]))
+    if record is was:
+        return events
+    if record.ready and not was.ready:
+        text = f"running (restart {restarts})" if restarts else "running"
+        return [*events, ClusterEvent(at, _READY, node_id, attempt, text)]
+    if record.stage is not was.stage and record.stage is not FAILED:
+        kind, text = _GONE if record.stage is DESTROYED else (_STAGE, STAGES[record.stage])
+        events.append(ClusterEvent(at, kind, node_id, attempt, text))
+    session, before = record.bootstrap, was.bootstrap
+    if session is not None and (before is None or before.last_stage is not session.last_stage):
+        step = ClusterEvent(at, _STAGE, node_id, attempt, STAGES[session.last_stage])
+        if step not in events:  # Both stages may say that the start begins.
+            events.append(step)
+    if record.lease is None and was.lease is not None:
+        text = f"its machine is gone: {was.lease.lease_id}"
+        events.append(ClusterEvent(at, _STAGE, node_id, attempt, text))
+    return events
 
 
 def _doubted(reason: str) -> str:
     return f"{cause_of(reason)}; the node goes on while the machine is looked for directly"
 
 
-def _turns(old: ManagedNode, new: ManagedNode) -> list[tuple[EventKind, str]]:
-    told = []
-    if new.intent is _DELETING and old.intent is _ACTIVE:
-        told.append((EventKind.DELETING, "stopping"))
-    if new.record.stage is _DESTROYED and old.record.stage is not _DESTROYED:
-        told.append((EventKind.DESTROYED, "nothing of it is left"))
-    return told
-
-
 def state_word(node: NodeStatus) -> str:
     """The state of the node: starting, running, restarting, stopping, stopped or failed."""
     if not node.desired:
-        return "stopped" if node.stage is _DESTROYED else "stopping"
-    if node.ready and node.intent is _ACTIVE:
+        return "stopped" if node.stage is DESTROYED else "stopping"
+    if node.ready and node.intent is ACTIVE:
         return "running"
     if node.waits_for is not None and node.until is None:
         return "failed"  # It will not continue by itself.
-    is_replaced = node.intent is _DELETING or node.stage is NodeStage.FAILED
+    is_replaced = node.intent is DELETING or node.stage is FAILED
     return "restarting" if node.restarts or is_replaced else "starting"
 
 
@@ -174,43 +185,27 @@ def _shown(text: str) -> str:
     return _TRANSLATED.sub(lambda found: _SHOWN[found[0]], text)
 
 
-def _failures(
+def _failure(
     old: ManagedNode, new: ManagedNode, at: datetime, restarts: int
-) -> list[tuple[EventKind, str]]:
+) -> tuple[EventKind, str] | None:
     if new.record.failed_at is not None and old.record.failed_at is None:
         cause, details = cause_and_details(new.record.failed_reason or "")
         what = "" if cause.startswith(_ENDS_OF_COMMANDS) else "failed: "
         due = new.retry.restart_at
         after = "" if due is None else f" (restart {restarts + 1} in {_span(due, at)})"
-        return [(_FAILED, f"{what}{cause}{after}{details}")]
+        return _FAILED, f"{what}{cause}{after}{details}"
     if new.retry.consecutive_failures > old.retry.consecutive_failures:
         due = new.retry.next_effect_at
         after = "" if due is None else f", next try in {_span(due, at)}"
         cause, details = cause_and_details(new.retry.last_error or "")
-        return [(_RETRY, f"{cause}{after}{details}")]
-    return []
+        return _RETRY, f"{cause}{after}{details}"
+    return None
 
 
 def _span(due: datetime, at: datetime) -> str:
     """Rather than a time of day: the reader may be in another time zone."""
     seconds = (due - at).total_seconds()
     return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:.0f} s"
-
-
-def _progress(old: ManagedNode, new: ManagedNode, restarts: int) -> list[tuple[EventKind, str]]:
-    was, now = old.record, new.record
-    if now.ready and not was.ready:
-        return [(_READY, f"running (restart {restarts})" if restarts else "running")]
-    told = []
-    if now.stage is not was.stage and now.stage not in _ENDS:
-        told.append((_STAGE, STAGES[now.stage]))
-    if now.bootstrap is not None and (
-        was.bootstrap is None or was.bootstrap.last_stage is not now.bootstrap.last_stage
-    ):
-        told.append((_STAGE, STAGES[now.bootstrap.last_stage]))
-    if was.lease is not None and now.lease is None:
-        told.append((_STAGE, f"its machine is gone: {was.lease.lease_id}"))
-    return list(dict.fromkeys(told))  # Both stages may say that the start begins.
 
 
 def late_report(reason: str | None) -> str:

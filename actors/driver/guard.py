@@ -33,17 +33,16 @@ class InvariantBroken(AssertionError):
 
 
 class InvariantGuard:
-    """Every method raises InvariantBroken if a check fails.  When off, they do nothing."""
+    """Every method raises InvariantBroken if a check fails."""
 
-    def __init__(self, *, on: bool) -> None:
-        """Raises RuntimeError if it is on and Python runs without assertions."""
-        if on and not __debug__:
+    def __init__(self) -> None:
+        """Raises RuntimeError if Python runs without assertions."""
+        if not __debug__:
             raise RuntimeError(
                 "the invariants are checked by assertions, and this Python leaves them out (-O or "
                 "PYTHONOPTIMIZE): run it without, or do not ask for the checks "
                 "(debug_invariants, check_invariants)"
             )
-        self._on = on
         self._live: dict[LogicalNodeId, ManagedNode] | None = None
         """The driver's map of nodes.  A replay replaces it now and then."""
         self._put: dict[LogicalNodeId, ManagedNode] = {}
@@ -53,8 +52,6 @@ class InvariantGuard:
         self, state: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
     ) -> None:
         """Check a plan, and the state that it was made from."""
-        if not self._on:
-            return
         if state.nodes is not self._live:
             self._live, self._put = state.nodes, dict(state.nodes)
         self._must_hold(check_owner, state, self._put)
@@ -62,8 +59,7 @@ class InvariantGuard:
 
     def differs(self, text: str) -> None:
         """The incremental plan was not the full plan."""
-        if self._on:
-            raise InvariantBroken(text)
+        raise InvariantBroken(text)
 
     def dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:
         """Check an effect before it is submitted."""
@@ -87,8 +83,6 @@ class InvariantGuard:
         next_attempts: tuple[NodeAttemptId, NodeAttemptId],
     ) -> None:
         """Check one node's change, and the next attempt id before and after it."""
-        if not self._on:
-            return
         if new is not None:
             self._put[node_id] = new
         else:
@@ -101,14 +95,10 @@ class InvariantGuard:
 
     def rest(self, state: ClusterState, desired: ExpandedShape) -> None:
         """Check the whole state after a pass."""
-        if not self._on:
-            return
         self._must_hold(check_state, state)
         self._must_hold(check_converged, state, desired)
 
     def _must_hold(self, check: Callable[..., None], *values: object) -> None:
-        if not self._on:
-            return
         try:
             check(*values)
         except AssertionError as error:

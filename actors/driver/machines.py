@@ -40,11 +40,11 @@ class Machines:
         """The observation, or what is taken in instead if it names another node's machine."""
         if type(observation) is not OperationSucceeded:
             return observation
-        outcome, node = observation.outcome, nodes[node_id]
-        pending = node.pending
-        if type(outcome) is not LeaseCreated or pending is None:
+        if type(outcome := observation.outcome) is not LeaseCreated:
             return observation
-        if pending.kind is not OperationKind.CREATE_LEASE:
+        node = nodes[node_id]
+        pending = node.pending
+        if pending is None or pending.kind is not OperationKind.CREATE_LEASE:
             return observation
         kind, machine = node.record.desired.provider, outcome.lease.lease_id
         other = self._take(nodes, node_id, (kind, machine))

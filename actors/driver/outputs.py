@@ -2,6 +2,7 @@
 
 from concurrent.futures import Future
 from datetime import datetime
+from typing import final
 
 from msgspec import Struct
 
@@ -22,12 +23,14 @@ from cluster_reconciler.messages import (
 )
 
 
+@final
 class Submit(Struct, frozen=True, gc=False):
     """Give the effect to the executors.  Its operation is in the state already."""
 
     effect: PlannedEffect
 
 
+@final
 class Withdraw(Struct, frozen=True, gc=False):
     """Drop the operation if it has not begun, because its node is deleted."""
 
@@ -35,6 +38,7 @@ class Withdraw(Struct, frozen=True, gc=False):
     operation: OperationId
 
 
+@final
 class Expire(Struct, frozen=True, gc=False):
     """Drop the operation if it has not begun, because its deadline has passed."""
 
@@ -42,18 +46,21 @@ class Expire(Struct, frozen=True, gc=False):
     operation: OperationId
 
 
+@final
 class Retire(Struct, frozen=True, gc=False):
     """Forget the attempt: nothing of it is left."""
 
     identity: AttemptIdentity
 
 
+@final
 class Tell(Struct, frozen=True, gc=False):
     """Put the message at the end of the driver's own mailbox."""
 
     message: RunPass | DeadlineDue
 
 
+@final
 class WakeAt(Struct, frozen=True, gc=False):
     """Send the driver a DeadlineDue at `moment`, and not at the one that was set before."""
 
@@ -61,6 +68,7 @@ class WakeAt(Struct, frozen=True, gc=False):
     """None: at no time."""
 
 
+@final
 class PassDone(Struct, frozen=True, gc=False):
     """A pass has completed."""
 
@@ -68,6 +76,7 @@ class PassDone(Struct, frozen=True, gc=False):
     converged: bool
 
 
+@final
 class Reply(Struct, frozen=True):
     """Answer somebody who waits."""
 
@@ -77,6 +86,7 @@ class Reply(Struct, frozen=True):
     """Raised where the answer is waited for."""
 
 
+@final
 class Defect(Struct, frozen=True):
     """The driver has failed at the message: raise this, after all else is done."""
 
@@ -89,6 +99,7 @@ Output = (
 """An event is published and logged."""
 
 
+@final
 class Answered(Struct, frozen=True):
     """What came of an output at once.  The driver handles it before its next message."""
 
@@ -130,9 +141,9 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
     """What the executors can let go of after this action.  `node`: as it is now."""
-    if isinstance(action, BeginDelete) and node.pending is not None:
+    if type(action) is BeginDelete and node.pending is not None:
         # It must not begin now: it could make a machine that then has to be destroyed.
         return [Withdraw(action.node, node.pending.id)]
-    if isinstance(action, MarkDestroyed):
+    if type(action) is MarkDestroyed:
         return [Retire(AttemptIdentity(node.record.run_id, action.node, node.attempt))]
     return []

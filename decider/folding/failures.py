@@ -15,12 +15,13 @@ from cluster_reconciler.decider.retry import (
     spread,
 )
 from cluster_reconciler.decider.state import (
+    FAILED,
+    JOIN,
     ManagedNode,
     ProgressDeadline,
     ProgressWait,
     is_live,
 )
-from cluster_reconciler.messages import NodeStage
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 
@@ -37,9 +38,7 @@ def fail_attempt(
     failures = _count_so_far(node, now, retry) + 1
     return replace(
         node,
-        record=replace(
-            node.record, stage=NodeStage.FAILED, ready=False, failed_reason=reason, failed_at=now
-        ),
+        record=replace(node.record, stage=FAILED, ready=False, failed_reason=reason, failed_at=now),
         retry=replace(
             node.retry,
             consecutive_failures=failures,
@@ -147,7 +146,7 @@ def _wait_over(node: ManagedNode, retry: RetryPolicy) -> str:
 
 def join_progress(now: datetime, retry: RetryPolicy) -> ProgressDeadline:
     """A new deadline for the join."""
-    return ProgressDeadline(ProgressWait.JOIN, deadline_after(now, retry.join_timeout, retry))
+    return ProgressDeadline(JOIN, deadline_after(now, retry.join_timeout, retry))
 
 
 def endpoint_progress(now: datetime, retry: RetryPolicy) -> ProgressDeadline:

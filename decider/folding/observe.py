@@ -9,7 +9,6 @@
 """
 
 from datetime import datetime
-from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -20,15 +19,13 @@ from cluster_reconciler.decider.folding.sessions import (
     is_mere_news,
     says_nothing_new,
 )
-from cluster_reconciler.decider.state import ManagedNode, Missing, has_ambiguous_start
+from cluster_reconciler.decider.state import DELETING, ManagedNode, Missing, has_ambiguous_start
 from cluster_reconciler.messages import (
-    BootstrapClosed,
     BootstrapFacts,
     BootstrapFailed,
     BootstrapObserved,
     Disposition,
     EffectError,
-    NodeIntent,
     NodeLost,
     NodeMissing,
     NodeObservation,
@@ -56,38 +53,30 @@ def fold(
     node: ManagedNode, observation: NodeObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     """The node after an observation that has no `refusal`."""
-    match observation:
-        case OperationSucceeded(_, outcome):
-            assert node.pending is not None, "refusal lets only the pending operation through"
-            return fold_success(node, node.pending, outcome, now, retry)
-        case OperationFailed(_, error):
-            assert node.pending is not None, "refusal lets only the pending operation through"
-            return fold_failure(node, node.pending, error, now, retry)
-        case NodeLost(reason):
-            return fail_attempt(node, f"the node is lost: {reason}", now, retry)
-        case NodeMissing(reason):
-            return replace(node, missing=Missing(reason, now))
-        case SwactorJoined() | BootstrapClosed() | BootstrapFailed() | BootstrapObserved():
-            if node.active_bootstrap is None:
-                return _keep(node, observation)
-            return fold_session(_with_facts(node, now), observation, now, retry)
-        case _:
-            assert_never(observation)
+    if type(observation) is OperationSucceeded:
+        assert node.pending is not None, "refusal lets only the pending operation through"
+        return fold_success(node, node.pending, observation.outcome, now, retry)
+    if type(observation) is OperationFailed:
+        assert node.pending is not None, "refusal lets only the pending operation through"
+        return fold_failure(node, node.pending, observation.error, now, retry)
+    if type(observation) is NodeLost:
+        return fail_attempt(node, f"the node is lost: {observation.reason}", now, retry)
+    if type(observation) is NodeMissing:
+        return replace(node, missing=Missing(observation.reason, now))
+    if node.active_bootstrap is None:
+        return _keep(node, observation)
+    return fold_session(_with_facts(node, now), observation, now, retry)
 
 
 def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
     """Why the observation is ignored, or None if it is not."""
-    match observation:
-        case OperationSucceeded(operation) | OperationFailed(operation):
-            return _result_refusal(node, operation)
-        case NodeLost():
-            return _loss_refusal(node)
-        case NodeMissing():
-            return _loss_refusal(node) or _missing_refusal(node)
-        case SwactorJoined() | BootstrapClosed() | BootstrapFailed() | BootstrapObserved():
-            return _session_refusal(node, observation)
-        case _:
-            assert_never(observation)
+    if type(observation) is OperationSucceeded or type(observation) is OperationFailed:
+        return _result_refusal(node, observation.operation)
+    if type(observation) is NodeLost:
+        return _loss_refusal(node)
+    if type(observation) is NodeMissing:
+        return _loss_refusal(node) or _missing_refusal(node)
+    return _session_refusal(node, observation)
 
 
 def _result_refusal(node: ManagedNode, operation: OperationId) -> str | None:
@@ -101,7 +90,7 @@ def _result_refusal(node: ManagedNode, operation: OperationId) -> str | None:
 def _loss_refusal(node: ManagedNode) -> str | None:
     if node.record.failed_at is not None:
         return f"the attempt has failed already: {node.record.failed_reason}"
-    if node.intent is NodeIntent.DELETING:
+    if node.intent is DELETING:
         return "the node is being deleted already"
     return None
 
@@ -121,13 +110,13 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
         return "kept already" if observation in node.kept else None
     if node.active_bootstrap != observation.session_id:
         return f"session {observation.session_id} is not active, {node.active_bootstrap} is"
-    if isinstance(observation, SwactorJoined) and node.record.swactor is not None:
+    if type(observation) is SwactorJoined and node.record.swactor is not None:
         return f"the node has joined already, as {node.record.swactor.swactor_id}"
-    if isinstance(observation, BootstrapObserved):
+    if type(observation) is BootstrapObserved:
         facts = node.record.bootstrap
         old_news = facts is not None and says_nothing_new(facts, observation)
         return "it says nothing new" if old_news else None
-    if isinstance(observation, BootstrapFailed) and node.intent is NodeIntent.DELETING:
+    if type(observation) is BootstrapFailed and node.intent is DELETING:
         return "the node is being deleted: this failure needs no backoff"
     return None
 

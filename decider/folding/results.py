@@ -6,7 +6,6 @@ in docs/design.md.
 """
 
 from datetime import datetime, timedelta
-from typing import assert_never
 
 from msgspec.structs import replace
 
@@ -22,6 +21,8 @@ from cluster_reconciler.decider.folding.failures import (
 )
 from cluster_reconciler.decider.folding.sessions import become_ready, end_session, fold_kept
 from cluster_reconciler.decider.state import (
+    BOOTSTRAP_RUNNING,
+    ENDPOINT_KNOWN,
     ManagedNode,
     PendingOperation,
     RetryState,
@@ -72,7 +73,7 @@ def fold_success(
 ) -> ManagedNode:
     """The node after its pending operation has succeeded.  An outcome of another kind of operation
     counts as a failure."""
-    if not isinstance(outcome, _RIGHT_OUTCOMES[pending.kind]):
+    if type(outcome) not in _RIGHT_OUTCOMES[pending.kind]:
         named = " ".join(filter(None, (type(outcome).__name__, id_in(outcome))))
         reason = f"{pending.kind} was answered with {named}, which is not its kind"
         return fold_failure(node, pending, EffectError(reason, _worst(pending.kind)), now, retry)
@@ -80,27 +81,23 @@ def fold_success(
     if state.next_effect_at is not None:
         state = replace(state, next_effect_at=None)
     node = replace(node, pending=None, retry=state)
-    match outcome:
-        case LeaseCreated():
-            return _lease_created(node, outcome, now, retry)
-        case EndpointLookup(endpoint):
-            return _endpoint_looked_up(node, endpoint, now, retry)
-        case LeaseAbsent(conclusive) if pending.kind is OperationKind.LOOKUP_ENDPOINT:
-            return _lease_gone(node, conclusive, now, retry)
-        case LeaseAbsent(conclusive) | BootstrapAbsent(conclusive):
-            return _absent(node, pending, conclusive, now, retry)
-        case BootstrapStarted(session_id):
-            return _bootstrap_started(node, session_id, now, retry)
-        case BootstrapConvergenceAccepted():
-            return _handed_over(node, now)
-        case BootstrapCancelled():
-            return _cancelled(node, now)
-        case LeaseDestroyed(confirmed, requested_for):
-            if confirmed:
-                return _lease_destroyed(node)
-            return _still_there(node, requested_for, now, retry)
-        case _:
-            assert_never(outcome)
+    if type(outcome) is LeaseCreated:
+        return _lease_created(node, outcome, now, retry)
+    if type(outcome) is BootstrapStarted:
+        return _bootstrap_started(node, outcome.session_id, now, retry)
+    if type(outcome) is BootstrapConvergenceAccepted:
+        return _handed_over(node, now)
+    if type(outcome) is EndpointLookup:
+        return _endpoint_looked_up(node, outcome.endpoint, now, retry)
+    if type(outcome) is BootstrapCancelled:
+        return _cancelled(node, now)
+    if type(outcome) is LeaseDestroyed:
+        if outcome.confirmed:
+            return _lease_destroyed(node)
+        return _still_there(node, outcome.requested_for, now, retry)
+    if pending.kind is OperationKind.LOOKUP_ENDPOINT:
+        return _lease_gone(node, outcome.conclusive, now, retry)
+    return _absent(node, pending, outcome.conclusive, now, retry)
 
 
 def _worst(kind: OperationKind) -> Disposition:
@@ -110,21 +107,18 @@ def _worst(kind: OperationKind) -> Disposition:
 def _lease_created(
     node: ManagedNode, outcome: LeaseCreated, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    record = replace(node.record, lease=outcome.lease, connection=outcome.endpoint)
-    node = _unambiguous(replace(node, record=record))
     if not is_live(node):
-        return node
-    if outcome.endpoint is not None:
-        return _endpoint_known(node, outcome.endpoint)
-    return replace(
-        node,
-        record=replace(record, stage=NodeStage.LEASE_CREATED),
-        progress=endpoint_progress(now, retry),
-    )
+        stage, progress = node.record.stage, node.progress
+    elif outcome.endpoint is None:
+        stage, progress = NodeStage.LEASE_CREATED, endpoint_progress(now, retry)
+    else:
+        stage, progress = ENDPOINT_KNOWN, None
+    record = replace(node.record, lease=outcome.lease, connection=outcome.endpoint, stage=stage)
+    return replace(_unambiguous(node), record=record, progress=progress)
 
 
 def _endpoint_known(node: ManagedNode, endpoint: Endpoint) -> ManagedNode:
-    record = replace(node.record, connection=endpoint, stage=NodeStage.ENDPOINT_KNOWN)
+    record = replace(node.record, connection=endpoint, stage=ENDPOINT_KNOWN)
     return replace(node, record=record, progress=None)
 
 
@@ -195,15 +189,14 @@ def _bootstrap_started(
     node: ManagedNode, session_id: BootstrapSessionId, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     facts = BootstrapFacts(session_id, last_observed_at=now)
-    record = replace(node.record, bootstrap=facts)
-    node = _unambiguous(replace(node, record=record, active_bootstrap=session_id))
+    stage, progress = node.record.stage, node.progress
     if is_live(node):
-        node = replace(
-            node,
-            record=replace(record, stage=NodeStage.BOOTSTRAP_RUNNING),
-            progress=join_progress(now, retry),
-        )
-    return fold_kept(node, now, retry)
+        stage, progress = BOOTSTRAP_RUNNING, join_progress(now, retry)
+    record = replace(node.record, bootstrap=facts, stage=stage)
+    node = replace(
+        _unambiguous(node), record=record, active_bootstrap=session_id, progress=progress
+    )
+    return fold_kept(node, now, retry) if node.kept else node
 
 
 def _handed_over(node: ManagedNode, now: datetime) -> ManagedNode:

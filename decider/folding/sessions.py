@@ -6,19 +6,23 @@ node that is being deleted only gets the new facts.
 """
 
 from datetime import datetime
-from typing import assert_never
 
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.failures import fail_attempt, join_progress
-from cluster_reconciler.decider.state import ManagedNode, RetryState, is_live
+from cluster_reconciler.decider.state import (
+    DORMANT,
+    SWACTOR_JOINED,
+    ManagedNode,
+    RetryState,
+    is_live,
+)
 from cluster_reconciler.messages import (
     BootstrapClosed,
     BootstrapFacts,
     BootstrapFailed,
     BootstrapObserved,
     BootstrapStage,
-    NodeStage,
     SessionObservation,
     SwactorFacts,
     SwactorJoined,
@@ -39,6 +43,8 @@ ORDERED_STAGES = (
 """The stages of a session that succeeds, in order; the others are failures and interruptions."""
 
 _RANK = {stage: rank for rank, stage in enumerate(ORDERED_STAGES)}
+_CONVERGED = BootstrapStage.CONVERGED
+_NO_FAILURES = RetryState()
 
 CLOSING_STAGES = frozenset({BootstrapStage.CONVERGED, BootstrapStage.CLOSED})
 FAILED_STAGES = frozenset(
@@ -55,18 +61,13 @@ def fold_session(
     node: ManagedNode, observation: SessionObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     """The node after a report of its session."""
-    match observation:
-        case SwactorJoined(_, swactor_id):
-            return _join(node, SwactorFacts(swactor_id, now), now, retry)
-        case BootstrapClosed():
-            closed = _with_stage(node, BootstrapStage.CLOSED, now)
-            return _close(closed, now, retry)
-        case BootstrapFailed(_, reason):
-            return fail_attempt(node, reason, now, retry)
-        case BootstrapObserved():
-            return _fold_stage(node, observation, now, retry)
-        case _:
-            assert_never(observation)
+    if type(observation) is SwactorJoined:
+        return _join(node, SwactorFacts(observation.swactor_id, now), now, retry)
+    if type(observation) is BootstrapClosed:
+        return _close(_with_stage(node, BootstrapStage.CLOSED, now), now, retry)
+    if type(observation) is BootstrapFailed:
+        return fail_attempt(node, observation.reason, now, retry)
+    return _fold_stage(node, observation, now, retry)
 
 
 def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
@@ -112,19 +113,19 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
     assert record.swactor is not None, f"{record.logical_node_id}: ready without a join"
     assert record.bootstrap is not None, f"{record.logical_node_id}: ready without a bootstrap"
     bootstrap = record.bootstrap
-    if _moves_stage(bootstrap, BootstrapStage.CONVERGED):
-        bootstrap = _staged(bootstrap, BootstrapStage.CONVERGED)
+    if _is_strictly_later(bootstrap, _CONVERGED):
+        bootstrap = replace(bootstrap, last_stage=_CONVERGED, furthest_stage=_CONVERGED)
     return replace(
         node,
         record=replace(
             record,
-            stage=NodeStage.DORMANT,
+            stage=DORMANT,
             ready=True,
             bootstrap=bootstrap,
             swactor=replace(record.swactor, handed_off_at=now),
         ),
         active_bootstrap=None,
-        retry=RetryState(),
+        retry=_NO_FAILURES,
         progress=None,
         ready_at=now,
         failures_before_ready=node.retry.consecutive_failures,
@@ -146,7 +147,7 @@ def _join(
         return replace(node, record=replace(node.record, swactor=swactor))
     return replace(
         node,
-        record=replace(node.record, swactor=swactor, stage=NodeStage.SWACTOR_JOINED),
+        record=replace(node.record, swactor=swactor, stage=SWACTOR_JOINED),
         progress=join_progress(now, retry),
     )
 

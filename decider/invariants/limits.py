@@ -1,7 +1,9 @@
 """Checks of limits: how much a provider is asked at once, and how much of a group is repaired."""
 
+from math import inf
+
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, ReconcilePlan
-from cluster_reconciler.decider.state import ClusterState, ManagedNode
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ClusterState, ManagedNode
 from cluster_reconciler.messages import (
     DEFAULT_IN_FLIGHT,
     BootstrapConvergenceObserved,
@@ -60,7 +62,7 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
         releases = node.intent is NodeIntent.DELETING
         held.setdefault((node.record.desired.provider, releases), []).append(node_id)
     for place in {**asking, **held}:
-        limit = _limit(place, desired)
+        limit = _limit(place, observed, desired)
         taken, takers, others = out.get(place, 0), asking.get(place, []), held.get(place, [])
         total = taken + len(takers)
         assert not takers or total <= limit, (
@@ -75,7 +77,9 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
         assert in_turn, f"{others[0]}: held back at {place} out of turn, {first} behind {last}"
 
 
-def _limit(place: Place, desired: ExpandedShape) -> int:
+def _limit(place: Place, observed: ClusterState, desired: ExpandedShape) -> float:
+    if place[1] is None and observed.next_attempt_id >= ATTEMPT_ID_MAX:
+        return inf
     if place[1] is None:
         [group] = [group for group in desired.shape.groups if group.group_id == place[0]]
         return max(1, int(round(group.count * group.repair_share, 6)))

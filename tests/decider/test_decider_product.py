@@ -18,6 +18,7 @@ from cluster_reconciler.decider import (
     row_of,
 )
 from cluster_reconciler.decider.node import is_steady
+from cluster_reconciler.decider.state import Missing
 from cluster_reconciler.messages import OperationId, OperationKind
 from tests.decider import decider_words as w
 from tests.decider.decider_walk import SHAPES, Place, moves
@@ -120,7 +121,15 @@ def test_the_shortcut_for_steady_nodes_agrees_with_the_table():
         if (desired := DESIRED[case[4]]) is not None:
             row = row_of(node, desired, NOW)
             assert is_steady(node, desired) == (row.name == "ready")
-            assert reconcile_node(node, desired, NOW) == row.decide(node, desired, NOW)
+
+
+@pytest.mark.parametrize("missing", [None, Missing("not listed", T0)])
+def test_the_shortcut_for_nodes_without_trouble_agrees_with_the_table(missing):
+    for case, plain in cases().items():
+        node = replace(plain, missing=missing)
+        for desired in (DESIRED[case[4]], node.record.desired):
+            by_table = row_of(node, desired, NOW).decide(node, desired, NOW)
+            assert reconcile_node(node, desired, NOW) == by_table
 
 
 @pytest.mark.parametrize("wanted", DESIRED)

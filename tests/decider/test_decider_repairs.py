@@ -5,6 +5,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler import messages as m
 from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider.invariants.limits import check_limits
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from tests.decider import decider_words as w
 from tests.decider.decider_words import answered, at, but, deleting, destroyed, dispatched, lost
 from tests.decider.incremental_life import Life, many, named, told
@@ -121,3 +123,15 @@ def test_the_operation_of_a_node_that_waits_for_its_repair_still_times_out():
 
     assert plan.held_back == ("g-1",)
     assert plan.requeue_at == at(120)
+
+
+@pytest.mark.parametrize(("ids_left", "cleaned"), [(1, []), (0, ["g-1", "g-2"])])
+def test_no_cleanup_waits_for_a_repair_that_gets_no_attempt_id(ids_left, cleaned):
+    nodes = named(GONE, 0), named(LOST, 1), named(LOST, 2)
+
+    life = Life(*nodes, next_attempt=ATTEMPT_ID_MAX - ids_left)
+
+    plan = life.plan(1)
+
+    assert begun(plan) == cleaned
+    check_limits(life.state, life.desired, plan)

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.decider import IncrementalReconciler, incremental
-from cluster_reconciler.decider.places import occupied_gate, places_of
+from cluster_reconciler.decider.places import occupied_gates, places_of
 
 Put = Callable[[object, str, object], None]
 """Replaces an attribute: `setattr` for good, pytest's for one test."""
@@ -40,7 +40,7 @@ def not_told(put, of):
     """The reconciler is not told of the changes for which `of(old, new)` is true."""
     before = Driver._put
 
-    def deaf(self, node_id, node, *, allocated=False):
+    def deaf(self, node_id, node, allocated=False):
         touch = self.planning.touch
         if of(self.state.nodes.get(node_id), node):
             self.planning.touch = lambda _node_id: None
@@ -94,7 +94,7 @@ def _(put):
     before = IncrementalReconciler._count
 
     def hoarding(self, node_id, node):
-        if node is None or occupied_gate(node) is not None:
+        if node is None or occupied_gates(node):
             before(self, node_id, node)
 
     put(IncrementalReconciler, "_count", hoarding)
@@ -137,9 +137,9 @@ def _(put):
 def _(put):
     known = {}
 
-    def remembered(gate, shape):
+    def remembered(gate, shape, next_attempt):
         if shape.generation == 1:
             known.clear()
-        return known.setdefault(gate, places_of(gate, shape))
+        return known.setdefault(gate, places_of(gate, shape, next_attempt))
 
     put(incremental, "places_of", remembered)

@@ -144,7 +144,7 @@ FAULTS = {
     ),
     "all lost nodes are repaired at once": (
         "decider.reconcile:places_of decider.incremental:places_of",
-        lambda right, gate, shape: right(gate, shape) if gate[1] is not None else 1_000,
+        lambda right, gate, *more: right(gate, *more) if gate[1] is not None else 1_000,
     ),
     "news queues no pass": (f"{_DRIVER}._fold", _queue_no_pass),
     "an insert queues no pass": (f"{_DRIVER}._apply", _insert_without_pass),

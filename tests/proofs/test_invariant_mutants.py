@@ -90,7 +90,7 @@ def seen():
 
 
 _DECIDE = "    decisions = _decisions(observed, expanded, now)\n"
-_APPLY = "self._put(node_id, node, allocated=isinstance(action, ALLOCATED))\n"
+_APPLY = "self._put(node_id, node, type(action) in ALLOCATED)\n"
 
 FAULTS = {
     "1 the decider notes its passes in the limits that it was given": (
@@ -103,7 +103,7 @@ FAULTS = {
     ),
     "2 the decider looks only at what has changed since it was asked before": (
         reconcile_node,
-        "    return row_of(node, desired, now).decide(node, desired, now)\n",
+        "    record = node.record\n",
         """    memory, decision = reconcile_node.__dict__, row_of(node, desired, now)
     decision = decision.decide(node, desired, now)
     seen, at = memory.setdefault(node.record.logical_node_id, (node, now))
@@ -150,7 +150,8 @@ FAULTS = {
     "7 an effect is submitted before its operation is recorded": (
         Driver._apply,
         _APPLY,
-        "if isinstance(action, Dispatch):\n        self._submit(action.effect)\n    " + _APPLY,
+        "if isinstance(action, Dispatch):\n        self._guard.dispatch(self.state, action.effect)\n    "
+        + _APPLY,
         state.check_dispatch,
     ),
     "8 nobody asks of which attempt the news is": (

@@ -9,7 +9,6 @@ import sys
 
 from loguru import logger
 
-from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.driver.planning import Planning
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
@@ -27,7 +26,7 @@ class Unwatched(SteppingWorld):
         retry = RetryPolicy(jitter=0.0)
         super().__init__(wanted, retry=retry, safety_tick=30.0, first_attempt=first_attempt)
         driver = self.cluster._driver
-        driver._guard = InvariantGuard(on=False)
+        driver._guard = None
         driver.planning = Planning(driver._differs)
 
     def deliver(self, message):

@@ -14,7 +14,6 @@ from itertools import pairwise
 
 import pytest
 
-from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
@@ -34,7 +33,7 @@ class Throttled(SteppingWorld):
 
     def __init__(self, retry, retry_after):
         super().__init__(shape(group(count=NODES)), retry=retry)
-        self.cluster._driver._guard = InvariantGuard(on=False)
+        self.cluster._driver._guard = None
         self.begun = self.now
         self.provider.creates_per_second = PER_SECOND
         self.provider.throttle_retry_after = retry_after

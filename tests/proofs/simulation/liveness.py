@@ -62,8 +62,6 @@ def show(world):
         claim, reached = _claim(world)
     made = world.cluster.state.next_attempt_id - attempts
     assert made <= ATTEMPTS_A_SLOT * len(slots), f"{made} attempts for {len(slots)} slots"
-    if claim == NO_IDS and any(n.under_repair for n in world.cluster.state.nodes.values()):
-        return Found(claim)  # No attempt id is left for a repair: lost nodes wait for their turn.
     _state_is_true(world)
     if _places(world) is None:
         stays_silent(world, DAY, world.life.safety_tick)
@@ -135,12 +133,9 @@ def _claim(world):
 def _all_ids_used(world):
     desired, nodes = world.wanted.nodes, world.cluster.state.nodes
     may_ask = _places(world) is not None
-    # A repair that gets no attempt id never ends, so the lost nodes behind it wait for ever.
-    stuck = {node.record.group_id for node in nodes.values() if node.under_repair}
     return set(nodes) <= set(desired) and all(
         (node.record.ready and node.record.desired == desired[node_id] and node.pending is None)
         or node.record.stage is NodeStage.DESTROYED
-        or (node.record.stage is NodeStage.FAILED and node.record.group_id in stuck)
         or (may_ask and node.intent is NodeIntent.ACTIVE and node.record.lease is None)
         for node_id, node in nodes.items()
     )

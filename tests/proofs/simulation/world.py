@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from datetime import timedelta
 from functools import partial
 
-from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.system.clock import END_OF_TIME
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.provider import ProviderError
@@ -71,7 +70,7 @@ class SimulatedWorld(SteppingWorld):
             first_attempt=life.first_attempt,
         )
         if plans_alone:
-            self.cluster._driver._guard = InvariantGuard(on=False)
+            self.cluster._driver._guard = None
         self.swarm = Swarm(self, life.grace)
         self.checks = []
         """The runtime's own check of each provider's listings."""
