@@ -4,23 +4,24 @@ A callback may come late, or just after its key was cancelled.  So it only tells
 something may be due, and the actor checks that in its own state.
 """
 
-import heapq
 import threading
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from operator import attrgetter
 from typing import Protocol
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.system.clock import Clock
+from cluster_reconciler.actors.system.clock import END_OF_TIME, Clock
 from cluster_reconciler.actors.system.log import traceback_text
 from cluster_reconciler.executors.log import logger
 
 LONGEST_WAIT = timedelta(hours=1)
 """The thread waits no longer than this at once: platforms limit the length of a wait."""
 
-STALE_ENTRIES_MIN = 64
-"""With fewer replaced or cancelled entries than this, the heap is not pruned."""
+FIRST_WAIT = timedelta(seconds=1)
+"""The longest wait after a callback.  Most callbacks lead to a new timer, and the thread need not
+be woken for one that is further away than this."""
 
 
 class Timers(Protocol):
@@ -41,55 +42,33 @@ class _Entry(Struct, frozen=True):
     callback: Callable[[], None]
 
 
+_TURN = attrgetter("at", "order")
+
+
 class _Schedule:
-    """The timers, sorted by time.  Not safe for threads."""
+    """The timers.  They are not kept sorted: a cluster has a handful, and sets them far more often
+    than one is due.  Not safe for threads."""
 
     def __init__(self) -> None:
         self.current: dict[str, _Entry] = {}
-        """The live entry of each key."""
-        self.heap: list[tuple[datetime, int, _Entry]] = []
-        """All live entries, and replaced or cancelled ones that are not pruned yet."""
         self.next_order = 0
 
     def put(self, key: str, at: datetime, callback: Callable[[], None]) -> None:
         if at.tzinfo is None:
             raise ValueError(f"timer {key!r} needs an aware time, found the naive {at}")
-        entry = _Entry(at, self.next_order, key, callback)
+        self.current[key] = _Entry(at, self.next_order, key, callback)
         self.next_order += 1
-        self.current[key] = entry
-        heapq.heappush(self.heap, (at, entry.order, entry))
-        self._prune()
 
     def drop(self, key: str) -> None:
-        if self.current.pop(key, None) is not None:
-            self._prune()
+        self.current.pop(key, None)
 
-    def first(self) -> _Entry | None:
-        """The live entry that is due next."""
-        while self.heap:
-            entry = self.heap[0][2]
-            if self.current.get(entry.key) is entry:
-                return entry
-            heapq.heappop(self.heap)
-        return None
+    def next_due(self) -> datetime | None:
+        return min([entry.at for entry in self.current.values()], default=None)
 
     def take_due(self, now: datetime, before_order: int) -> _Entry | None:
         """Remove and return the next due entry whose order is below `before_order`."""
-        entry = self.first()
-        if entry is None or entry.at > now:
-            return None
-        if entry.order >= before_order:
-            due = [e for e in self.current.values() if e.at <= now and e.order < before_order]
-            if not due:
-                return None
-            entry = min(due, key=lambda e: (e.at, e.order))
-        del self.current[entry.key]
-        return entry
-
-    def _prune(self) -> None:
-        if len(self.heap) > 2 * len(self.current) + STALE_ENTRIES_MIN:
-            self.heap = [(e.at, e.order, e) for e in self.current.values()]
-            heapq.heapify(self.heap)
+        due = [e for e in self.current.values() if e.at <= now and e.order < before_order]
+        return self.current.pop(min(due, key=_TURN).key) if due else None
 
 
 def _call(entry: _Entry) -> None:
@@ -106,13 +85,16 @@ class ThreadTimers:
         self._clock = clock
         self._name = name
         self._schedule = _Schedule()
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._sleeps_until: datetime | None = None
+        """When the thread looks at the timers by itself; None: it is about to."""
         self._thread: threading.Thread | None = None
         self._closed = False
 
     def schedule(self, key: str, at: datetime, callback: Callable[[], None]) -> None:
         """See `Timers`.  Does nothing after `close`."""
-        with self._changed:
+        with self._lock:
             if self._closed:
                 logger.debug("timer {!r} is ignored: {} are closed", key, self._name)
                 return
@@ -120,18 +102,18 @@ class ThreadTimers:
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
                 self._thread.start()
-            first = self._schedule.first()
-            if first is not None and first.key == key:  # Otherwise the thread wakes early enough.
+            if self._sleeps_until is not None and at < self._sleeps_until:
+                self._sleeps_until = None
                 self._changed.notify()
 
     def cancel(self, key: str) -> None:
         """See `Timers`.  Does not wait for a callback that is running."""
-        with self._changed:
+        with self._lock:
             self._schedule.drop(key)
 
     def close(self, timeout: timedelta) -> bool:
         """Cancel all timers and end the thread; False: a callback still runs after `timeout`."""
-        with self._changed:
+        with self._lock:
             self._closed = True
             self._schedule = _Schedule()
             self._changed.notify_all()
@@ -143,7 +125,7 @@ class ThreadTimers:
 
     def _run(self) -> None:
         while True:
-            with self._changed:
+            with self._lock:
                 entry = self._next_due()
             if entry is None:
                 return
@@ -154,14 +136,16 @@ class ThreadTimers:
 
     def _next_due(self) -> _Entry | None:
         """Wait for the next due entry; None: closed.  Call it with the lock held."""
+        longest = FIRST_WAIT
         while not self._closed:
             now = self._clock.now()
             entry = self._schedule.take_due(now, self._schedule.next_order)
             if entry is not None:
                 return entry
-            first = self._schedule.first()
-            wait = LONGEST_WAIT if first is None else min(first.at - now, LONGEST_WAIT)
-            self._changed.wait(None if first is None else wait.total_seconds())
+            wait = min((self._schedule.next_due() or END_OF_TIME) - now, longest)
+            self._sleeps_until = now + wait
+            self._changed.wait((wait or longest).total_seconds())  # 0: the clock is at its end.
+            self._sleeps_until, longest = None, LONGEST_WAIT
         return None
 
 
@@ -182,8 +166,7 @@ class ManualTimers:
 
     def next_due(self) -> datetime | None:
         """When the next timer is due; None: there is none."""
-        first = self._schedule.first()
-        return None if first is None else first.at
+        return self._schedule.next_due()
 
     def fire_due(self) -> int:
         """Call back all timers that are due, in order, and return how many.

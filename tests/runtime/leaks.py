@@ -95,7 +95,7 @@ class FailingForLong:
             "threads": threading.active_count(),
             "files": len(os.listdir("/proc/self/fd")),
             "children": len(children.split()),
-            "timers": len(self._timers._schedule.heap),
+            "timers": len(self._timers._schedule.current),
             "blocks": sys.getallocatedblocks(),
             "rss_kib": int(pages) * 4,
         }

@@ -6,7 +6,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from cluster_reconciler.actors.system.clock import END_OF_TIME, ManualClock, SystemClock
-from cluster_reconciler.actors.system.timers import STALE_ENTRIES_MIN, ManualTimers, ThreadTimers
+from cluster_reconciler.actors.system.timers import ManualTimers, ThreadTimers
+from tests.process.process_kit import wait_until
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
@@ -86,7 +87,7 @@ def test_a_callback_that_raises_does_not_stop_the_others(timers):
 def test_a_key_that_is_replaced_very_often_does_not_fill_the_memory(timers):
     for number in range(20_000):
         timers.schedule("key", START + number * SECOND, nothing)
-    assert len(timers._schedule.heap) <= STALE_ENTRIES_MIN + 2
+    assert len(timers._schedule.current) == 1
     assert timers.next_due() == START + 19_999 * SECOND
 
 
@@ -110,6 +111,21 @@ def test_the_thread_goes_on_after_callbacks_that_raise_and_calls_earlier_timers_
     again = threading.Event()  # The thread now waits for a day.
     threaded.schedule("sooner", soon(), again.set)
     assert again.wait(PATIENCE_S)
+
+
+def test_the_thread_is_woken_only_for_a_timer_that_it_would_miss(threaded, monkeypatch):
+    tomorrow, done, woken = datetime.now(UTC) + timedelta(days=1), threading.Event(), []
+    monkeypatch.setattr("cluster_reconciler.actors.system.timers.FIRST_WAIT", timedelta(hours=1))
+    threaded.schedule("key", tomorrow, nothing)
+    wait_until(lambda: threaded._sleeps_until, "the thread sleeps")
+    notify = threaded._changed.notify
+    monkeypatch.setattr(threaded._changed, "notify", lambda *n: woken.append(notify(*n)))
+
+    threaded.cancel("key")
+    threaded.schedule("key", tomorrow + SECOND, nothing)
+    assert not woken
+    threaded.schedule("key", soon(), done.set)
+    assert done.wait(PATIENCE_S)
 
 
 def test_closing_waits_no_longer_than_it_may_and_later_timers_are_ignored():
