@@ -28,6 +28,8 @@ class DriverActor(ContainedActor):
         self._driver = driver
         self._host = host
         self._handled = handled
+        self.note: Callable[[ClusterEvent], None] = self.ring.add
+        """Remember an event behind the message that caused it."""
         self.broken: InvariantBroken | None = None
         """The latest invariant that was broken, if invariants are checked."""
         self.raised: str | None = None
@@ -36,8 +38,8 @@ class DriverActor(ContainedActor):
     def on_receive(self, message: object) -> None:
         """Handle one message, carry out what the driver returns, then call `handled`."""
         self.raised = None
-        assert self.record is not None, "a message without a record"
-        now = self.record.at  # The trace has it too, so that a replay comes to the same state.
+        assert self.delivery is not None, "a message that was not delivered"
+        now = self.delivery.at  # The trace has it too, so that a replay comes to the same state.
         try:
             carry_out(self._driver.handle(message, now), self._driver, now, self._host)
         except BaseException as error:
@@ -51,10 +53,6 @@ class DriverActor(ContainedActor):
         """Keep a broken invariant for tests."""
         if isinstance(error, InvariantBroken):
             self.broken = error
-
-    def note(self, event: ClusterEvent) -> None:
-        """Remember an event together with the message that caused it."""
-        self.ring.note(event.text, event.node, event.attempt)
 
     def story(self, node: LogicalNodeId) -> list[str]:
         """The messages and events of one node, oldest first."""

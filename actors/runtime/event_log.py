@@ -18,7 +18,8 @@ from cluster_reconciler.actors.system.log import RepeatedFailureFilter
 from cluster_reconciler.messages import LogicalNodeId
 
 FAILURES = frozenset({EventKind.FAILED, EventKind.RETRY, EventKind.WARNING})
-COUNTED = FAILURES | {EventKind.READY, EventKind.REAPED}
+_READY, _REAPED = EventKind.READY, EventKind.REAPED
+COUNTED = FAILURES | {_READY, _REAPED}
 """They decide how a later failure is written, so they count even if the log doesn't show them."""
 _TURNS = frozenset({EventKind.CONVERGED, EventKind.DIVERGED})
 """With nodes that crash after each join, a cluster alternates between the two."""
@@ -71,7 +72,7 @@ class LogFolding:
             folded = event.kind in FAILURES or event.kind in _TURNS
             return self._failure(event, _turn_or_key(event)) if folded else event.text
         seen = self._seen(event.node, event.at)
-        if event.kind is EventKind.READY:
+        if event.kind is _READY:
             seen.ready_since = event.at
         if event.kind in FAILURES:
             seen.ready_since = None
@@ -80,7 +81,7 @@ class LogFolding:
                 key = (event.node, event.kind, None)
             seen.failures.add(key)
             return self._failure(event, key)
-        if event.kind is EventKind.REAPED:
+        if event.kind is _REAPED:
             self._forget(event.node)
             return event.text
         step = (event.kind, _without_numbers(event.text))

@@ -135,7 +135,8 @@ class RuntimeHost:
         if self._actor is not None:
             self._actor.note(event)
         self._subscriptions.publish(event)
-        self._log(event)
+        if logger.wants("WARNING"):  # No event has a higher level.
+            self._log(event)
 
     def pass_done(self, generation: int, converged: bool) -> None:
         """Wake the threads that wait for convergence."""
@@ -162,7 +163,8 @@ class RuntimeHost:
             if self._recording is not None:
                 self._recording.submitted(effect, error=error)
             raise
-        self._sent[effect.operation.attempt] = effect.operation, self._clock.now()
+        operation = effect.operation
+        self._sent[operation.attempt] = operation, self._clock.now()
         if self._recording is not None:
             self._recording.submitted(effect)
 
@@ -206,7 +208,8 @@ class RuntimeHost:
 
     def handled(self, message: object) -> None:
         """Called after each message: write its line of the trace."""
-        recording, driver, actor = self._recording, self._driver, self._actor
-        if recording is None or driver is None or actor is None or actor.record is None:
+        if self._recording is None:
             return
-        recording.handled(actor.record, message, driver, actor.raised)
+        driver, actor = self._driver, self._actor
+        if driver is not None and actor is not None and actor.record is not None:
+            self._recording.handled(actor.record, message, driver, actor.raised)

@@ -55,8 +55,10 @@ class ProviderFaults:
             if node is None:
                 with self._lock:
                     self._dropped.pop(node_id, None)
-            elif node.record.lease is not None:
-                self.named(node.record.desired.provider, [node.record.lease.provider])
+                continue
+            lease, kind = node.record.lease, node.record.desired.provider
+            if lease is not None and lease.provider != kind:
+                self.named(kind, [lease.provider])
 
     def named(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
         """Check the provider names in the leases that the provider `kind` has given."""

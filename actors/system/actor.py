@@ -10,48 +10,51 @@ died while starting still gets messages, and messages that are told after a stop
 - A message that will not be handled is logged and counted.  Its sender sees no error.
 - With and without a thread, `_handle_envelope` handles each message.
 
-Actors are registered in their own `ActorSystem` and not in pykka's global registry.
+Actors are registered in their own `ActorSystem` and not in pykka's global registry.  Their
+envelopes are not pykka's either, so use `tell` and `ask` of the actor, not of its `actor_ref`.
 """
 
 import queue
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import pykka
-from pykka._actor import ActorInbox
-from pykka._envelope import Envelope
-from pykka.messages import _ActorStop
+from msgspec import Struct
 
 from cluster_reconciler.actors.system.describe import described
 from cluster_reconciler.actors.system.log import log_message, traceback_text
-from cluster_reconciler.actors.system.mailbox import MailboxRecord, Ring, correlate
+from cluster_reconciler.actors.system.mailbox import Delivery, MailboxRecord, Ring, correlate
 from cluster_reconciler.actors.system.system import ActorStartFailed, ActorSystem
 from cluster_reconciler.executors.log import logger
 
-__all__ = ["HIGH_WATER", "ActorStartFailed", "ActorSystem", "ContainedActor", "StampedEnvelope"]
+__all__ = ["HIGH_WATER", "ActorStartFailed", "ActorSystem", "ContainedActor"]
 
 HIGH_WATER = 1_000
 """How many waiting messages cause a warning.  The next one comes at twice as many."""
 
 START_TIMEOUT = timedelta(seconds=10)
 
-_current = threading.local()
-"""`name`: the actor whose message this thread is handling."""
+_STOP = object()
+"""The message that ends an actor."""
 
 
-class StampedEnvelope(Envelope[object]):
+class _Current(threading.local):
+    name = ""
+    """The actor whose message this thread is handling."""
+
+
+_current = _Current()
+
+
+class _Envelope(Struct, frozen=True):
     """A message, the actor that told it, and when."""
 
-    __slots__ = ("sender", "told_at")
-
-    def __init__(
-        self, message: object, reply_to: pykka.Future[Any] | None, sender: str, told_at: float
-    ) -> None:
-        super().__init__(message, reply_to)
-        self.sender = sender
-        self.told_at = told_at
+    message: object
+    reply_to: pykka.Future[Any] | None
+    sender: str
+    told_at: float
 
 
 class ContainedActor(pykka.ThreadingActor):
@@ -75,8 +78,9 @@ class ContainedActor(pykka.ThreadingActor):
         self.name = name
         self.system = system
         self.ring = ring if ring is not None else Ring()
-        self.record: MailboxRecord | None = None
-        """The record of the message that is being handled, or was handled last."""
+        self._inbox = cast("queue.SimpleQueue[_Envelope]", self.actor_inbox)
+        self.delivery: Delivery | None = None
+        """The message that is being handled, or was handled last."""
         self.contained = 0
         """How many messages failed so far."""
         self._high_water = max(1, high_water)
@@ -94,16 +98,21 @@ class ContainedActor(pykka.ThreadingActor):
         system.add(self)
 
     @staticmethod
-    def _create_actor_inbox() -> ActorInbox:
-        inbox: queue.SimpleQueue[Envelope[Any]] = queue.SimpleQueue()
-        return inbox
+    def _create_actor_inbox() -> queue.SimpleQueue[Any]:
+        """Called by pykka.  Its own queue would do as well, but is slower."""
+        return queue.SimpleQueue()
 
     # Callable from any thread.
 
     @property
     def depth(self) -> int:
         """How many messages wait."""
-        return self.actor_inbox.qsize()  # type: ignore[attr-defined,no-any-return]  # ours
+        return self._inbox.qsize()
+
+    @property
+    def record(self) -> MailboxRecord | None:
+        """The record of `delivery`."""
+        return None if self.delivery is None else self.delivery.record()
 
     @property
     def death(self) -> str | None:
@@ -122,14 +131,14 @@ class ContainedActor(pykka.ThreadingActor):
         """Put the message into the mailbox and return a future of the reply.  Not for use in an
         actor, which could deadlock.  `future.get(timeout)` raises what the handling raised, or
         `pykka.ActorDeadError` if the actor ends first."""
-        future: pykka.Future[Any] = self._create_future()
+        future: pykka.Future[Any] = pykka.ThreadingFuture()
         self._put(message, future)
         return future
 
     def stop(self) -> None:
         """Let the actor end after the messages that were told before; returns at once."""
         if self.is_alive():
-            self._put(_ActorStop(), None)
+            self._put(_STOP, None)
 
     def watch(self, died: Callable[[str], None]) -> None:
         """Call `died(reason)` if the actor ends in any way but by `stop`, or has already.  It is
@@ -151,7 +160,7 @@ class ContainedActor(pykka.ThreadingActor):
         """
         self.launch()
         if not self._started.wait(max(0.0, timeout.total_seconds())):
-            self._put(_ActorStop(), None)
+            self._put(_STOP, None)
             raise ActorStartFailed(
                 f"actor {self.name}: on_start has not returned within {timeout.total_seconds()} s; "
                 "it will end when it does"
@@ -198,12 +207,12 @@ class ContainedActor(pykka.ThreadingActor):
         Only for an actor without a thread."""
         assert self._thread is None, f"actor {self.name} has a thread of its own"
         self._ensure_set_up()
-        if self.ended.is_set() or self.actor_inbox.empty():
+        if self.ended.is_set() or self._inbox.empty():
             return False
-        before = getattr(_current, "name", "")
+        before = _current.name
         _current.name = self.name
         try:
-            self._handle_envelope(self.actor_inbox.get())
+            self._handle_envelope(self._inbox.get())
         finally:
             _current.name = before
             if self.actor_stopped.is_set():
@@ -218,10 +227,9 @@ class ContainedActor(pykka.ThreadingActor):
     # Only for the actor's own thread, except for `_put`.
 
     def _put(self, message: object, reply_to: pykka.Future[Any] | None) -> None:
-        sender = getattr(_current, "name", "")
-        inbox = self.actor_inbox
-        inbox.put(StampedEnvelope(message, reply_to, sender, self.system.ticks()))
-        depth = inbox.qsize()  # type: ignore[attr-defined]  # ours
+        inbox = self._inbox
+        inbox.put(_Envelope(message, reply_to, _current.name, self.system.ticks()))
+        depth = inbox.qsize()
         if depth >= self._warn_at:
             self._warn_of_depth(depth)
         # Checked after the put: either this thread or the one that ends the actor sees the message.
@@ -252,7 +260,7 @@ class ContainedActor(pykka.ThreadingActor):
     def _actor_loop(self) -> None:
         _current.name = self.name
         self._ensure_set_up()
-        stopped, inbox = self.actor_stopped, self.actor_inbox
+        stopped, inbox = self.actor_stopped, self._inbox
         try:
             while not stopped.is_set():
                 self._handle_envelope(inbox.get())
@@ -261,15 +269,13 @@ class ContainedActor(pykka.ThreadingActor):
         finally:
             self._end(self._death)
 
-    def _handle_envelope(self, envelope: Envelope[Any]) -> None:
+    def _handle_envelope(self, envelope: _Envelope) -> None:
         message, reply_to = envelope.message, envelope.reply_to
-        if isinstance(message, _ActorStop):
+        if message is _STOP:
             self._stop()
-            if reply_to is not None:
-                reply_to.set(None)
             return
         try:
-            self._book(envelope, message)
+            self._book(envelope)
             response = self.on_receive(message)
         except Exception as error:  # noqa: BLE001  the actor must go on
             if reply_to is not None:
@@ -291,22 +297,17 @@ class ContainedActor(pykka.ThreadingActor):
             if reply_to is not None:
                 reply_to.set(response)
 
-    def _book(self, envelope: Envelope[Any], message: object) -> None:
-        system = self.system
-        depth = self.depth
+    def _book(self, envelope: _Envelope) -> None:
+        system, depth = self.system, self._inbox.qsize()
         if depth * 2 < self._high_water:
             self._warn_at = self._high_water
-        latency, sender = 0.0, ""
-        if isinstance(envelope, StampedEnvelope):
-            latency, sender = system.ticks() - envelope.told_at, envelope.sender
-        node, attempt, operation = correlate(message)
-        record = MailboxRecord(
-            system.next_sequence(), system.clock.now(), self.name, type(message).__name__, sender,
-            node, attempt, operation, depth, latency,
+        self.delivery = delivery = Delivery(
+            envelope.message, system.next_sequence(), system.clock.now(), self.name,
+            envelope.sender, depth, system.ticks() - envelope.told_at,
         )  # fmt: skip
-        self.record = record
-        self.ring.add(record, message)
-        log_message(record)
+        self.ring.add(delivery)
+        if logger.wants("TRACE"):
+            log_message(delivery.record())
 
     def _contain(self, message: object, error: Exception) -> None:
         self.contained += 1
@@ -352,11 +353,11 @@ class ContainedActor(pykka.ThreadingActor):
     def _report_leftovers(self) -> None:
         while True:
             try:
-                envelope: Envelope[Any] = self.actor_inbox.get_nowait()  # type: ignore[attr-defined]
+                envelope = self._inbox.get_nowait()
             except queue.Empty:
                 return
             message, reply_to = envelope.message, envelope.reply_to
-            if not isinstance(message, _ActorStop):
+            if message is not _STOP:
                 self.system.report_undelivered(self.name, type(message).__name__)
             if reply_to is not None:
                 reason = self._death or "it was stopped"

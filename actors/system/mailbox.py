@@ -1,16 +1,16 @@
 """The latest messages of each actor, in a ring of limited size, for its story.
 
-Adding one costs about a microsecond, because it is formatted only when it is read.  `describe`
-picks what is shown, so that a story contains no secrets.
+Messages and notes are kept as they come.  What they are about, and their words, are worked out when
+somebody reads.  `describe` picks what is shown, so that a story contains no secrets.
 """
 
-import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.system.describe import described, one_line
 from cluster_reconciler.messages import (
@@ -37,7 +37,7 @@ class Correlation(NamedTuple):
 
 
 class MailboxRecord(Struct, frozen=True, gc=False):
-    """One handled message."""
+    """One handled message without its content, which may be secret."""
 
     sequence: int
     """Grows with each message that any actor of the system begins to handle."""
@@ -53,6 +53,45 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     """How many messages were waiting behind it."""
     latency: float
     """Seconds from telling to handling; 0.0: not known."""
+
+
+class Delivery(Struct, frozen=True):
+    """One handled message, with those fields of its record that can't be worked out later."""
+
+    message: object
+    sequence: int
+    at: datetime
+    actor: str
+    sender: str = ""
+    depth: int = 0
+    latency: float = 0.0
+
+    def record(self) -> MailboxRecord:
+        """What a log may show of it."""
+        return MailboxRecord(
+            self.sequence, self.at, self.actor, type(self.message).__name__, self.sender,
+            *correlate(self.message), self.depth, self.latency,
+        )  # fmt: skip
+
+
+class Event(Protocol):
+    """Something that happened, such as a `ClusterEvent`.  A story shows it as a note."""
+
+    @property
+    def at(self) -> datetime:
+        """When it happened."""
+
+    @property
+    def node(self) -> LogicalNodeId | None:
+        """In whose story it is."""
+
+    @property
+    def attempt(self) -> NodeAttemptId | None:
+        """Which attempt of the node it is about."""
+
+    @property
+    def text(self) -> str:
+        """What happened."""
 
 
 def _of_nothing(_message: object) -> Correlation:
@@ -115,7 +154,7 @@ class RingEntry(Struct, frozen=True):
     """A handled message, or a note about one."""
 
     at: datetime | None
-    """None: a note from before the first message."""
+    """None: a note from before the oldest message that is kept."""
     sequence: int
     """The message's.  A note has that of the message before it, or 0."""
     node: LogicalNodeId | None
@@ -148,31 +187,18 @@ def _about(node: LogicalNodeId | None, attempt: NodeAttemptId | None) -> str:
 
 
 class Ring:
-    """The latest entries of one actor.  Safe for threads."""
+    """The latest entries of one actor.  Safe for threads without a lock: to append to a deque is
+    one step, and so is to copy it."""
 
     def __init__(self, capacity: int = RING_CAPACITY) -> None:
         if capacity < 1:
             raise ValueError(f"a ring needs a capacity of at least 1, found {capacity}")
-        self._entries: deque[tuple[MailboxRecord, object] | RingEntry] = deque(maxlen=capacity)
-        """A pair for each message, which is cheaper to make than a `RingEntry`; notes as such."""
-        self._lock = threading.Lock()
-        self._added = 0
-        self._latest: MailboxRecord | None = None
+        self._entries: deque[Delivery | Event | RingEntry] = deque(maxlen=capacity)
+        self.add: Callable[[Delivery | Event], None] = self._entries.append
+        """Add a message or an event; a full ring drops its oldest entry."""
 
     def __len__(self) -> int:
         return len(self._entries)
-
-    @property
-    def dropped(self) -> int:
-        """How many old entries were removed to make room."""
-        return self._added - len(self._entries)
-
-    def add(self, record: MailboxRecord, message: object) -> None:
-        """Add a message; a full ring drops its oldest entry."""
-        with self._lock:
-            self._latest = record
-            self._entries.append((record, message))
-            self._added += 1
 
     def note(
         self,
@@ -184,13 +210,7 @@ class Ring:
     ) -> None:
         """Add a short text after the latest message, such as why it was refused.  The time is that
         message's, unless it is given.  Without `node`, the note is in no node's story."""
-        with self._lock:
-            beside = self._latest
-            if beside is not None:
-                at = at or beside.at
-            sequence = 0 if beside is None else beside.sequence
-            self._entries.append(RingEntry(at, sequence, node, attempt, operation, None, text))
-            self._added += 1
+        self._entries.append(RingEntry(at, 0, node, attempt, operation, None, text))
 
     def entries(
         self,
@@ -199,12 +219,9 @@ class Ring:
         operation: OperationId | None = None,
     ) -> tuple[RingEntry, ...]:
         """The entries that match all given arguments, oldest first."""
-        with self._lock:
-            kept = tuple(self._entries)
-        entries = (e if isinstance(e, RingEntry) else _entry_of(*e) for e in kept)
         return tuple(
             entry
-            for entry in entries
+            for entry in self._read()
             if (node is None or entry.node == node)
             and (attempt is None or entry.attempt == attempt)
             and (operation is None or entry.operation == operation)
@@ -218,3 +235,14 @@ class Ring:
     ) -> tuple[str, ...]:
         """The same entries as lines of text."""
         return tuple(str(entry) for entry in self.entries(node, attempt, operation))
+
+    def _read(self) -> Iterator[RingEntry]:
+        at, sequence = None, 0
+        for kept in self._entries.copy():
+            if isinstance(kept, Delivery):
+                at, sequence = kept.at, kept.sequence
+                yield _entry_of(kept.record(), kept.message)
+            elif isinstance(kept, RingEntry):
+                yield replace(kept, at=kept.at or at, sequence=sequence)
+            else:
+                yield RingEntry(kept.at, sequence, kept.node, kept.attempt, None, None, kept.text)

@@ -43,16 +43,13 @@ class ActorSystem:
         """A clock in seconds, only for latencies."""
         self.undelivered = 0
         """How many messages were not handled because their actor had ended."""
-        self._sequence = count(1)
+        self.next_sequence: Callable[[], int] = count(1).__next__
+        """The number of the next message that any actor handles."""
         self._actors: dict[str, SystemActor] = {}
         """The live actors by name, oldest first."""
         self._stopping = False
         self._lock = threading.Lock()
         self._log = FoldedLog(clock)
-
-    def next_sequence(self) -> int:
-        """The number of the next message that any actor handles."""
-        return next(self._sequence)
 
     def add(self, actor: SystemActor) -> None:
         """Register an actor.

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler.actors.system import actor
 from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, brief, op, shape
-from cluster_reconciler.messages import CreateLease, SafetyTick
+from cluster_reconciler.messages import CreateLease, RunPass, SafetyTick
 
 TICK = timedelta(seconds=30)
 
@@ -16,14 +16,15 @@ TICK = timedelta(seconds=30)
 def broken_booking(monkeypatch):
     """A defect where the driver's first pass is booked: the message is contained before it is
     handled, and so it is lost."""
-    lost = []
+    lost, deliver = [], actor.Delivery
 
-    def log_message(record):
-        if record.message_type == "RunPass" and not lost:
-            lost.append(record)
+    def delivery(message, *rest):
+        if type(message) is RunPass and not lost:
+            lost.append(message)
             raise OSError("a defect")
+        return deliver(message, *rest)
 
-    monkeypatch.setattr(actor, "log_message", log_message)
+    monkeypatch.setattr(actor, "Delivery", delivery)
 
 
 @pytest.mark.usefixtures("broken_booking")

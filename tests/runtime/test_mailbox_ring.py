@@ -6,8 +6,9 @@ import pytest
 from msgspec import Struct
 
 import cluster_reconciler.messages as m
+from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.system.describe import describe, one_line
-from cluster_reconciler.actors.system.mailbox import Correlation, MailboxRecord, Ring, correlate
+from cluster_reconciler.actors.system.mailbox import Correlation, Delivery, Ring, correlate
 
 NOW = datetime(2026, 1, 1, 12, 30, 1, 234_000, tzinfo=UTC)
 NODE, ATTEMPT, SESSION = "worker-0", 3, 5
@@ -37,9 +38,7 @@ def failed(reason="no", **options):
 
 
 def add(ring, message, sequence=1):
-    name = type(message).__name__
-    about = correlate(message)
-    ring.add(MailboxRecord(sequence, NOW, "driver", name, "", *about, 0, 0.0), message)
+    ring.add(Delivery(message, sequence, NOW, "driver"))
 
 
 @pytest.mark.parametrize(
@@ -80,12 +79,20 @@ def test_the_story_of_a_node_has_its_messages_and_notes_each_on_one_line():
     assert ring.story(NODE, 4) == ()
 
 
-def test_a_full_ring_drops_its_oldest_entries_and_counts_them():
+def test_an_event_is_a_note_with_its_own_time():
+    ring = Ring()
+    add(ring, m.Trigger(), 7)
+    ring.add(ClusterEvent(NOW + timedelta(seconds=1), EventKind.WARNING, NODE, ATTEMPT, "odd"))
+    [entry] = ring.entries(NODE, ATTEMPT)
+    assert (entry.sequence, str(entry)) == (7, "12:30:02.234     odd")
+
+
+def test_a_full_ring_drops_its_oldest_entries():
     ring = Ring(3)
     for number in range(1, 6):
         add(ring, m.Trigger(), number)
     assert [entry.sequence for entry in ring.entries()] == [3, 4, 5]
-    assert (len(ring), ring.dropped) == (3, 2)
+    assert len(ring) == 3
     with pytest.raises(ValueError, match="capacity of at least 1, found 0"):
         Ring(0)
 
