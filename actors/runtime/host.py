@@ -206,10 +206,10 @@ class RuntimeHost:
 
     # -- for the actor ----------------------------------------------------------------------------
 
-    def handled(self, message: object) -> None:
-        """Called after each message: write its line of the trace."""
+    def handled(self, _message: object) -> None:
+        """Called after each message: hand it to the trace."""
         if self._recording is None:
             return
         driver, actor = self._driver, self._actor
-        if driver is not None and actor is not None and actor.record is not None:
-            self._recording.handled(actor.record, message, driver, actor.raised)
+        if driver is not None and actor is not None and actor.delivery is not None:
+            self._recording.handled(actor.delivery, driver, actor.raised)

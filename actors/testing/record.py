@@ -141,8 +141,8 @@ class RecordedCluster(SteppingCluster):
 
     def _after(self, message: object) -> None:
         self.handled += 1
-        recording, record = self._overheard.recording, self._actor.record
-        if recording is not None and record is not None:
-            recording.handled(record, message, self._driver, self._actor.raised)
+        recording, delivery = self._overheard.recording, self._actor.delivery
+        if recording is not None and delivery is not None:
+            recording.handled(delivery, self._driver, self._actor.raised)
         if self.after_message is not None:
             self.after_message(message)

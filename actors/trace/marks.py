@@ -9,10 +9,9 @@ nobody forges a trace to deceive a replay, and a stronger checksum would slow do
 """
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
-from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -64,7 +63,7 @@ def _sum_of(value: object) -> int:
     return crc32(buffer)
 
 
-class EffectMark(NamedTuple):
+class EffectMark(Struct, frozen=True, gc=False):
     """An effect that was submitted, and its checksum."""
 
     effect: PlannedEffect
@@ -112,19 +111,27 @@ def state_digest(state: ClusterState, touched: Iterable[LogicalNodeId]) -> str:
     for node_id in sorted(touched):
         checksum = _node_sum(node_id, nodes.get(node_id))
         found = crc32(checksum.to_bytes(4), found)
-    return f"{found:08x}"
+    return found.to_bytes(4).hex()
 
 
 def state_marks(state: ClusterState, touched: Iterable[LogicalNodeId]) -> tuple[str, NodeMarks]:
     """The digest and the nodes' marks together, so that each node is encoded once."""
-    found, nodes = _begin(state.next_attempt_id, state.observed_generation), state.nodes
+    changed = {node_id: state.nodes.get(node_id) for node_id in touched}
+    return change_marks(state.next_attempt_id, state.observed_generation, changed)
+
+
+def change_marks(
+    next_attempt: int, generation: int, changed: Mapping[LogicalNodeId, ManagedNode | None]
+) -> tuple[str, NodeMarks]:
+    """`state_marks`, from the parts of the state that it needs."""
+    found = _begin(next_attempt, generation)
     marks: NodeMarks = {}
-    for node_id in sorted(touched):
-        node = nodes.get(node_id)
+    for node_id in sorted(changed) if len(changed) > 1 else changed:
+        node = changed[node_id]
         checksum = _node_sum(node_id, node)
         found = crc32(checksum.to_bytes(4), found)
         marks[node_id] = None if node is None else _node_mark(node, checksum)
-    return f"{found:08x}", marks
+    return found.to_bytes(4).hex(), marks
 
 
 @lru_cache(maxsize=16)
@@ -214,7 +221,7 @@ def plan_mark(
     plan: ReconcilePlan,
     submitted: Sequence[EffectMark],
     wake_at: datetime | None,
-    held_back: Collection[LogicalNodeId],
+    held_back: Collection[LogicalNodeId] | int,
 ) -> PlanMark:
     """The mark of a pass.
 
@@ -222,12 +229,13 @@ def plan_mark(
         plan: what the pass decided.
         submitted: the marks of its effects, so that these are not encoded again.
         wake_at: the time that the timer was set to.
-        held_back: the nodes that wait for a limit, in any order.
+        held_back: the nodes that wait for a limit, in any order.  Of more than `NAMED_MAX`, their
+            number is enough.
 
     Raises:
         TypeError: msgspec cannot encode an action.
     """
-    named = sorted(held_back) if len(held_back) <= NAMED_MAX else []
+    number, names = (held_back, ()) if isinstance(held_back, int) else (len(held_back), held_back)
     actions_sum, actions = _actions(plan.actions, submitted) if plan.actions else (0, {})
     return PlanMark(
         actions_sum,
@@ -235,8 +243,8 @@ def plan_mark(
         plan.requeue_at,
         wake_at,
         plan.observed_generation,
-        len(held_back),
-        _sum_of(named) if named else 0,
+        number,
+        _sum_of(sorted(names)) if 0 < number <= NAMED_MAX else 0,
         plan.allocator_exhausted,
     )
 

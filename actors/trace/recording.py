@@ -1,29 +1,34 @@
-"""Collects what the driver did for one message, and writes it to the trace as one line.
+"""Collects what the driver did for one message, and makes a line of the trace of it.
 
-The driver's host calls this in the driver's thread.  If a checksum cannot be computed, the line is
-written without it and the driver goes on.
+`TraceRecording` runs in the driver's thread and only collects: nodes, plans and effects are frozen,
+so they are handed over as they are.  `line_of` computes the checksums, later and in any thread.  If
+one cannot be computed, the line is written without it.
 """
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Protocol
 
+from msgspec import Struct
+
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
-from cluster_reconciler.actors.system.mailbox import MailboxRecord
-from cluster_reconciler.actors.trace.format import ExecutorCall, SubmitAnswer
+from cluster_reconciler.actors.system.mailbox import Delivery
+from cluster_reconciler.actors.trace.format import ExecutorCall, SubmitAnswer, TraceLine
 from cluster_reconciler.actors.trace.marks import (
+    NAMED_MAX,
     EffectMark,
     NodeMarks,
-    PlanMark,
+    change_marks,
     effect_mark,
     plan_mark,
-    state_digest,
-    state_marks,
 )
+from cluster_reconciler.decider import ManagedNode, ReconcilePlan
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import (
     Drain,
     ExecutorResult,
+    LogicalNodeId,
     OperationId,
     PlannedEffect,
     RunPass,
@@ -32,22 +37,47 @@ from cluster_reconciler.messages import (
 
 RAISED_LENGTH_MAX = 500
 
+_SUBMIT = ExecutorCall.SUBMIT
+
+
+class Submitted(Struct, frozen=True, gc=False):
+    """An effect, and the executor's answer or the text of its exception."""
+
+    effect: PlannedEffect
+    result: ExecutorResult | None
+    raised: str | None
+
+
+class Pass(Struct, frozen=True, gc=False):
+    """What a pass decided; see `plan_mark`."""
+
+    plan: ReconcilePlan
+    wake_at: datetime | None
+    held_back: tuple[LogicalNodeId, ...] | int
+
+
+class Handled(Struct, frozen=True, gc=False):
+    """What the driver did for one message.  Nothing of it changes when the driver goes on."""
+
+    sequence: int
+    at: datetime
+    actor: str
+    sender: str
+    calls: Sequence[Submitted | SubmitAnswer]
+    """To the executors, in order."""
+    next_attempt: int
+    generation: int
+    changed: dict[LogicalNodeId, ManagedNode | None]
+    """None: the node was removed."""
+    decided: Pass | None = None
+    raised: str | None = None
+
 
 class TraceSink(Protocol):
     """Where the lines go, such as a `TraceWriter`."""
 
-    def write(
-        self,
-        record: MailboxRecord,
-        message: object,
-        answers: tuple[SubmitAnswer, ...] = (),
-        state_digest: str = "",
-        *,
-        nodes: NodeMarks | None = None,
-        plan: PlanMark | None = None,
-        raised: str | None = None,
-    ) -> None:
-        """See `TraceWriter.write`."""
+    def add(self, message: object, handled: Handled) -> None:
+        """See `TraceWriter.add`."""
 
 
 class TraceRecording:
@@ -55,8 +85,7 @@ class TraceRecording:
 
     def __init__(self, writer: TraceSink) -> None:
         self._writer = writer
-        self._answers: list[SubmitAnswer] = []
-        self._submitted: list[EffectMark] = []
+        self._calls: list[Submitted | SubmitAnswer] = []
         self._wake_at: datetime | None = None
 
     def submitted(
@@ -66,17 +95,8 @@ class TraceRecording:
         error: Exception | None = None,
     ) -> None:
         """Note an effect that was submitted, and the executor's answer or exception."""
-        checksum = None
-        try:
-            mark = effect_mark(effect)
-            checksum = mark.sum
-            self._submitted.append(mark)
-        except Exception as failed:  # noqa: BLE001 - a trace must not harm what it traces
-            logger.error("trace: the effect {} has no digest: {!r}", effect.operation, failed)
         raised = None if error is None else str(error) or type(error).__name__
-        self._answers.append(
-            SubmitAnswer(effect.operation, answer, raised, ExecutorCall.SUBMIT, False, checksum)
-        )
+        self._calls.append(Submitted(effect, answer, raised))
 
     def asked(
         self,
@@ -88,39 +108,72 @@ class TraceRecording:
     ) -> None:
         """Note a call to withdraw or expire, and the executor's answer or exception."""
         raised = None if error is None else str(error) or type(error).__name__
-        self._answers.append(SubmitAnswer(operation, raised=raised, call=call, withdrawn=withdrawn))
+        self._calls.append(SubmitAnswer(operation, raised=raised, call=call, withdrawn=withdrawn))
 
     def woken_at(self, moment: datetime | None) -> None:
         """Note the moment that the driver set its timer to."""
         self._wake_at = moment
 
-    def handled(
-        self, record: MailboxRecord, message: object, driver: Driver, raised: str | None
-    ) -> None:
-        """Write the line of a message that the driver has handled."""
-        answers, submitted, wake_at = self._answers, self._submitted, self._wake_at
-        if answers:
-            self._answers, self._submitted = [], []
-        self._wake_at = None
-        if isinstance(message, Asked):
+    def handled(self, delivery: Delivery, driver: Driver, raised: str | None) -> None:
+        """Hand over a message that the driver has handled."""
+        message, calls, wake_at = delivery.message, self._calls, self._wake_at
+        self._calls, self._wake_at = [], None
+        decided = None
+        if type(message) is RunPass and (plan := driver.planning.latest) is not None:
+            waiting = driver.planning.waiting
+            number = len(waiting)
+            decided = Pass(plan, wake_at, tuple(waiting) if 0 < number <= NAMED_MAX else number)
+        elif type(message) is Asked:
             if isinstance(message.message, StatusQuery):
                 return  # It changes nothing, and a live view sends several a second.
             message = _contents(message)
-        fingerprint, nodes, plan = "", None, None
+        state, changed = driver.state, {}
+        for node_id in driver.touched:
+            changed[node_id] = state.nodes.get(node_id)
+        handled = Handled(
+            delivery.sequence, delivery.at, delivery.actor, delivery.sender, calls or (),
+            state.next_attempt_id, state.observed_generation, changed, decided,
+            raised and raised[:RAISED_LENGTH_MAX],
+        )  # fmt: skip
+        self._writer.add(message, handled)
+
+
+def line_of(shown: object, handled: Handled) -> TraceLine:
+    """The line with all its checksums.  `shown` stands for the message, and is not looked at."""
+    answers, submitted = _answers(handled.calls) if handled.calls else ((), ())
+    digest, plan, decided = "", None, handled.decided
+    nodes: NodeMarks = {}
+    try:
+        digest, nodes = change_marks(handled.next_attempt, handled.generation, handled.changed)
+        if decided is not None:
+            plan = plan_mark(decided.plan, submitted, decided.wake_at, decided.held_back)
+    except Exception as error:  # noqa: BLE001 - a trace must not harm what it traces
+        sequence = handled.sequence
+        logger.error("trace: the state after message {} has no digest: {!r}", sequence, error)
+    return TraceLine(
+        handled.sequence, handled.at, handled.actor,
+        shown,  # type: ignore[arg-type]  # it is encoded like a message
+        answers, digest, nodes, plan, handled.raised,
+    )  # fmt: skip
+
+
+def _answers(
+    calls: Sequence[Submitted | SubmitAnswer],
+) -> tuple[tuple[SubmitAnswer, ...], Sequence[EffectMark]]:
+    """The calls as a line has them, and the marks of their effects."""
+    answers, marks = [], []
+    for call in calls:
+        if not isinstance(call, Submitted):
+            answers.append(call)
+            continue
+        operation, checksum = call.effect.operation, None
         try:
-            if driver.touched:
-                fingerprint, nodes = state_marks(driver.state, driver.touched)
-            else:
-                fingerprint = state_digest(driver.state, ())
-            if type(message) is RunPass and (latest := driver.planning.latest) is not None:
-                plan = plan_mark(latest, submitted, wake_at, driver.planning.waiting)
+            marks.append(effect_mark(call.effect))
+            checksum = marks[-1].sum
         except Exception as error:  # noqa: BLE001 - a trace must not harm what it traces
-            logger.error("trace: the state after message {} has no digest: {!r}", record, error)
-        if raised is not None:
-            raised = raised[:RAISED_LENGTH_MAX]
-        self._writer.write(
-            record, message, tuple(answers), fingerprint, nodes=nodes, plan=plan, raised=raised
-        )
+            logger.error("trace: the effect {} has no digest: {!r}", operation, error)
+        answers.append(SubmitAnswer(operation, call.result, call.raised, _SUBMIT, False, checksum))
+    return tuple(answers), marks
 
 
 def _contents(asked: Asked) -> object:

@@ -1,8 +1,13 @@
 """Writes a trace file.
 
-A thread of its own writes the lines, as soon as they are there: a killed process loses those of its
-last milliseconds.  Nothing is forced to the disk.  No line is missing in between: if the file can't
-be written, or too slowly, the trace ends with one error in the log, and the driver goes on.
+A thread of its own computes the checksums, encodes the lines and writes them: a killed process
+loses those of its last moments.  Nothing is forced to the disk.  No line is missing in between: if
+the file can't be written, or too slowly, the trace ends with one error in the log, and the driver
+goes on.
+
+A message waits twice: to be encoded (`WAITING_MAX`), and for the disk (`BYTES_MAX`).  Only the
+second limit ends the trace.  The first one is also reached when a busy driver leaves the thread too
+little time, so there the driver encodes the lines itself.  It never waits for the disk.
 
 A trace holds shapes as the user gave them: references to secrets, and values that stand in the
 shape itself; `redact` can remove those.  Tickets, tokens and resolved environments are in no
@@ -12,12 +17,14 @@ message, so they are in no trace.
 import errno
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from itertools import count
 from pathlib import Path
-from typing import BinaryIO
+from time import sleep
+from typing import Any, BinaryIO
 
 import msgspec
 from msgspec.structs import replace
@@ -35,10 +42,10 @@ from cluster_reconciler.actors.trace.format import (
     SubmitAnswer,
     TraceHeader,
     TraceLine,
-    decode_line,
     program_versions,
 )
 from cluster_reconciler.actors.trace.marks import NodeMarks, PlanMark
+from cluster_reconciler.actors.trace.recording import Handled, line_of
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
@@ -56,7 +63,18 @@ from cluster_reconciler.messages import (
     UpdateDesired,
 )
 
-_encode_into = msgspec.json.Encoder(order="deterministic").encode_into
+_ENCODER = msgspec.json.Encoder(order="deterministic")
+_encode, _encode_into = _ENCODER.encode, _ENCODER.encode_into
+_decode = msgspec.json.Decoder(DriverMessage | UpdateRetry | OpaqueMessage).decode
+
+WAITING_MAX = 10_000_000
+"""About how many bytes of memory wait to be encoded."""
+
+_VALUE_BYTES = 1_000
+"""About what a changed node takes of them, and what a message takes beside its text."""
+
+GATHER_S = 0.005
+"""How long the thread lets messages gather, so that it is not woken for each."""
 
 BYTES_MAX = 64_000_000
 """How much waits for a disk that is slow or hangs.  Then the trace ends."""
@@ -68,8 +86,11 @@ _MESSAGES = frozenset(
     {DeadlineDue, Drain, ExecutorResult, NodeObserved, RunPass, SafetyTick, Trigger}
     | {UpdateDesired, UpdateRetry}
 )
-_WITHOUT_FIELDS = frozenset({RunPass, SafetyTick, Trigger})
-_NO_NODES: NodeMarks = {}
+_WITHOUT_FIELDS: dict[type, bytes] = {
+    kind: _encode(kind()) for kind in (RunPass, SafetyTick, Trigger)
+}
+_WAKE = b""
+"""In place of lines: messages wait to be encoded."""
 
 
 class TraceWriter:
@@ -105,7 +126,13 @@ class TraceWriter:
     ) -> None:
         self.path = path
         self._redact = redact
+        self._waiting: deque[tuple[bytes, Handled]] = deque()
+        self._waiting_bytes = 0
+        self._is_woken = False
+        """The thread will look at `_waiting`.  Reset before it looks, and read after a message is
+        added: so none is left behind, and `add` needs no lock."""
         self._lock = threading.Lock()
+        """Held while lines are encoded, never while they are written."""
         self._chain = Chain()
         self._line = bytearray()
         """The line being encoded.  One buffer for all lines: that is cheaper than new memory."""
@@ -113,7 +140,7 @@ class TraceWriter:
         self._file: BinaryIO = open(  # noqa: SIM115  closed by the thread that writes
             path, "wb", buffering=0, opener=_open_for_owner
         )
-        self._lines: Backlog[bytes | None] = Backlog("trace", self._write_all, BYTES_MAX)
+        self._lines: Backlog[bytes | None] = Backlog("trace", self._work, BYTES_MAX)
         """None comes after the last line."""
         self._has_ended = False
         shown = redact(shape) if redact is not None else shape
@@ -132,7 +159,24 @@ class TraceWriter:
             check_machines=True,
         )
         _encode_into(header, self._line)
-        self._send()
+        self._chain.close(self._line)
+        self._send(bytes(self._line))
+
+    def add(self, message: object, handled: Handled) -> None:
+        """Have the line of one handled message written.  Never raises.  Does nothing after `close`,
+        or after a write has failed."""
+        if self._has_ended:
+            return
+        # The message alone is encoded at once, as the cheapest copy: its sender may still change a
+        # dict in it.
+        shown = self._encoded(message, is_checked=bool(handled.changed))
+        self._waiting.append((shown, handled))
+        self._waiting_bytes += len(shown) + _VALUE_BYTES * (1 + len(handled.changed))
+        if not self._is_woken:
+            self._is_woken = True
+            self._lines.put(_WAKE, size=0)
+        elif self._waiting_bytes > WAITING_MAX:
+            self._encode_waiting()
 
     def write(
         self,
@@ -145,45 +189,41 @@ class TraceWriter:
         plan: PlanMark | None = None,
         raised: str | None = None,
     ) -> None:
-        """Write one handled message; `TraceLine` explains the arguments.  Never raises.  Does
-        nothing after `close`, or after a write has failed."""
+        """`add`, for a caller that has the checksums; `TraceLine` explains the arguments."""
         if self._has_ended:
             return
-        shown = message
-        # The exact type: an instance of a subclass would be written under a name that no reader
-        # knows.
-        if self._redact is not None or type(message) not in _MESSAGES:
-            shown = self._shown(message)
-        line = TraceLine(
-            record.sequence,
-            record.at,
-            record.actor,
-            shown,  # type: ignore[arg-type]  # it is one of them
-            answers,
-            state_digest,
-            nodes or _NO_NODES,
-            plan,
-            raised,
-        )
+        shown: Any = msgspec.Raw(self._encoded(message, is_checked=bool(nodes)))
+        done = answers, state_digest, nodes or {}, plan, raised
+        line = TraceLine(record.sequence, record.at, record.actor, shown, *done)
+        self._encode_waiting()
         with self._lock:
-            try:
-                _encode_into(line, self._line)
-                if not (nodes or _is_sound(shown) or _can_be_read(line, self._line)):
-                    opaque = OpaqueMessage(type(message).__name__)
-                    _encode_into(replace(line, message=opaque), self._line)
-            except Exception as error:  # noqa: BLE001  any: a foreign value inside a message
-                logger.error("trace {}: a message cannot be encoded: {!r}", self.path, error)
-                opaque = OpaqueMessage(type(message).__name__)
-                _encode_into(replace(line, message=opaque, answers=()), self._line)
-            self._send()
+            self._send(bytes(self._chained(line)))
 
     def close(self, seconds: float = CLOSE_S) -> None:
         """Write what is left and close the file; it may be closed already."""
+        self._encode_waiting()
         with self._lock:
             if not self._has_ended:
                 self._end()
         if not self._lines.settle(seconds):
             logger.error("trace {}: its end is missing, the disk has not taken it yet", self.path)
+
+    def _encoded(self, message: object, *, is_checked: bool) -> bytes:
+        """The message as JSON, or else the name of its type."""
+        shown, kind = message, type(message)
+        # The exact type: an instance of a subclass would be written under a name that no reader
+        # knows.
+        if self._redact is not None or kind not in _MESSAGES:
+            shown = self._shown(message)
+        elif kind in _WITHOUT_FIELDS:
+            return _WITHOUT_FIELDS[kind]
+        try:
+            encoded = _encode(shown)
+            if is_checked or _can_be_read(shown, encoded):
+                return encoded
+        except Exception as error:  # noqa: BLE001  any: a foreign value inside a message
+            logger.error("trace {}: a message cannot be encoded: {!r}", self.path, error)
+        return _encode(OpaqueMessage(kind.__name__))
 
     def _shown(self, message: object) -> DriverMessage | UpdateRetry | OpaqueMessage:
         try:
@@ -195,9 +235,31 @@ class TraceWriter:
             return shown  # type: ignore[return-value]  # it is one of them
         return OpaqueMessage(type(message).__name__)
 
-    def _send(self) -> None:
-        """Have the line written.  The caller holds the lock."""
-        if self._has_ended or self._lines.put(bytes(self._line), len(self._line)):
+    def _encode_waiting(self) -> None:
+        """Make lines of the messages that wait, and have them written."""
+        with self._lock:
+            self._waiting_bytes, self._is_woken = 0, False
+            lines = bytearray()
+            for _ in range(len(self._waiting)):
+                shown, handled = self._waiting.popleft()
+                lines += self._chained(line_of(msgspec.Raw(shown), handled))
+            if lines:
+                self._send(bytes(lines))
+
+    def _chained(self, line: TraceLine) -> bytearray:
+        """Encode the next line of the file into `_line`.  The caller holds the lock."""
+        try:
+            _encode_into(line, self._line)
+        except Exception as error:  # noqa: BLE001  any: a foreign value in an answer
+            logger.error("trace {}: a line cannot be encoded: {!r}", self.path, error)
+            raised = line.raised and ascii(line.raised)
+            _encode_into(replace(line, answers=(), nodes={}, raised=raised), self._line)
+        self._chain.close(self._line)
+        return self._line
+
+    def _send(self, lines: bytes) -> None:
+        """Have the lines written.  The caller holds the lock."""
+        if self._has_ended or self._lines.put(lines, len(lines)):
             return
         self._lines.put(ENDED, size=0)
         self._end()
@@ -207,23 +269,22 @@ class TraceWriter:
         self._has_ended = True
         self._lines.put(None, size=0)
 
+    def _work(self, lines: list[bytes | None]) -> None:
+        """One round of the thread.  What it encodes comes back to it in the next one."""
+        self._write_all(lines)
+        if _WAKE in lines and not self._has_ended:
+            sleep(GATHER_S)
+            self._encode_waiting()
+
     def _write_all(self, lines: list[bytes | None]) -> None:
-        """Add the checksums and write.  Called by the thread that writes."""
         if self._file.closed:
             return
-        written = bytearray()
-        for line in lines:
-            if line is ENDED:
-                written += ENDED
-            elif line is not None:
-                closed = bytearray(line)
-                self._chain.close(closed)
-                written += closed
+        written = bytearray().join(filter(None, lines))
         try:
             # The file has no buffer, so the operating system may take a part of it only.
             while written:
                 del written[: self._file.write(written)]
-            if lines[-1] is None:
+            if None in lines:
                 self._file.close()
         except OSError as error:
             self._has_ended = True
@@ -232,20 +293,14 @@ class TraceWriter:
                 self._file.close()
 
 
-def _is_sound(message: object) -> bool:
-    """Whether the message can be read back for certain, without trying it."""
-    kind = type(message)
-    return kind in _WITHOUT_FIELDS or (kind is DeadlineDue and type(message.judged) is bool)  # type: ignore[attr-defined]  # it is a DeadlineDue
-
-
-def _can_be_read(line: TraceLine, encoded: bytearray) -> bool:
-    """Whether decoding the line gives an equal message.
+def _can_be_read(message: object, encoded: bytes) -> bool:
+    """Whether decoding gives an equal message.
 
     A host may put values into a message that its types forbid; the reader would fail at that line.
-    A message that changed a node needs no check: the driver has encoded and decoded it already.
+    A message that changed a node needs no check: the driver takes none that is malformed.
     """
     try:
-        return decode_line(encoded).message == line.message
+        return bool(_decode(encoded) == message)
     except (*UNREADABLE, ValueError):
         return False
 

@@ -29,7 +29,7 @@ COSTS = {
         slowest_percent=900.0,
     ),
     "memory_cost": MemoryCost(state=1e3, desired=200.0, planner_at_rest=1.0, planner_busy=130.0),
-    "trace_cost": TraceCost(untraced=20.0, traced=30.0, bytes_a_message=400, replayed=1e4, read=2e4),
+    "trace_cost": TraceCost(20.0, 30.0, 1.8, bytes_a_message=400, replayed=1e4, read=2e4),
     "converge_with_actors": 6.0,
     "quiet": nullcontext(),
     "converge": (None, Work(messages=200, driver_seconds=2.0, wall_seconds=3.0)),
@@ -49,7 +49,8 @@ FOUND = {
     "repairs_messages": 17.0, "repairs_p50": 200.0, "repairs_p99": 900.0,
     "memory_state": 1000.0, "memory_shape": 200.0,
     "memory_planner": 1.0, "memory_planner_busy": 130.0,
-    "untraced": 20.0, "traced": 30.0, "traced_to_untraced": 1.5, "trace_bytes": 400.0,
+    "untraced": 20.0, "traced": 30.0, "traced_to_untraced": 1.5, "traced_to_untraced_all": 1.8,
+    "trace_bytes": 400.0,
     "replayed": 1e4, "read": 2e4,
 }  # fmt: skip
 """With twenty nodes."""

@@ -117,7 +117,7 @@ def test_the_other_measures_find_something(ready):
     assert 0 < event.median <= event.slowest_percent
     assert event.median < event.repair
     assert min(traced.untraced, traced.traced, traced.bytes_a_message) > 0
-    assert min(traced.replayed, traced.read) > 0
+    assert min(traced.replayed, traced.read, traced.ratio_of_all_threads) > 0
     assert converge_with_actors(shape_of(3)) > 0
     memory = memory_cost(ready)
     assert 0 < memory.planner_at_rest < memory.planner_busy < memory.state

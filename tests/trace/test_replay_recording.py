@@ -11,6 +11,7 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages import Drain, RunPass, Trigger, UpdateDesired, kind_of
 from tests.log_kit import logged
+from tests.process.process_kit import wait_until
 from tests.trace.replay_kit import closed, lines_of, proved, replayed, report
 from tests.trace.trace_kit import Recording
 
@@ -63,7 +64,7 @@ def test_a_replay_shows_commands_and_events_that_the_trace_does_not_hold(run):
     ("name", "text", "missing"),
     [
         ("effect_mark", "trace: the effect op(1,1) has no digest: TypeError('strange')", (0, 0, 1)),
-        ("state_marks", "has no digest: TypeError('strange')", (2, 2, 0)),
+        ("change_marks", "has no digest: TypeError('strange')", (3, 2, 0)),
         ("plan_mark", "has no digest: TypeError('strange')", (0, 2, 0)),
     ],
 )
@@ -76,6 +77,7 @@ def test_without_a_checksum_the_run_goes_on_and_the_replay_compares_less(
     monkeypatch.setattr(f"cluster_reconciler.actors.trace.recording.{name}", fails)
     with logged("ERROR") as errors:
         [create] = run.begin()
+        wait_until(lambda: run.path.read_bytes().count(b"\n") == 4, "the first lines")
         monkeypatch.undo()
         run.settle([create])
         assert any(text in error for error in errors)

@@ -2,13 +2,14 @@
 
 import os
 import stat
+import threading
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.system.mailbox import MailboxRecord, correlate
+from cluster_reconciler.actors.system.mailbox import Delivery
 from cluster_reconciler.actors.trace import writer
 from cluster_reconciler.actors.trace.format import (
     TRACE_VERSION,
@@ -20,6 +21,7 @@ from cluster_reconciler.actors.trace.format import (
 )
 from cluster_reconciler.actors.trace.marks import state_digest
 from cluster_reconciler.actors.trace.reader import read_trace
+from cluster_reconciler.actors.trace.recording import Handled
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider import ClusterState, RetryPolicy
 from cluster_reconciler.messages import (
@@ -46,7 +48,7 @@ from cluster_reconciler.messages import (
     Trigger,
     UpdateDesired,
 )
-from tests.log_kit import logged
+from tests.log_kit import SECONDS_MAX, logged
 from tests.process.process_kit import wait_until
 
 NOW = datetime(2026, 1, 1, 12, 30, 1, 234_567, tzinfo=UTC)
@@ -85,13 +87,24 @@ def log():
         yield lines
 
 
-def begin(path, *messages, rest=(), **options):
+@pytest.fixture
+def starved(monkeypatch):
+    """The writer's thread gets no time to encode, until this is set."""
+    free = threading.Event()
+    monkeypatch.setattr(writer, "sleep", lambda _seconds: free.wait(SECONDS_MAX))
+    yield free
+    free.set()
+
+
+def handled(sequence, calls=()):
+    return Handled(sequence, NOW, "driver", "", calls, next_attempt=1, generation=0, changed={})
+
+
+def begin(path, *messages, calls=(), **options):
     """A writer that has written these messages."""
     writer = TraceWriter(path, shape=SHAPE, policy=POLICY, started_at=NOW, **options)
     for sequence, message in enumerate(messages, 1):
-        kind = type(message).__name__
-        record = MailboxRecord(sequence, NOW, "driver", kind, "", *correlate(message), 0, 0.0)
-        writer.write(record, message, *rest)
+        writer.add(message, handled(sequence, calls))
     return writer
 
 
@@ -104,16 +117,23 @@ def written(path, *messages, **options):
 def test_the_reader_returns_what_was_written(path):
     result = ExecutorResult(NODE, OPERATION, None, ERROR)
     answers = SubmitAnswer(OPERATION, result), SubmitAnswer(OPERATION, raised="it is closed")
-    rest = answers, "0a1b2c3d"
-    header, *lines = written(path, *MESSAGES, rest=rest)
+    header, *lines = written(path, *MESSAGES, calls=answers)
     assert (header.shape, header.policy, header.seed, header.started_at, header.version) == (
         SHAPE, POLICY, 11, NOW, TRACE_VERSION,
     )  # fmt: skip
     assert [*header.versions] == ["cluster-reconciler", "msgspec", "platform", "pykka", "python"]
     assert lines == [
-        TraceLine(sequence, NOW, "driver", message, *rest)
+        TraceLine(sequence, NOW, "driver", message, answers, "18cd84cd")
         for sequence, message in enumerate(MESSAGES, 1)
     ]
+
+
+def test_a_line_whose_checksums_are_given_is_written_in_its_turn(path):
+    traced = begin(path, Trigger())
+    traced.write(Delivery(LOST, 2, NOW, "driver").record(), LOST, (), "0a1b2c3d", raised="odd")
+    traced.close()
+    _, _, line = read_trace(path)
+    assert line == TraceLine(2, NOW, "driver", LOST, (), "0a1b2c3d", raised="odd")
 
 
 def test_a_line_is_in_the_file_without_a_further_one_and_only_its_owner_may_read_it(path):
@@ -123,7 +143,7 @@ def test_a_line_is_in_the_file_without_a_further_one_and_only_its_owner_may_read
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     traced.close()
     traced.close()
-    traced.write(MailboxRecord(2, NOW, "driver", "", "", None, None, None, 0, 0.0), Trigger())
+    traced.add(Trigger(), handled(2))
     assert len(list(read_trace(path))) == 2
 
 
@@ -169,9 +189,38 @@ def test_redact_changes_shape_and_messages_before_they_are_written(path):
         begin(path, redact=lambda _: None)
 
 
+def test_a_message_is_written_as_it_was_when_it_was_handled(path, starved):
+    lease = LeaseFacts(KIND, "lease-1", provider_metadata={"zone": "a"})
+    traced = begin(path, ExecutorResult(NODE, OPERATION, LeaseCreated(lease)))
+    lease.provider_metadata["zone"] = "b"
+    starved.set()
+    traced.close(SECONDS_MAX)
+    _, line = read_trace(path)
+    assert line.message.outcome.lease.provider_metadata == {"zone": "a"}
+
+
+def test_a_driver_that_outruns_the_thread_fills_no_memory_and_loses_no_line(
+    path, starved, monkeypatch
+):
+    monkeypatch.setattr(writer, "WAITING_MAX", 50_000)
+    traced = begin(path, *[LOST] * 2_000)
+    assert len(traced._waiting) <= 50
+    starved.set()
+    traced.close(SECONDS_MAX)
+    _, *lines = read_trace(path)
+    assert [line.sequence for line in lines] == [*range(1, 2_001)]
+
+
+def test_answers_that_cannot_be_encoded_are_left_out(path, log):
+    _, line = written(path, RunPass(), calls=[SubmitAnswer(OPERATION, object())])
+    assert (line.message, line.answers) == (RunPass(), ())
+    assert "a line cannot be encoded" in "".join(log)
+
+
 def test_a_disk_that_hangs_ends_the_trace_which_says_so_and_holds_nobody(path, log, monkeypatch):
     # given a pipe that nobody reads, in place of a disk that hangs
     monkeypatch.setattr(writer, "BYTES_MAX", 50_000)
+    monkeypatch.setattr(writer, "WAITING_MAX", 50_000)
     pipe = path.with_name("pipe")
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)

@@ -115,6 +115,7 @@ FIGURES = (
     Figure("untraced", Measure.TRACE, "a message without a trace", "µs"),
     Figure("traced", Measure.TRACE, "a message with a trace", "µs"),
     Figure("traced_to_untraced", Measure.TRACE, "traced : untraced", "times", Aim(1.4)),
+    Figure("traced_to_untraced_all", Measure.TRACE, "traced : untraced, all threads", "times"),
     Figure("trace_bytes", Measure.TRACE, "a message in the trace", "B"),
     Figure("replayed", Measure.TRACE, "messages replayed in a second", "/s"),
     Figure("read", Measure.TRACE, "messages read by `trace` in a second", "/s"),

@@ -70,6 +70,7 @@ def _traced(nodes: int, quick: bool) -> Figures:
     yield "untraced", cost.untraced
     yield "traced", cost.traced
     yield "traced_to_untraced", cost.traced / cost.untraced
+    yield "traced_to_untraced_all", cost.ratio_of_all_threads
     yield "trace_bytes", cost.bytes_a_message
     yield "replayed", cost.replayed
     yield "read", cost.read

@@ -7,13 +7,17 @@ would make the ratio smaller.
 Costs are CPU time.  The two runs of a pair alternate every few messages, so that other programs on
 the machine slow down both equally.  Other programs can only add time, and every pair does the same
 work, so each group of messages counts with its minimum over all pairs.
+
+Most of the work for a trace is done by the thread that writes it, at moments of its own.  So the
+ratio over all threads compares whole runs, and the median of the pairs counts.
 """
 
 import itertools
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from time import thread_time, thread_time_ns
+from statistics import median
+from time import process_time_ns, thread_time, thread_time_ns
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -37,7 +41,9 @@ class TraceCost(Struct, frozen=True):
     untraced: float
     """Microseconds of CPU time per message without a trace."""
     traced: float
-    """Microseconds of CPU time per message with a trace."""
+    """Microseconds of CPU time per message with a trace, in the driver's thread."""
+    ratio_of_all_threads: float
+    """CPU time of all threads with a trace, divided by that without."""
     bytes_a_message: float
     replayed: float
     """Messages per second of CPU time with the full replay, which also compares plans and effects.
@@ -58,12 +64,18 @@ def trace_cost(nodes: int, *, pairs: int, repairs: int) -> TraceCost:
     """Measure tracing with a cluster of `nodes` nodes, of which `repairs` are lost and repaired."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "trace.jsonl"
-        plain, traced = zip(*(_pair(nodes, repairs, path) for _ in range(pairs)), strict=True)
+        runs = [_pair(nodes, repairs, path) for _ in range(pairs)]
         messages, replayed = replay_speed(path, quick=False)
         _, read = replay_speed(path, quick=True)
         size = path.stat().st_size
+    plain, traced, ratios = zip(*runs, strict=True)
     return TraceCost(
-        of_a_message(plain) / 1000, of_a_message(traced) / 1000, size / messages, replayed, read
+        untraced=of_a_message(plain) / 1000,
+        traced=of_a_message(traced) / 1000,
+        ratio_of_all_threads=median(ratios),
+        bytes_a_message=size / messages,
+        replayed=replayed,
+        read=read,
     )
 
 
@@ -75,20 +87,28 @@ def of_a_message(runs: Sequence[Sequence[Stretch]]) -> float:
     return least / messages
 
 
-def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Stretch]]:
-    """Alternate between an untraced run and a traced one, and return the costs of both."""
+def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Stretch], float]:
+    """Alternate between an untraced run and a traced one.  Return the costs of both in the driver's
+    thread, and their ratio over all threads."""
     path.unlink(missing_ok=True)  # Each run writes a new file, so that their costs are equal.
     plain: list[Stretch] = []
     traced: list[Stretch] = []
     with quiet():
+        before = _of_other_threads()
         runs = _run(nodes, repairs, None, plain), _run(nodes, repairs, path, traced)
         for _ in itertools.zip_longest(*runs):
             pass
-    return plain, traced
+        writing = _of_other_threads() - before
+    ratio = (writing + sum(one.spent for one in traced)) / sum(one.spent for one in plain)
+    return plain[:-1], traced[:-1], ratio  # To close is not the driver's work.
+
+
+def _of_other_threads() -> int:
+    return process_time_ns() - thread_time_ns()
 
 
 def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch]) -> Iterator[None]:
-    """Converge, then lose and repair nodes; yield after each stretch."""
+    """Converge, then lose and repair nodes; yield after each stretch.  The last one closes."""
     production = pumped(shape_of(nodes), trace=trace)
     production.connect(InstantReplies(production.actor.tell))
     production.actor.tell(SafetyTick())
@@ -110,7 +130,9 @@ def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch])
         production.skip(RESTED)
         yield from handle()
     assert all(node.record.ready for node in production.driver.state.nodes.values())
+    begun = thread_time_ns()
     production.close()
+    stretches.append(Stretch(thread_time_ns() - begun, 0))
 
 
 def replay_speed(path: Path, *, quick: bool) -> tuple[int, float]:

@@ -15,6 +15,7 @@ from hashlib import blake2b
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.actors.trace.recording import line_of
 from tests.driver.planning_counts import Compared, compared_by, planning_of
 from tests.proofs.simulation import liveness
 from tests.proofs.simulation.acts import act
@@ -126,14 +127,14 @@ class TraceDigest:
         self._hash = blake2b(digest_size=16)
         self._messages = 0
 
-    def write(self, record, message, answers=(), state="", *, nodes=None, plan=None, raised=None):
+    def add(self, message, handled):
         self._messages += 1
         try:
             said = _encode(message)
         except (TypeError, ValueError):  # Nonsense; its text can be encoded.
             said = repr(message).encode("utf-8", "backslashreplace")
-        line = (record.sequence, record.at, record.sender, record.message_type, said)
-        self._hash.update(_encode((line, answers, state, nodes, plan, raised)))
+        line = line_of(said, handled)
+        self._hash.update(_encode((handled.sender, type(message).__name__, line)))
 
     def __str__(self):
         return f"{self._hash.hexdigest()}-{self._messages}"
