@@ -36,7 +36,7 @@ _LEVELS = ("TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 _numbers = {level: loguru.logger.level(level).no for level in _LEVELS}
 
 _core = getattr(loguru.logger, "_core", None)
-"""Two private names are read of it.  If they are gone one day, all works as before, but slower."""
+"""Three private names are read of it.  If they go one day, all works as before, but slower."""
 
 
 class _Message(Struct, frozen=True):
@@ -57,6 +57,8 @@ class Log:
 
     def __init__(self) -> None:
         self._messages = Backlog("log", _write_all, MESSAGES_MAX, _missing)
+        self.first_sink_hides: tuple[str, ...] = ()
+        """The levels that loguru's first sink takes but doesn't show, while it is the only one."""
         # A forked process has no thread of ours, and its parent writes what waits.
         os.register_at_fork(after_in_child=self._messages.reset)
         atexit.register(self._end)
@@ -92,7 +94,9 @@ class Log:
     def wants(self, level: str) -> bool:
         """Whether a sink takes this level.  To ask is cheaper than to make a text for nobody."""
         # loguru has no public way to ask.  If this name is gone one day, everything is wanted.
-        return _numbers[level] >= getattr(_core, "min_level", 0)
+        if _numbers[level] < getattr(_core, "min_level", 0):
+            return False
+        return level not in self.first_sink_hides or [*getattr(_core, "handlers", ())] != [0]
 
     def complete(self, seconds: float = COMPLETE_S) -> bool:
         """Wait until everything is written.  Returns whether it is, within this time."""

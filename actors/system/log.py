@@ -125,6 +125,7 @@ def _hide_details_from_the_first_sink() -> None:
 
         if core.handlers[0]._filter is None:  # Else somebody chose one, by LOGURU_FILTER.
             core.handlers[0]._filter = is_shown
+            logger.first_sink_hides = ("TRACE", "DEBUG", "INFO")
 
 
 _hide_details_from_the_first_sink()
