@@ -167,13 +167,14 @@ class IncrementalReconciler:
         nodes, specs = observed.nodes, desired.nodes
         if nodes is not self._nodes:
             return is_converged(observed, desired)
-        if len(nodes) != len(specs) or not self._kept.keys() <= self._open.keys():
+        if len(nodes) != len(specs) or len(self._kept) > len(self._open):
             return False
         for node_id in self._open:
             node, spec = nodes.get(node_id), specs.get(node_id)
             if spec is not None and (node is None or not is_steady(node, spec)):
                 return False
-        return True
+        # Not by a walk over `_kept`: that also passes the places of all entries that were removed.
+        return sum(node_id in self._kept for node_id in self._open) == len(self._kept)
 
     def _open_what_is_new(self, observed: ClusterState, desired: ExpandedShape) -> None:
         if observed.nodes is not self._nodes:
