@@ -57,6 +57,10 @@ class Holding(Struct, Generic[T], frozen=True):
         """A look has found it."""
         return Holding(known=thing, call_ended_at=self.call_ended_at)
 
+    def doubted(self) -> "Holding[T]":
+        """The answer has named something else, so the call may have made the thing, or not."""
+        return Holding(unresolved=True, call_ended_at=self.call_ended_at)
+
     def not_seen(self, asked_at: datetime, settle_time: timedelta) -> tuple["Holding[T]", bool]:
         """A look has not found it.  Also answers whether that is conclusive."""
         if not self.unresolved and self.known is None:

@@ -18,7 +18,14 @@ from cluster_reconciler.executors.operations.ledger import (
     SubmissionRefused,
 )
 from cluster_reconciler.executors.provider import ActorHandle
-from cluster_reconciler.messages import AttemptIdentity, OperationId, PlannedEffect, kind_of
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    CreateLease,
+    LeaseCreated,
+    OperationId,
+    PlannedEffect,
+    kind_of,
+)
 
 
 class Attempt(Struct, eq=False):
@@ -57,6 +64,19 @@ class Attempt(Struct, eq=False):
                 f"({kind_of(before.command)}) of the same attempt is {in_the_way.state.value}; "
                 "wait for its result, or let it expire"
             )
+
+    def doubt_refused_lease(self, effect: PlannedEffect) -> None:
+        """Call it when the effect begins.  If cleanup looks for a lease although the answer before
+        named one in time, the driver has refused that one as another node's.  Then the provider
+        must be asked, not the memory: the attempt may have a machine of its own."""
+        command, operation = effect.command, effect.operation
+        if type(command) is not CreateLease or not command.adopt_only:
+            return
+        before = self.ledger.get(OperationId(operation.attempt, operation.sequence - 1))
+        if before is None or before.expired or before.result is None:
+            return
+        if isinstance(before.result.outcome, LeaseCreated):
+            self.carrier.lease = self.carrier.lease.doubted()
 
     def withdraw(self, operation: OperationId) -> bool:
         """True if the operation has not begun.  It never will then."""

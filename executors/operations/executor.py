@@ -326,6 +326,7 @@ class Executors:
             else:
                 attempt.waiting, attempt.running = None, record
                 record.state, record.began_at = OperationState.RUNNING, self._now()
+                attempt.doubt_refused_lease(effect)
             idle = record is None and self._let_go(worker)
         if record is not None:
             result = self._result(attempt, effect)
