@@ -11,6 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from ipaddress import ip_address
 from typing import Protocol
 
 from cluster_reconciler.actors.swarm.address import SwarmListenError, open_listening
@@ -18,6 +19,7 @@ from cluster_reconciler.actors.swarm.connections import ConnectionLoop, Refusal
 from cluster_reconciler.actors.swarm.frames import Hello, Welcome
 from cluster_reconciler.actors.swarm.members import (
     ConnectionId,
+    Doubted,
     Joined,
     Lost,
     Members,
@@ -44,6 +46,10 @@ JoinedCallback = Callable[[AttemptIdentity, BootstrapSessionId, SwactorId], None
 LostCallback = Callable[[AttemptIdentity, str], None]
 
 RECONNECT_GRACE_MAX = timedelta(seconds=2)
+PATIENCE_GRACES = 5
+"""For so many graces a member may be in doubt."""
+PATIENCE_MAX = timedelta(minutes=10)
+NAMED_MAX = 5
 ROUND_MAX = timedelta(milliseconds=250)
 ROUND_MIN = timedelta(milliseconds=10)
 
@@ -78,7 +84,8 @@ def token_of(secret: bytes, identity: AttemptIdentity) -> str:
 class SwarmListener:
     """A `SwarmSource` that nodes connect to.  It listens at once, and answers after `start`.
 
-    Durations are timedeltas or seconds.
+    Durations are timedeltas or seconds.  In a cluster, the end of a grace may only put a member in
+    doubt: see `report_doubts`.
 
     Args:
         listen: `host:port`; port 0 is any free one, and `address` then tells which.
@@ -124,21 +131,24 @@ class SwarmListener:
         self.heartbeat = heartbeat
         self._clock = clock if clock is not None else SystemClock()
         self._secret = secrets.token_bytes(32)
-        self._members = Members(grace, reconnect_grace)
+        self._patience = min(grace, PATIENCE_MAX / PATIENCE_GRACES) * PATIENCE_GRACES
         self._judge_every = min(ROUND_MAX, max(ROUND_MIN, min(grace, reconnect_grace) / 10))
         self._judge_at = self._clock.now()
         self._lock = threading.Lock()
         """Guards the members and the two queues below."""
-        self._events: deque[Joined | Lost] = deque()
+        self._events: deque[Joined | Lost | Doubted] = deque()
         """To be reported by the loop's thread."""
         self._to_drop: deque[ConnectionId] = deque()
         """Connections of retired attempts."""
         self._joined: JoinedCallback | None = None
         self._lost: LostCallback | None = None
+        self._doubted: LostCallback | None = None
         self._closed = False
         listening, self.address = open_listening(
             listen, allow_remote=allow_remote, advertise=advertise
         )
+        local = ip_address(listening.getsockname()[0]).is_loopback
+        self._members = Members(grace, reconnect_grace, local=local)
         self._loop = ConnectionLoop(
             listening,
             _Gate(self),
@@ -148,6 +158,24 @@ class SwarmListener:
             hello_timeout=hello_timeout,
             strangers_max=strangers_max,
         )
+
+    def report_doubts(self, doubted: LostCallback) -> None:
+        """For a caller that can look at a machine directly; call it before `start`.  Where the
+        network may be at fault, the end of a grace is told to `doubted`.  The member is lost only
+        if it stays away for `PATIENCE_GRACES` more."""
+        self._doubted = doubted
+        self._members.patience = self._patience
+
+    def warnings(self) -> tuple[str, ...]:
+        """Names the members that are in doubt, since their nodes still count as ready."""
+        with self._lock:
+            nodes = [identity.node for identity in self._members.in_doubt()]
+        more = f" and {len(nodes) - NAMED_MAX} more" if len(nodes) > NAMED_MAX else ""
+        text = (
+            f"nothing is heard of {', '.join(nodes[:NAMED_MAX])}{more}; a node that stays away "
+            f"for {self._patience.total_seconds():g} s beyond its grace is restarted"
+        )
+        return (text,) if nodes else ()
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:
         """See `SwarmSource`.  Both are called on the listener's thread."""
@@ -172,7 +200,7 @@ class SwarmListener:
             self._loop.wake()
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """See `SwarmSource`.  A node that may still reconnect counts as alive."""
+        """See `SwarmSource`.  A node counts as alive until its grace is over."""
         with self._lock:
             return self._members.is_alive(identity)
 
@@ -271,14 +299,16 @@ class _Gate:
                 of._loop.drop(event.connection, f"lost: {event.reason}")
             self._tell(event)
 
-    def _tell(self, event: Joined | Lost) -> None:
+    def _tell(self, event: Joined | Lost | Doubted) -> None:
         of = self._of
         if of._closed or of._joined is None or of._lost is None:
             return
         try:
             if isinstance(event, Joined):
                 of._joined(event.identity, event.session_id, event.swactor_id)
-            else:
+            elif isinstance(event, Lost):
                 of._lost(event.identity, event.reason)
+            elif of._doubted is not None:
+                of._doubted(event.identity, event.reason)
         except Exception as error:  # noqa: BLE001  the swarm must go on
             logger.error("swarm: telling of {} failed\n{}", event.identity, traceback_text(error))

@@ -4,6 +4,9 @@
 - A member is one session of one attempt.  `Joined` is reported at its first hello.  `Lost` is
   reported when it leaves, when its process has ended, after the grace without a heartbeat, and
   after the reconnect grace without a connection.  A retired attempt is not reported as lost.
+- With `patience`, the end of a grace only puts a member in doubt, because the network may be at
+  fault.  It may come back, and is lost when the patience is over too.  There is no doubt about a
+  member that is silent on an open local connection, unless most others are silent too: it hangs.
 - A second connection of the same session and swactor replaces the first without a report: the node
   has reconnected.  Another swactor in the same session is refused, because it is another node.
 - A later session of the attempt replaces the earlier one without a loss, because the attempt goes
@@ -26,6 +29,8 @@ from cluster_reconciler.messages import (
 
 ConnectionId = int
 
+_NO_TIME = timedelta(0)
+
 
 class Joined(Struct, frozen=True):
     """A node has joined."""
@@ -42,6 +47,13 @@ class Lost(Struct, frozen=True):
     reason: str
     connection: ConnectionId | None
     """Its open connection, to be closed."""
+
+
+class Doubted(Struct, frozen=True):
+    """A member's grace is over, but it may be well."""
+
+    identity: AttemptIdentity
+    reason: str
 
 
 class Admitted(Struct, frozen=True):
@@ -67,6 +79,7 @@ class _Member(Struct):
     """The time of its hello or latest heartbeat."""
     disconnected_at: datetime | None = None
     """Set while `connection` is None."""
+    in_doubt: bool = False
 
 
 class _Ended(Struct, frozen=True):
@@ -78,7 +91,13 @@ class _Ended(Struct, frozen=True):
 class Members:
     """The members of the swarm.  Not safe for threads.  `now` must never go back."""
 
-    def __init__(self, grace: timedelta, reconnect_grace: timedelta) -> None:
+    def __init__(
+        self, grace: timedelta, reconnect_grace: timedelta, *, local: bool = False
+    ) -> None:
+        """`local`: all members connect from this machine."""
+        self.patience = timedelta(0)
+        """How long a member may be in doubt."""
+        self._local = local
         self._grace = grace
         self._reconnect_grace = reconnect_grace
         self._expected: set[AttemptIdentity] = set()
@@ -111,8 +130,12 @@ class Members:
         return member.connection
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Whether the attempt is a member, connected or not."""
-        return identity in self._members
+        """Whether the attempt is a member, connected or not, and not in doubt."""
+        return identity in self._members and not self._members[identity].in_doubt
+
+    def in_doubt(self) -> list[AttemptIdentity]:
+        """The members that were `Doubted`, and not heard since."""
+        return sorted(identity for identity, member in self._members.items() if member.in_doubt)
 
     def expects(self, identity: AttemptIdentity) -> bool:
         """Whether the attempt has a ticket and is not retired."""
@@ -158,7 +181,8 @@ class Members:
         """A heartbeat came."""
         identity = self._of_connection.get(connection)
         if identity is not None:
-            self._members[identity].heard_at = now
+            member = self._members[identity]
+            member.heard_at, member.in_doubt = now, False
 
     def left(self, connection: ConnectionId, reason: str) -> Lost | None:
         """A leave came."""
@@ -185,19 +209,39 @@ class Members:
             if member.disconnected_at is not None:
                 member.disconnected_at = now
 
-    def judge(self, now: datetime) -> list[Lost]:
-        """Remove the members whose grace is over, in the order of their identities."""
+    def judge(self, now: datetime) -> list[Lost | Doubted]:
+        """Doubt or remove the members whose time is over, in the order of their identities."""
         reasons = {i: r for i, m in self._members.items() if (r := self._verdict(m, now))}
-        return [self._lose(identity, reasons[identity]) for identity in sorted(reasons)]
+        if not reasons:
+            return []
+        silence_tells = self._local and not self._most_are_silent(now)
+        found: list[Lost | Doubted] = []
+        for identity, reason in sorted(reasons.items()):
+            member = self._members[identity]
+            hangs = silence_tells and member.connection is not None
+            if hangs or member.in_doubt or not self.patience:
+                found.append(self._lose(identity, reason))
+            else:
+                member.in_doubt = True
+                found.append(Doubted(identity, reason))
+        return found
+
+    def _most_are_silent(self, now: datetime) -> bool:
+        """That points to a common cause, such as a tunnel or an overloaded machine.  Half the grace
+        counts, because their last heartbeats came at different moments."""
+        half = self._grace / 2
+        silent = sum(now - member.heard_at >= half for member in self._members.values())
+        return silent > max(1, len(self._members) // 2)
 
     def _verdict(self, member: _Member, now: datetime) -> str | None:
-        """Why the member is lost; None: it is not.  Spans are compared: a sum could overflow."""
+        """Why the member's time is over; None: it is not.  Adding to a grace could overflow."""
+        more = self.patience if member.in_doubt else _NO_TIME
         if member.disconnected_at is not None:
-            if now - member.disconnected_at >= self._reconnect_grace:
-                seconds = self._reconnect_grace.total_seconds()
+            if now - member.disconnected_at - more >= self._reconnect_grace:
+                seconds = (self._reconnect_grace + more).total_seconds()
                 return f"its connection ended and did not come back within {seconds:g} s"
-        elif now - member.heard_at >= self._grace:
-            return f"no heartbeat for {self._grace.total_seconds():g} s"
+        elif now - member.heard_at - more >= self._grace:
+            return f"no heartbeat for {(self._grace + more).total_seconds():g} s"
         return None
 
     def _lose(self, identity: AttemptIdentity, reason: str) -> Lost:

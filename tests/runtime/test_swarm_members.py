@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster_reconciler.actors.swarm.members import Admitted, Joined, Lost, Members, NotAdmitted
+from cluster_reconciler.actors.swarm.members import (
+    Admitted,
+    Doubted,
+    Joined,
+    Lost,
+    Members,
+    NotAdmitted,
+)
 from cluster_reconciler.messages import AttemptIdentity
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -201,3 +208,47 @@ def test_each_session_is_reported_as_joined_once_and_lost_at_most_once(history):
     assert len(joined) == len(set(joined))
     lose(*members.judge(now + GRACE))
     assert alive == set()
+
+
+# -- with patience --------------------------------------------------------------------------------
+
+PATIENCE = timedelta(seconds=25)
+SILENT = "no heartbeat for 5 s"
+
+
+def patient(count, *, local):
+    """So many members, on the connections from 0 on.  The first is NODE."""
+    members = Members(GRACE, RECONNECT, local=local)
+    members.patience = PATIENCE
+    for number in range(count):
+        members.expect(attempt(1, f"worker-{number}"))
+        members.admit(attempt(1, f"worker-{number}"), 5, "me", number, START)
+    return members
+
+
+def test_silence_behind_a_network_is_a_doubt_until_a_heartbeat_or_the_end_of_the_patience():
+    members, back = patient(1, local=False), START + PATIENCE
+    assert members.judge(START + GRACE) == [Doubted(NODE, SILENT)]
+    assert (members.judge(back), members.is_alive(NODE)) == ([], False)
+
+    members.heard(0, back)
+    assert members.is_alive(NODE)
+
+    assert members.judge(back + GRACE) == [Doubted(NODE, SILENT)]
+    assert members.judge(back + GRACE + PATIENCE - MOMENT) == []
+    assert members.judge(back + GRACE + PATIENCE) == [Lost(NODE, "no heartbeat for 30 s", 0)]
+
+
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_one_local_member_that_is_silent_hangs(count):
+    members = patient(count, local=True)
+    for other in range(1, count):
+        members.heard(other, START + GRACE)
+    assert members.judge(START + GRACE) == [Lost(NODE, SILENT, 0)]
+
+
+def test_local_members_that_fall_silent_together_are_only_doubted():
+    members = patient(2, local=True)
+    members.heard(1, START + timedelta(seconds=1))
+    assert members.judge(START + GRACE) == [Doubted(NODE, SILENT)]
+    assert members.judge(START + 2 * GRACE) == [Doubted(attempt(1, "worker-1"), SILENT)]
