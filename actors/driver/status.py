@@ -142,7 +142,7 @@ _OPERATIONS = {
     OperationKind.CANCEL_BOOTSTRAP: "the end of its command",
     OperationKind.DESTROY_LEASE: "the end of its machine",
 }
-_LOOK_FOR_MISSING = "a direct look at its machine, which is missing from a listing"
+_LOOK_FOR_MISSING = "a direct look at its machine, which may be gone"
 
 
 def cluster_status(
@@ -305,8 +305,12 @@ def described(
         untold[kind] = f"not told within {limit.total_seconds():g} s"
         nodes = [n for n in status.nodes if n.provider == kind and n.attempt is not None]
         work = partial(_ask_all, status.run_id, nodes, provider, found, over)
-        asking.append(threading.Thread(target=work, name=name, daemon=True))
-        asking[-1].start()
+        thread = threading.Thread(target=work, name=name, daemon=True)
+        try:
+            thread.start()
+            asking.append(thread)
+        except RuntimeError:
+            untold[kind] = "not asked: no thread can be started"
     deadline = monotonic() + limit.total_seconds()
     for thread in asking:
         thread.join(max(0.0, deadline - monotonic()))

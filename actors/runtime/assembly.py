@@ -22,7 +22,7 @@ from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Takeover
-from cluster_reconciler.actors.swarm.listener import SwarmSource
+from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
@@ -38,6 +38,8 @@ from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     ClusterShape,
+    ExecutorResult,
+    LeaseDestroyed,
     NodeLost,
     NodeMissing,
     NodeObservation,
@@ -120,7 +122,7 @@ class Assembly:
             shape.run_id,
             self._providers,
             ThreadSpawner(self._system),
-            reply=self.actor.tell,
+            reply=self._reply,
             now=self.clock.now,
             ticket=swarm.ticket,
             output=self._output,
@@ -132,14 +134,22 @@ class Assembly:
             f"leftover {lease.identity}": f"left by an earlier process: {named_leftover(lease)}"
             for lease in takeover.remaining
         }
-        self._lease_checks: list[LeaseCheck] = []
+        self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
 
     def begin(self) -> None:
         """Start everything; the first pass is queued."""
+        self._make_lease_checks()
+        if isinstance(self._swarm, SwarmListener):
+            self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
         self.actor.start_contained()
+        for check in self._lease_checks.values():
+            check.start()
         self.actor.tell(SafetyTick())
         self._schedule_tick()
+
+    def _make_lease_checks(self) -> None:
+        remaining = {lease.identity for lease in self._takeover.remaining}
         for provider in self._providers:
             kind = ProviderKind(provider.kind)
             check = LeaseCheck(
@@ -152,10 +162,12 @@ class Assembly:
                 missing=self._missing,
                 warn=self._warn,
                 named=partial(self._faults.named, kind),
-                reported=[lease.identity for lease in self._takeover.remaining],
+                reported=remaining,
             )
-            self._lease_checks.append(check)
-            check.start()
+            self._lease_checks[kind] = check
+            for lease in self._takeover.leftovers:
+                if lease.identity not in remaining:
+                    check.ended(lease.identity, lease.lease.lease_id)
 
     def _schedule_tick(self) -> None:
         at = later(self.clock.now(), self._settings.safety_tick)
@@ -171,6 +183,8 @@ class Assembly:
         """Problems that belong to no single node."""
         with self._lock:
             shown = tuple(self._warnings.values())
+        if isinstance(self._swarm, SwarmListener):
+            shown += self._swarm.warnings()
         return (*shown, *self._faults.warnings(self.driver.state.nodes))
 
     def state(self) -> ClusterState:
@@ -185,7 +199,13 @@ class Assembly:
 
     def unknown_leases(self) -> list[ListedLease]:
         """Leases of this run that a provider lists and no node has."""
-        return [lease for check in self._lease_checks for lease in check.unknown]
+        return [lease for check in self._lease_checks.values() for lease in check.unknown]
+
+    def list_once_more(self, seconds: float) -> None:
+        """Bring `unknown_leases` up to date: a short run has had no regular listing.  All providers
+        are asked at once, for at most this time."""
+        for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
+            wait()
 
     def _known_leases(self, kind: ProviderKind) -> Known:
         return {
@@ -202,6 +222,21 @@ class Assembly:
         """Called after each message, in the driver's thread."""
         self.host.handled(message)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
+
+    def _reply(self, message: ExecutorResult | NodeObserved) -> None:
+        if type(message) is ExecutorResult:
+            outcome = message.outcome
+            if type(outcome) is LeaseDestroyed and outcome.confirmed:
+                self._note_end(message)
+        self.actor.tell(message)
+
+    def _note_end(self, result: ExecutorResult) -> None:
+        """Before the driver forgets the lease: a listing may go on showing it."""
+        node = self.driver.state.nodes.get(result.node)
+        if node is not None and node.attempt == result.operation.attempt and node.record.lease:
+            record = node.record
+            identity = AttemptIdentity(record.run_id, result.node, node.attempt)
+            self._lease_checks[record.desired.provider].ended(identity, node.record.lease.lease_id)
 
     def _observed(self, identity: AttemptIdentity, observation: NodeObservation) -> None:
         self.actor.tell(NodeObserved(identity.node, identity.attempt, observation))
@@ -257,7 +292,7 @@ class Assembly:
 
         providers = self._providers if close_providers else ()
         steps: list[Callable[[], object]] = [
-            *(check.stop for check in self._lease_checks),
+            *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
             lambda: self._report_running(self._executors.close(left(0.3))),
             lambda: self._report_running(self._system.stop(left(0.5))),

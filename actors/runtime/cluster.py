@@ -57,6 +57,8 @@ SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
 ASK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for the driver's answer, which normally takes milliseconds."""
+LAST_LISTING_MIN_S, LAST_LISTING_MAX_S = 0.25, 5.0
+"""The listing after a drain gets the rest of the drain's time, within these bounds."""
 
 
 def _seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
@@ -249,7 +251,10 @@ class Cluster:
             limit = duration("timeout", timeout, least=None)
         generation = self._ask(Drain())
         assert isinstance(generation, int), f"the driver answered {generation!r}"
+        deadline = monotonic() + limit.total_seconds()
         in_time = self._wait_converged(generation, limit.total_seconds())
+        rest = max(LAST_LISTING_MIN_S, deadline - monotonic())
+        self._assembly.list_once_more(min(rest, LAST_LISTING_MAX_S))
         if not in_time or self._assembly.unknown_leases():
             raise DrainIncomplete(self.possibly_left())
 

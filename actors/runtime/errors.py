@@ -23,6 +23,8 @@ from cluster_reconciler.messages import (
 NAMED_MAX = 20
 """How many nodes one error names; the others are counted."""
 
+_NO_NODE = "no node has it, end it there"
+
 
 class LeftLease(Struct, frozen=True, gc=False):
     """A lease that exists or may exist."""
@@ -97,11 +99,18 @@ class NotConverged(ClusterError):
 
 
 class DrainIncomplete(ClusterError):
-    """The timeout has passed, and the leases in `left` exist or may exist."""
+    """The leases in `left` exist or may exist: the timeout has passed, or no node has them."""
 
     def __init__(self, left: Sequence[LeftLease]) -> None:
-        super().__init__(_with_left("not all machines ended in time", left))
+        super().__init__(_with_left(why_left(left), left))
         self.left = tuple(left)
+
+
+def why_left(left: Sequence[LeftLease]) -> str:
+    """Why a drain has left these leases.  More time does not help those that no node has."""
+    if left and all(lease.detail.endswith(_NO_NODE) for lease in left):
+        return "there are machines of this run that no node has"
+    return "not all machines ended in time"
 
 
 def possibly_left(
@@ -124,7 +133,7 @@ def left_unknown(lease: ListedLease) -> LeftLease:
         lease_id=facts.lease_id,
         identity=str(identity),
         certain=True,
-        detail="; ".join(filter(None, (lease.detail, "no node has it, end it there"))),
+        detail="; ".join(filter(None, (lease.detail, _NO_NODE))),
     )
 
 

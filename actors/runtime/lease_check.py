@@ -4,12 +4,15 @@
   believes it, unless the node is in the swarm.  If the node goes on, a warning is shown.
 - A listing has a lease that no node has: a warning names it, and it is among what may be left.
 
-One listing proves neither, because it may be older than what the cluster knows.
+One listing proves neither, because it may be older than what the cluster knows.  Only the
+listing after a drain counts alone: no other follows, and it ends nothing.
 """
 
 import threading
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from time import monotonic
 
 from msgspec import Struct
 
@@ -29,6 +32,10 @@ the driver asks for every machine alone."""
 
 NAMED_MAX = 5
 """How many leases a warning names; the others are counted."""
+
+LAG_MAX = timedelta(minutes=1)
+"""How long beyond the settle time the last listing may show a lease whose end is confirmed.  The
+settle time alone won't do: providers promise it only for new leases."""
 
 Known = Mapping[AttemptIdentity, ProviderLeaseId | None]
 """The attempts of a provider's nodes, with their leases.  None: there is none yet, or it is being
@@ -89,15 +96,21 @@ class UnknownLeases:
     def __init__(self, settle_time: timedelta) -> None:
         self._settle_time = settle_time
         self._since: dict[tuple[AttemptIdentity, ProviderLeaseId], datetime] = {}
+        self._named: set[tuple[AttemptIdentity, ProviderLeaseId]] = set()
 
     def judge(
-        self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]
+        self,
+        asked_at: datetime,
+        known: Known,
+        listed: Sequence[ListedLease],
+        ended: Known | None = None,
     ) -> tuple[ListedLease, ...]:
         """Take in one listing.  `known`: what was known before it was requested or after it came,
         so that a lease that was made or destroyed meanwhile is no unknown one.
 
         A lease is named from the second listing on, and after the settle time: until then the
-        listing may still show what was destroyed before.
+        listing may still show what was destroyed before.  If `ended` says what that is, all others
+        are named at once.
         """
         ids = {lease.lease.lease_id for lease in listed}
         unknown = {
@@ -107,11 +120,17 @@ class UnknownLeases:
         }
         before = self._since
         self._since = {key: before.get(key, asked_at) for key in unknown}
-        return tuple(
-            lease
+        self._named = {
+            key
             for key, lease in unknown.items()
-            if key in before and later(before[key], self._settle_time) <= asked_at
-        )
+            if key in self._named
+            or (ended is not None and not _is_known(lease, ended, ids))
+            or (ended is None and key in before and self._has_settled(before[key], asked_at))
+        }
+        return tuple(lease for key, lease in unknown.items() if key in self._named)
+
+    def _has_settled(self, since: datetime, asked_at: datetime) -> bool:
+        return later(since, self._settle_time) <= asked_at
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
@@ -157,6 +176,12 @@ class LeaseCheck:
         self._unknown = UnknownLeases(provider.settle_time)
         self.unknown: tuple[ListedLease, ...] = ()
         """What the latest listing had and no node has."""
+        self._settle_time = provider.settle_time
+        self._ended: deque[tuple[datetime, AttemptIdentity, ProviderLeaseId]] = deque()
+        """Leases whose end was confirmed lately, oldest first."""
+        self._judged_at = clock.now()
+        self._lock = threading.Lock()
+        """Guards what is unknown or ended: the last listing runs beside the regular ones."""
         self._stop = threading.Event()
         self._thread = threading.Thread(
             target=self._run, name=f"lease-check-{provider.kind}", daemon=True
@@ -181,7 +206,7 @@ class LeaseCheck:
             held = [identity for identity, lease_id in before.items() if lease_id is not None]
             listed = [lease.identity for lease in leases]
             verdict = self._missing.judge(asked_at, held, listed, self._is_alive)
-            unknown = self._unknown.judge(asked_at, {**before, **self._known()}, leases)
+            self._find_unknown(asked_at, {**before, **self._known()}, leases)
         except BaseException as error:  # noqa: BLE001 - the next check must still come
             self._warn(topic, f"provider {kind} could not list its machines: {error!r}")
             return
@@ -192,8 +217,74 @@ class LeaseCheck:
         nodes = _some([identity.node for identity in verdict.disputed])
         text = f"provider {kind} does not list machines whose nodes go on: {nodes}"
         self._warn(f"dispute with {kind}", text if nodes else None)
-        self.unknown = tuple(lease for lease in unknown if lease.identity not in self._reported)
-        self._warn(f"unknown machines of {kind}", self._told_unknown())
+
+    def ended(self, identity: AttemptIdentity, lease_id: ProviderLeaseId) -> None:
+        """The provider has confirmed the end of this lease.  For any thread."""
+        with self._lock:
+            now = self._clock.now()
+            self._ended.append((now, identity, lease_id))
+            while now - self._ended[0][0] - LAG_MAX > self._settle_time:
+                self._ended.popleft()
+
+    def begin_last(self, seconds: float) -> Callable[[], None]:
+        """Begin the listing after a drain, and return the function that waits for it: until these
+        seconds have passed, or until `stop`.  It has its own thread, since it may hang."""
+        deadline = monotonic() + seconds
+        name = f"last-listing-{self._provider.kind}"
+        thread = threading.Thread(target=self._check_last, name=name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            self._warn_unchecked(repr(error))
+
+        def wait() -> None:
+            while thread.is_alive() and not self._stop.is_set():
+                if monotonic() >= deadline:
+                    self._warn_unchecked(f"no answer within {seconds:.2g} s")
+                    return
+                thread.join(0.05)
+
+        return wait
+
+    def _check_last(self) -> None:
+        kind, asked_at, before = self._provider.kind, self._clock.now(), self._known()
+        try:
+            leases = checked_listing(self._provider, self._run_id)
+        except BaseException as error:  # noqa: BLE001 - it must not fail a complete drain
+            self._warn_unchecked(repr(error))
+            return
+        known = {**before, **self._known()}
+        with self._lock:
+            ended = {identity: lease_id for _, identity, lease_id in self._ended}
+        self._find_unknown(asked_at, known, leases, ended)
+        named = {lease.lease.lease_id for lease in self.unknown}
+        live = (one for one in leases if one.state is LeaseState.LIVE and one.identity in ended)
+        late = _some([one.lease.lease_id for one in live if one.lease.lease_id not in named])
+        text = f"provider {kind} still lists machines that it has ended; see that they go: {late}"
+        self._warn(f"last listing of {kind}", text if late else None)
+
+    def _warn_unchecked(self, why: str) -> None:
+        kind = self._provider.kind
+        self._warn(
+            f"last listing of {kind}",
+            f"provider {kind} could not list its machines at the end: {why}; "
+            f"look there for machines of run {self._run_id}",
+        )
+
+    def _find_unknown(
+        self,
+        asked_at: datetime,
+        known: Known,
+        listed: Sequence[ListedLease],
+        ended: Known | None = None,
+    ) -> None:
+        with self._lock:
+            if ended is None and asked_at < self._judged_at:
+                return  # The last listing has overtaken this one.
+            self._judged_at = asked_at
+            unknown = self._unknown.judge(asked_at, known, listed, ended)
+            self.unknown = tuple(one for one in unknown if one.identity not in self._reported)
+            self._warn(f"unknown machines of {self._provider.kind}", self._told_unknown())
 
     def _told_unknown(self) -> str | None:
         if not self.unknown:

@@ -135,7 +135,7 @@ def test_the_status_and_the_events_say_that_a_missing_machine_is_looked_for():
         [node] = c.status().nodes
         return node.ready, node.waits_for.partition(", op(")[0]
 
-    looks = "a direct look at its machine, which is missing from a listing"
+    looks = "a direct look at its machine, which may be gone"
     assert said() == (True, looks)
     c.refuse(look, "the credential has expired")
     assert said() == (True, f"the next try of {looks}")
