@@ -1,15 +1,18 @@
 """`up --once` in this process, on a real cluster with a provider in memory."""
 
+import threading
 from pathlib import Path
 
 import pytest
 from loguru import logger
 
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
+from cluster_reconciler.actors.cli.exit_codes import LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.up.command import up
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.messages import AttemptIdentity
 from tests.cli.cli_kit import SHAPE, report_of
 
 
@@ -62,3 +65,42 @@ def test_a_log_on_a_full_disk_is_reported_once_and_the_run_goes_on(run):
     code, report, errors = run(MemoryProvider("process"), "--log", "/dev/full")
     assert (code, report.exit_code, report.drained) == (0, 0, True)
     assert errors == "--log: '/dev/full' cannot be written: No space left on device\n"
+
+
+@pytest.mark.parametrize("refused", ["ThreadPoolExecutor", ""], ids=["of up", "any"])
+def test_without_threads_after_the_start_the_report_still_comes(run, monkeypatch, refused):
+    # given a machine that has no more threads from the moment when the cluster runs
+    start_cluster, start_thread = Cluster.start, threading.Thread.start
+
+    def refuse(thread):
+        if thread.name.startswith(refused):
+            raise RuntimeError("can't start new thread")
+        start_thread(thread)
+
+    def start(*given, **options):
+        cluster = start_cluster(*given, **options)
+        cluster.wait_converged(timeout=20)
+        monkeypatch.setattr(threading.Thread, "start", refuse)
+        return cluster
+
+    monkeypatch.setattr(Cluster, "start", start)
+    provider = MemoryProvider("process")
+    code, report, _ = run(provider, "--drain-timeout", "20s" if refused else "100ms")
+
+    # then it gives the cause, and names what could not be ended
+    assert code == report.exit_code == LEFT_OR_DIED
+    assert report.error.startswith("no thread can be started: raise the limit")
+    assert len(report.left) == provider.world.size
+    assert report.drained or not refused
+
+
+def test_a_short_run_names_a_machine_that_no_node_has(run):
+    class Generous(MemoryProvider):
+        def create_lease(self, identity, spec):
+            if identity.attempt == 1:
+                super().create_lease(AttemptIdentity(identity.run_id, "stray-0", 99), spec)
+            return super().create_lease(identity, spec)
+
+    code, report, _ = run(Generous("process"))
+    assert (code, [left.node for left in report.left]) == (LEFT_OR_DIED, ["stray-0"])
+    assert report.error == "there are machines of this run that no node has"

@@ -66,6 +66,8 @@ class UpSession:
         self._threads = ThreadPoolExecutor(max_workers=100)
         """For calls that end with the cluster at the latest."""
         self._cluster: Cluster | None = None
+        self._events: Future[None] | None = None
+        """The printing of events.  None: no thread could be started for it."""
         self._following = Following(options.file, self._screen)
         self._converging: Future[ClusterStatus] | None = None
         """The wait for the present shape."""
@@ -122,10 +124,10 @@ class UpSession:
         nodes = words.counted(sum(group.count for group in shape.groups), "node")
         screen.say(f"{printable(options.file)}: run {run}, {nodes}")
         cluster = self._cluster = self._start_cluster(loaded, options.trace, options.drain_timeout)
-        self._events = self._begin(Future.result, self._tell_events, cluster)
         # They are not printed here, because the log has reported them.
         leftovers = tuple(map(errors.named_leftover, cluster.leftovers))
         self._report = replace(self._report, leftovers=leftovers)
+        self._events = self._begin(Future.result, self._tell_events, cluster)
         screen.follow(partial(cluster.status, details=False))
         self._await_convergence(cluster)
         if options.watch:
@@ -147,10 +149,11 @@ class UpSession:
             code = exit_codes.LEFT_OR_DIED
             self._failed(self._line_of(error))
         cluster.close(drain=False)
-        wait([self._events])
-        if self._left() and code != exit_codes.LEFT_OR_DIED:
+        if self._events is not None:
+            wait([self._events])
+        if (left := self._left()) and code != exit_codes.LEFT_OR_DIED:
             code = exit_codes.LEFT_OR_DIED
-            self._failed("not all machines ended in time")
+            self._failed(errors.why_left(left))
         return code
 
     def _left(self) -> tuple[errors.LeftLease, ...] | None:
@@ -163,7 +166,11 @@ class UpSession:
         self, then: Callable[[Future[Any]], object], work: Callable[..., object], *given: object
     ) -> Future[Any]:
         """Do the work on another thread, and then call `then` on the main thread."""
-        future: Future[Any] = self._threads.submit(work, *given)
+        try:
+            future: Future[Any] = self._threads.submit(work, *given)
+        except RuntimeError as error:
+            advice = "raise the limit of processes (`ulimit -u`), or run fewer nodes"
+            raise errors.ClusterError(f"no thread can be started: {advice}") from error
         future.add_done_callback(lambda done: self._news.put(partial(then, done)))
         return future
 
