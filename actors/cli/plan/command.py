@@ -32,6 +32,11 @@ def plan(options: Options, output: Output) -> int:
     """Print the plan.  Returns 2 for faults in either file, and 3 for changes with --exit-code."""
     old = shape_file.load(options.old) if options.old else None
     report = plan_report(old, shape_file.load(options.new))
+    if options.trace is not None and report.valid:
+        # Imported late, because it loads the whole driver.
+        from cluster_reconciler.actors.cli.plan.waiting import with_waiting  # noqa: PLC0415
+
+        report = with_waiting(report, options.trace)
     if options.exit_code and report.changed:
         report = replace(report, exit_code=HAS_CHANGES)
     if options.json:
@@ -49,6 +54,8 @@ def plan(options: Options, output: Output) -> int:
 def _lines(report: reports.PlanReport) -> Iterator[str]:
     yield f"run {report.name or report.run_id}: {report.counts}"
     yield from node_lines(report)
+    for node in report.waiting:
+        yield printable(f"! {node.node}: {node.cause}; waits for {node.waits_for}")
     for setting in report.settings:
         later = setting.takes_effect == "at_a_new_start"
         yield f"~ {change_words(setting)}{' (when `up` is started again)' if later else ''}"

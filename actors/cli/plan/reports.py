@@ -68,6 +68,14 @@ class NodePlan(Struct, frozen=True, gc=False):
     change: NodeChange
 
 
+class WaitingNode(Struct, frozen=True, gc=False):
+    """A lost node that waits for its turn to be restarted."""
+
+    node: str
+    cause: str
+    waits_for: str
+
+
 class PlanReport(Struct, frozen=True):
     """What `plan --json` prints.  If there are faults, the fields after `warnings` are not set."""
 
@@ -92,6 +100,8 @@ class PlanReport(Struct, frozen=True):
     waves: tuple[dict[str, object], ...] = ()
     """What happens to the machines.  The steps of one wave happen at the same time."""
     waves_complete: bool = True
+    waiting: tuple[WaitingNode, ...] = ()
+    """Known only with --trace."""
 
 
 class UpReport(Struct, frozen=True, tag_field="type", tag="report"):

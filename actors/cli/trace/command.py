@@ -28,6 +28,7 @@ from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
 from cluster_reconciler.actors.trace.reader import TraceItem, read_lines, read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.state import is_lost
 from cluster_reconciler.messages import ShapeRefused
 
 DIFFERS = 1
@@ -182,7 +183,7 @@ def _node(status: NodeStatus, node: ManagedNode) -> document.Row:
     """Return the status of a node, and what else the driver knows of it."""
     record, pending, retry, progress = node.record, node.pending, node.retry, node.progress
     return asdict(status) | {
-        "waits_for": progress and progress.wait,
+        "waits_for": status.waits_for if is_lost(node) else progress and progress.wait,
         "pending": pending and str(pending.id),
         "pending_kind": pending and pending.kind,
         "adopt_only": pending is not None and pending.adopt_only,

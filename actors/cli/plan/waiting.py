@@ -1,0 +1,51 @@
+"""Reads from the trace of a run which lost nodes wait for their restart, and why."""
+
+from collections import deque
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.exit_codes import INVALID
+from cluster_reconciler.actors.cli.faults import Fault
+from cluster_reconciler.actors.cli.plan.reports import PlanReport, WaitingNode
+from cluster_reconciler.actors.driver.events import cause_of, waits_for
+from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
+from cluster_reconciler.actors.trace.reader import read_trace
+from cluster_reconciler.actors.trace.replay import Replay
+from cluster_reconciler.decider.state import is_lost
+from cluster_reconciler.messages import ShapeRefused
+
+
+def with_waiting(report: PlanReport, log: Path) -> PlanReport:
+    """Return the plan with the nodes that wait at the end of the trace, or with its fault."""
+    try:
+        replay = _replayed(log, report)
+    except (OSError, ShapeRefused, TraceError) as error:
+        found = str(getattr(error, "strerror", error))
+        fault = Fault(str(log), "a trace of the run of --from", found)
+        return PlanReport(report.new, report.old, False, INVALID, (fault,), report.warnings)
+    # A node that the plan removes or replaces needs no turn.
+    kept = {node.node for node in report.nodes if node.change == "kept"}
+    lost = {name for name, node in replay.state.nodes.items() if name in kept and is_lost(node)}
+    waiting = tuple(
+        WaitingNode(node.node, cause_of(node.last_error or ""), waits_for(node))
+        for node in replay.status.nodes
+        if node.node in lost and node.waits_for
+    )
+    return replace(report, waiting=waiting)
+
+
+def _replayed(log: Path, report: PlanReport) -> Replay:
+    if report.old is None:
+        raise TraceError("no --from: name the shape file that runs now")
+    items = read_trace(log)
+    header = next(items)
+    if not isinstance(header, TraceHeader):
+        raise TraceError("no header in its first line")
+    if header.shape.run_id != report.run_id:
+        raise TraceError(f"one of run {header.shape.run_id}")
+    replay = Replay(header, quick=True)
+    deque(replay.run(items), maxlen=0)
+    if replay.difference is not None:
+        raise TraceError("one that leads to another state here: `replay` says where")
+    return replay
