@@ -137,10 +137,7 @@ class IncrementalReconciler:
         for gate in self._contended:
             asking.setdefault(gate, [])
         for gate, new in asking.items():
-            free = places_of(gate, desired.shape, observed.next_attempt_id) - self._in_flight[gate]
-            # Where all have a place, their turns don't matter and no queue is needed.
-            all_fit = len(new) <= free and gate not in self._contended
-            for node_id in new if all_fit else self._take_turns(gate, new, free, observed):
+            for node_id in self._admit(gate, new, observed, desired):
                 action = self._kept[node_id].action
                 assert action is not None, f"{node_id}: has a place but no action"
                 actions.append(action)
@@ -205,10 +202,16 @@ class IncrementalReconciler:
             self._moments.put(moment, node_id, decision)
         return decision.action
 
-    def _take_turns(
-        self, gate: Gate, new: list[LogicalNodeId], free: int, observed: ClusterState
+    def _admit(
+        self, gate: Gate, new: list[LogicalNodeId], observed: ClusterState, desired: ExpandedShape
     ) -> list[LogicalNodeId]:
-        """Add the new nodes to the gate's queue, and take out those that get the free places."""
+        """The nodes that get the gate's free places.  The other new ones are added to its queue."""
+        taken, none_waits = self._in_flight[gate], gate not in self._contended
+        if none_waits and taken + len(new) == 1:
+            return new  # Each gate has one place.  To ask for more is a search of the groups.
+        free = places_of(gate, desired.shape, observed.next_attempt_id) - taken
+        if none_waits and len(new) <= free:
+            return new
         queue = self._queues[gate]
         for node_id in new:
             queue.put(turn_of(observed.nodes[node_id]), node_id, self._kept[node_id])

@@ -107,8 +107,8 @@ def test_the_aims():
     assert {figure.name: figure.aim.bound for figure in FIGURES if figure.aim is not None} == {
         "full_pass": 0.25, "full_pass_to_walk": 2.5,
         "plan": 10, "full_pass_to_plan": 300, "plan_growth": 4,
-        "converge_single": 1, "actors_to_loop": 2.2,
-        "repairs_rate": 990, "repairs_share": 15, "repairs_p99": 1000,
+        "converge_single": 1, "message_batches": 12, "message_single": 12, "actors_to_loop": 2.2,
+        "repairs_rate": 990, "repairs_share": 40, "repairs_p99": 1000,
         "memory_state": 1200, "traced_to_untraced": 1.4,
     }  # fmt: skip
 

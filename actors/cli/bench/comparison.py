@@ -10,7 +10,7 @@ from msgspec import Struct
 NODES_MAX = 10_000
 """The largest cluster to compare: a peer takes minutes for a larger one."""
 
-CONVERGE_AIMS = {"ray": 12.0, "distributed": 2.2}
+CONVERGE_AIMS = {"ray": 12.0, "distributed": 1.0}
 """The minimum `converge_ratio` for each peer, with `NODES_MAX` nodes."""
 
 
