@@ -251,9 +251,9 @@ ROWS: tuple[Row, ...] = (
     Row(
         "look for missing",
         _ACTIVE,
-        "active, ready or joining, machine missing from a listing",
+        "active, ready or joining, machine may be gone",
         "`LookupEndpoint`",
-        "A listing alone proves nothing, so the machine itself is looked for.",
+        "One witness proves nothing, so the machine itself is looked for.",
         lambda node, desired, now: steps.is_in_doubt(node),
         steps.look_up,
     ),

@@ -244,6 +244,6 @@ class ClusterChanges:
             text = f"{_nodes_are(shape)} running"
             news.append((EventKind.CONVERGED, f"{text} (generation {shape.generation})"))
         if before and not converged:
-            text = "starting, restarting or stopping nodes"
+            text = "checking, starting or stopping nodes"
             news.append((EventKind.DIVERGED, f"{text} (generation {shape.generation})"))
         return news
