@@ -153,5 +153,5 @@ def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
         if node.pending is not None:
             return f"{node_id}: {node.pending.id} is pending"
         if node.missing is not None:
-            return f"{node_id}: its machine is missing from a listing"
+            return f"{node_id}: its machine may be gone"
     return None
