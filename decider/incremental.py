@@ -42,7 +42,7 @@ from cluster_reconciler.decider.plan import (
 from cluster_reconciler.decider.reconcile import number
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.steps import NOTHING, Desired, insert, next_moment
-from cluster_reconciler.messages import LogicalNodeId
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 Key = TypeVar("Key", datetime, Turn)
 
@@ -134,8 +134,10 @@ class IncrementalReconciler:
                 self._open[node_id] = None
             else:
                 asking.setdefault(gate, []).append(node_id)
-        for gate in self._contended:
-            asking.setdefault(gate, [])
+        if self._contended:
+            # A gate where nobody waits any more may be that of a group that was removed.
+            self._contended = {gate for gate in self._contended if self._queues[gate].first()}
+            asking = {gate: [] for gate in self._contended} | asking
         for gate, new in asking.items():
             for node_id in self._admit(gate, new, observed, desired):
                 action = self._kept[node_id].action
@@ -149,6 +151,12 @@ class IncrementalReconciler:
     def held_back(self) -> tuple[LogicalNodeId, ...]:
         """Sorted: the nodes whose effect waits because of a limit, as of the latest plan."""
         return tuple(sorted(self.waiting))
+
+    def groups_that_wait(self) -> set[NodeGroupId]:
+        """The groups with lost nodes that wait for a repair, as of the latest plan."""
+        return {
+            gate[0] for gate in self._contended if gate[1] is None and self._queues[gate].first()
+        }
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """Sorted: the nodes of which `is_overdue` is true."""
@@ -218,12 +226,8 @@ class IncrementalReconciler:
         self.waiting.update(new)
         self._contended.add(gate)
         admitted: list[LogicalNodeId] = []
-        while queue.first() is not None:
-            if len(admitted) >= free:
-                break
+        while len(admitted) < free and queue.first():
             admitted.append(queue.take())
-        else:
-            self._contended.remove(gate)
         self.waiting.difference_update(admitted)
         return admitted
 

@@ -327,7 +327,7 @@ class Driver:
         self._wake = wake
         self._outputs.append(WakeAt(wake))
         converged = self.planning.is_converged(self.state, self.desired)
-        for kind, text in self._changes.after(plan, self.desired.shape, converged=converged):
+        for kind, text in self._changes.after(plan, self.planning, self.desired.shape, converged):
             self._tell(kind, text)
         self._outputs.append(PassDone(plan.observed_generation, converged))
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES, counted
-from cluster_reconciler.decider import ManagedNode, ReconcilePlan
+from cluster_reconciler.decider import IncrementalReconciler, ManagedNode, ReconcilePlan
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DELETING,
@@ -25,6 +25,7 @@ from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
     NodeAttemptId,
+    NodeGroupId,
 )
 
 
@@ -229,9 +230,14 @@ class ClusterChanges:
     def __init__(self) -> None:
         self._converged = False
         self._exhausted = False
+        self._waiting: set[NodeGroupId] = set()
 
     def after(
-        self, plan: ReconcilePlan, shape: ClusterShape, *, converged: bool
+        self,
+        plan: ReconcilePlan,
+        planning: IncrementalReconciler,
+        shape: ClusterShape,
+        converged: bool,
     ) -> list[tuple[EventKind, str]]:
         """The news after a pass over this shape."""
         exhausted, self._exhausted = self._exhausted, plan.allocator_exhausted
@@ -240,6 +246,11 @@ class ClusterChanges:
         if plan.allocator_exhausted and not exhausted:
             text = "no node of this run can start any more: its attempt ids are used up"
             news.append((EventKind.WARNING, text))
+        if planning.waiting or self._waiting:
+            known, self._waiting = self._waiting, planning.groups_that_wait()
+            for group in sorted(self._waiting - known):
+                text = f"many nodes of {group} were lost: some restart later, by its repair_share"
+                news.append((EventKind.WARNING, text))
         if converged and not before:
             text = f"{_nodes_are(shape)} running"
             news.append((EventKind.CONVERGED, f"{text} (generation {shape.generation})"))

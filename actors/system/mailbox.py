@@ -7,7 +7,7 @@ somebody reads.  `describe` picks what is shown, so that a story contains no sec
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -55,6 +55,7 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     """Seconds from telling to handling; 0.0: not known."""
 
 
+@final
 class Delivery(Struct, frozen=True):
     """One handled message, with those fields of its record that can't be worked out later."""
 
@@ -221,9 +222,8 @@ class Ring:
         """The entries that match all given arguments, oldest first."""
         return tuple(
             entry
-            for entry in self._read()
-            if (node is None or entry.node == node)
-            and (attempt is None or entry.attempt == attempt)
+            for entry in self._read(node)
+            if (attempt is None or entry.attempt == attempt)
             and (operation is None or entry.operation == operation)
         )
 
@@ -236,12 +236,16 @@ class Ring:
         """The same entries as lines of text."""
         return tuple(str(entry) for entry in self.entries(node, attempt, operation))
 
-    def _read(self) -> Iterator[RingEntry]:
+    def _read(self, node: LogicalNodeId | None) -> Iterator[RingEntry]:
+        """The entries of the node, or of all.  None is made for the others: that takes longest."""
         at, sequence = None, 0
         for kept in self._entries.copy():
-            if isinstance(kept, Delivery):
+            if type(kept) is Delivery:
                 at, sequence = kept.at, kept.sequence
-                yield _entry_of(kept.record(), kept.message)
+                if node is None or correlate(kept.message).node == node:
+                    yield _entry_of(kept.record(), kept.message)
+            elif node is not None and kept.node != node:
+                continue
             elif isinstance(kept, RingEntry):
                 yield replace(kept, at=kept.at or at, sequence=sequence)
             else:

@@ -189,7 +189,7 @@ class TraceWriter:
         plan: PlanMark | None = None,
         raised: str | None = None,
     ) -> None:
-        """`add`, for a caller that has the checksums; `TraceLine` explains the arguments."""
+        """`add` as version 0.1.0 has it, with the checksums; `TraceLine` explains the arguments."""
         if self._has_ended:
             return
         shown: Any = msgspec.Raw(self._encoded(message, is_checked=bool(nodes)))

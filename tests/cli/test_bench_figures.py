@@ -109,7 +109,7 @@ def test_the_aims():
         "plan": 10, "full_pass_to_plan": 300, "plan_growth": 4,
         "converge_single": 1, "message_batches": 12, "message_single": 12, "actors_to_loop": 2.2,
         "repairs_rate": 990, "repairs_share": 40, "repairs_p99": 1000,
-        "memory_state": 1200, "traced_to_untraced": 1.4,
+        "memory_state": 1200, "traced_to_untraced": 1.4, "traced_to_untraced_all": 1.4,
     }  # fmt: skip
 
 

@@ -135,3 +135,14 @@ def test_no_cleanup_waits_for_a_repair_that_gets_no_attempt_id(ids_left, cleaned
 
     assert begun(plan) == cleaned
     check_limits(life.state, life.desired, plan)
+
+
+def test_a_group_is_removed_while_its_lost_nodes_wait():
+    life = of_three(REPAIRED)
+    life.plan()
+    assert life.incremental.groups_that_wait() == {"g"}
+
+    life.desired = expand_shape(w.shape(w.group("other"), generation=2), life.desired)
+
+    assert begun(life.plan()) == ["g-1", "g-2"]
+    assert life.incremental.groups_that_wait() == set()

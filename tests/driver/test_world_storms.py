@@ -91,3 +91,16 @@ def test_a_create_that_waits_behind_an_overdue_one_never_runs_if_its_node_is_del
     world.run(300)
     assert (world.cluster.state.nodes, world.made()) == ({}, 0)
     assert len(world.calls(CallKind.CREATE_LEASE)) == 1
+
+
+def test_it_is_told_once_that_lost_nodes_wait_for_their_turn():
+    world = SteppingWorld(shape(group(count=6)))
+    world.settle()
+
+    for number in range(6):
+        world.lose(f"g-{number}")
+    world.run(60)
+
+    told = [event.text for event in world.cluster.events if event.kind == "warning"]
+    assert told == ["many nodes of g were lost: some restart later, by its repair_share"]
+    assert len(world.ready) == 6
