@@ -85,8 +85,8 @@ class ProgressDeadline(Struct, frozen=True, gc=False):
 
 
 class Missing(Struct, frozen=True, gc=False):
-    """A listing of the provider lacks the node's machine.  That is one witness, and listings can be
-    wrong: the machine counts as gone only when a direct look does not find it either."""
+    """A listing lacks the node's machine, or the swarm hears nothing of the node.  That is one
+    witness: the machine counts as gone only when a direct look does not find it either."""
 
     reason: str
     since: datetime

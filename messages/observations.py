@@ -73,7 +73,7 @@ class NodeLost(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class NodeMissing(Struct, frozen=True, gc=False, tag=True):
-    """A listing of the provider lacks the node's machine; alone this proves nothing."""
+    """A listing lacks the node's machine, or the swarm misses the node; neither is proof."""
 
     reason: str
 

@@ -162,7 +162,7 @@ class SwarmListener:
     def report_doubts(self, doubted: LostCallback) -> None:
         """For a caller that can look at a machine directly; call it before `start`.  Where the
         network may be at fault, the end of a grace is told to `doubted`.  The member is lost only
-        if it stays away for `PATIENCE_GRACES` more."""
+        if it stays away for `PATIENCE_GRACES` more; `members` has the rule for an outage."""
         self._doubted = doubted
         self._members.patience = self._patience
 
@@ -170,11 +170,16 @@ class SwarmListener:
         """Names the members that are in doubt, since their nodes still count as ready."""
         with self._lock:
             nodes = [identity.node for identity in self._members.in_doubt()]
+            is_outage = self._members.is_outage()
         more = f" and {len(nodes) - NAMED_MAX} more" if len(nodes) > NAMED_MAX else ""
-        text = (
-            f"nothing is heard of {', '.join(nodes[:NAMED_MAX])}{more}; a node that stays away "
-            f"for {self._patience.total_seconds():g} s beyond its grace is restarted"
-        )
+        patience = f"{self._patience.total_seconds():g} s"
+        then = f"a node that stays away for {patience} beyond its grace is restarted"
+        if is_outage:
+            then = (
+                "most nodes were away at once, so only one is restarted, and the others "
+                f"{patience} after a node joins or comes back; check the network to {self.address}"
+            )
+        text = f"nothing is heard of {', '.join(nodes[:NAMED_MAX])}{more}; {then}"
         return (text,) if nodes else ()
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:

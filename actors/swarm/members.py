@@ -7,6 +7,9 @@
 - With `patience`, the end of a grace only puts a member in doubt, because the network may be at
   fault.  It may come back, and is lost when the patience is over too.  There is no doubt about a
   member that is silent on an open local connection, unless most others are silent too: it hangs.
+- Members that are in doubt while most are count as cut off.  The patience ends for one of them, so
+  that its successor tries the way to the listener.  The others are lost only when a node has joined
+  or come back since, and has been heard for the whole patience.
 - A second connection of the same session and swactor replaces the first without a report: the node
   has reconnected.  Another swactor in the same session is refused, because it is another node.
 - A later session of the attempt replaces the earlier one without a loss, because the attempt goes
@@ -77,9 +80,17 @@ class _Member(Struct):
     connection: ConnectionId | None
     heard_at: datetime
     """The time of its hello or latest heartbeat."""
+    arrived_at: datetime
+    """The time of its hello, or of the heartbeat that ended a doubt."""
     disconnected_at: datetime | None = None
     """Set while `connection` is None."""
-    in_doubt: bool = False
+    doubted_at: datetime | None = None
+    cut_off: bool = False
+    """During its present doubt, most members were in doubt."""
+
+    @property
+    def in_doubt(self) -> bool:
+        return self.doubted_at is not None
 
 
 class _Ended(Struct, frozen=True):
@@ -97,6 +108,8 @@ class Members:
         """`local`: all members connect from this machine."""
         self.patience = timedelta(0)
         """How long a member may be in doubt."""
+        self._open_since: datetime | None = None
+        """The first arrival since a member was given up to try the way.  None: none has come."""
         self._local = local
         self._grace = grace
         self._reconnect_grace = reconnect_grace
@@ -137,6 +150,11 @@ class Members:
         """The members that were `Doubted`, and not heard since."""
         return sorted(identity for identity, member in self._members.items() if member.in_doubt)
 
+    def is_outage(self) -> bool:
+        """Whether some members may be kept beyond their patience, because they are cut off."""
+        may_go = 0 if self._open_since is None else 1
+        return sum(member.cut_off for member in self._members.values()) > may_go
+
     def expects(self, identity: AttemptIdentity) -> bool:
         """Whether the attempt has a ticket and is not retired."""
         return identity in self._expected
@@ -172,7 +190,8 @@ class Members:
             if replaced is not None:
                 del self._of_connection[replaced]
         is_reconnect = member is not None and member.session_id == session_id
-        self._members[identity] = _Member(session_id, swactor_id, connection, now)
+        self._members[identity] = _Member(session_id, swactor_id, connection, now, now)
+        self._open_since = self._open_since or now
         self._of_connection[connection] = identity
         joined = None if is_reconnect else Joined(identity, session_id, swactor_id)
         return Admitted(joined, replaced)
@@ -182,7 +201,10 @@ class Members:
         identity = self._of_connection.get(connection)
         if identity is not None:
             member = self._members[identity]
-            member.heard_at, member.in_doubt = now, False
+            member.heard_at = now
+            if member.in_doubt:
+                member.arrived_at, member.doubted_at, member.cut_off = now, None, False
+                self._open_since = self._open_since or now
 
     def left(self, connection: ConnectionId, reason: str) -> Lost | None:
         """A leave came."""
@@ -215,16 +237,40 @@ class Members:
         if not reasons:
             return []
         silence_tells = self._local and not self._most_are_silent(now)
+        proven_at = self._way_proven_at()
         found: list[Lost | Doubted] = []
         for identity, reason in sorted(reasons.items()):
             member = self._members[identity]
             hangs = silence_tells and member.connection is not None
-            if hangs or member.in_doubt or not self.patience:
+            if member.cut_off:
+                if self._gives_up(member, proven_at, now):
+                    found.append(self._lose(identity, reason))
+            elif hangs or member.in_doubt or not self.patience:
                 found.append(self._lose(identity, reason))
             else:
-                member.in_doubt = True
+                member.doubted_at = now
                 found.append(Doubted(identity, reason))
+        doubted = [member for member in self._members.values() if member.in_doubt]
+        if len(doubted) > len(self._members) // 2:
+            for member in doubted:
+                member.cut_off = True
         return found
+
+    def _way_proven_at(self) -> datetime | None:
+        """The latest arrival of a member that was then heard for the whole patience."""
+        present = (member for member in self._members.values() if not member.in_doubt)
+        stayed = (m.arrived_at for m in present if m.heard_at - m.arrived_at >= self.patience)
+        return max(stayed, default=None)
+
+    def _gives_up(self, member: _Member, proven_at: datetime | None, now: datetime) -> bool:
+        """Decide on a member that is cut off and whose patience is over.  Without proof that the
+        way works, this uses up the one try."""
+        if proven_at and member.doubted_at and proven_at >= member.doubted_at:
+            return True
+        if self._open_since is None or now - self._open_since < self.patience:
+            return False
+        self._open_since = None
+        return True
 
     def _most_are_silent(self, now: datetime) -> bool:
         """That points to a common cause, such as a tunnel or an overloaded machine.  Half the grace

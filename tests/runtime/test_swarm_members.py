@@ -1,5 +1,6 @@
 """The rules of membership, on a clock that the test moves."""
 
+import random
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -252,3 +253,43 @@ def test_local_members_that_fall_silent_together_are_only_doubted():
     members.heard(1, START + timedelta(seconds=1))
     assert members.judge(START + GRACE) == [Doubted(NODE, SILENT)]
     assert members.judge(START + 2 * GRACE) == [Doubted(attempt(1, "worker-1"), SILENT)]
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_an_outage_costs_at_most_one_healthy_node_and_a_dead_one_is_lost_in_the_end(seed):
+    # given an outage for most members, after which each comes back in its own time
+    draw = random.Random(seed)
+    count, local = draw.randint(1, 9), draw.random() < 0.5
+    members = patient(count, local=local)
+    nodes = {attempt(1, f"worker-{n}"): n for n in range(count)}
+    away = draw.sample(sorted(nodes), draw.randint(count // 2 + 1, count))
+    dead = set(draw.sample(away, draw.randint(0, len(away))))
+    begin = draw.randint(1, 60)
+    end = begin + draw.choice([6, 20, 28, 31, 60, 400])
+    back = {node: end + draw.randint(0, 20) for node in away}
+    broken, lost = {node for node in away if draw.random() < 0.5}, set()
+
+    for second in range(end + 90):
+        now = START + timedelta(seconds=second)
+        for node, connection in nodes.items():
+            if second < begin or node not in back:
+                members.heard(connection, now)
+            elif second < back[node] or node in dead:
+                if node in broken:
+                    members.disconnected(connection, now)
+            elif second == back[node] and node in broken:
+                members.admit(node, 5, "me", connection, now)
+            else:
+                members.heard(connection, now)
+        for gone in [event.identity for event in members.judge(now) if isinstance(event, Lost)]:
+            lost.add(gone)
+            members.retire(gone)
+            successor = attempt(gone.attempt + 1, gone.node)
+            members.expect(successor)
+            nodes[successor] = nodes.pop(gone)
+            back[successor] = max(second, end) + draw.randint(1, 10)
+            broken.add(successor)
+
+    assert len(lost - dead) <= 1
+    assert dead <= lost
+    assert not members.is_outage()
