@@ -24,6 +24,7 @@ from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Takeover
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.clock import SystemClock
+from cluster_reconciler.actors.system.describe import one_line
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
 from cluster_reconciler.actors.system.timers import ThreadTimers
@@ -33,6 +34,7 @@ from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import ListedLease, Provider, Stream
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -203,7 +205,7 @@ class Assembly:
 
     def list_once_more(self, seconds: float) -> None:
         """Bring `unknown_leases` up to date: a short run has had no regular listing.  All providers
-        are asked at once, for at most this time."""
+        are asked at once, for this time within the bounds of `lease_check`."""
         for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
             wait()
 
@@ -333,7 +335,7 @@ def _close_within(provider: Provider, timeout: timedelta) -> None:
         try:
             provider.close()
         except BaseException as error:  # noqa: BLE001 - the other providers must be closed too
-            logger.warning("provider {} could not close: {!r}", provider.kind, error)
+            logger.warning("provider {} could not close: {}", provider.kind, one_line(said(error)))
 
     thread = threading.Thread(target=run, name=f"close-{provider.kind}", daemon=True)
     thread.start()

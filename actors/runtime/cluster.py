@@ -57,8 +57,6 @@ SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
 ASK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for the driver's answer, which normally takes milliseconds."""
-LAST_LISTING_MIN_S, LAST_LISTING_MAX_S = 0.25, 5.0
-"""The listing after a drain gets the rest of the drain's time, within these bounds."""
 
 
 def _seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
@@ -253,10 +251,14 @@ class Cluster:
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         deadline = monotonic() + limit.total_seconds()
         in_time = self._wait_converged(generation, limit.total_seconds())
-        rest = max(LAST_LISTING_MIN_S, deadline - monotonic())
-        self._assembly.list_once_more(min(rest, LAST_LISTING_MAX_S))
-        if not in_time or self._assembly.unknown_leases():
-            raise DrainIncomplete(self.possibly_left())
+        self._assembly.list_once_more(deadline - monotonic())
+        left = self.possibly_left()
+        if not in_time and not left:
+            # The last machines ended during that listing, so it could not check their ends.
+            self._assembly.list_once_more(0)
+            left = self.possibly_left()
+        if left:
+            raise DrainIncomplete(left)
 
     def close(self, drain: bool = True) -> None:
         """Delete all nodes (see `drain`) and stop.  With `drain=False` the nodes are left running,

@@ -45,6 +45,10 @@ class LeftLease(Struct, frozen=True, gc=False):
         return f"{self.node} at provider {self.provider}: {machine} ({self.detail})"
 
 
+class StrayLease(LeftLease, frozen=True, gc=False):
+    """A lease that no node has, so the cluster will not end it."""
+
+
 def named_leftover(lease: ListedLease) -> str:
     """The node, the provider, the machine's id, and what the provider says of it."""
     detail = f" ({lease.detail})" if lease.detail else ""
@@ -81,14 +85,17 @@ class DriverDied(ClusterError):
 
 
 class NotConverged(ClusterError):
-    """The timeout has passed and some nodes are not ready, or not deleted."""
+    """The timeout has passed and some nodes are not ready, not deleted, or wait for a call."""
 
     def __init__(self, status: ClusterStatus) -> None:
         missing = [node for node in status.nodes if not (node.desired and node.ready)]
+        missing += [node for node in status.nodes if node.desired and node.ready and node.waits_for]
         counts = status.counts
         summary = f"the time is up: {counts.ready} of {counts.wanted} nodes are running"
         if counts.leaving:
             summary += f", {counts.leaving} stopping"
+        if not missing and not status.converged:
+            summary += "; the cluster waits for its next pass"
         lines = [
             summary,
             *[f"  {_describe(node, status.at)}" for node in missing[:NAMED_MAX]],
@@ -108,7 +115,7 @@ class DrainIncomplete(ClusterError):
 
 def why_left(left: Sequence[LeftLease]) -> str:
     """Why a drain has left these leases.  More time does not help those that no node has."""
-    if left and all(lease.detail.endswith(_NO_NODE) for lease in left):
+    if left and all(isinstance(lease, StrayLease) for lease in left):
         return "there are machines of this run that no node has"
     return "not all machines ended in time"
 
@@ -126,7 +133,7 @@ def possibly_left(
 def left_unknown(lease: ListedLease) -> LeftLease:
     """A lease that its provider lists and no node has."""
     identity, facts = lease.identity, lease.lease
-    return LeftLease(
+    return StrayLease(
         node=identity.node,
         attempt=identity.attempt,
         provider=facts.provider,

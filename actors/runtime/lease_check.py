@@ -5,7 +5,8 @@
 - A listing has a lease that no node has: a warning names it, and it is among what may be left.
 
 One listing proves neither, because it may be older than what the cluster knows.  Only the
-listing after a drain counts alone: no other follows, and it ends nothing.
+listing after a drain counts alone: no other follows, and it ends nothing.  Against a confirmed end
+it needs a direct look as the second witness.
 """
 
 import threading
@@ -17,9 +18,13 @@ from time import monotonic
 from msgspec import Struct
 
 from cluster_reconciler.actors.system.clock import Clock
-from cluster_reconciler.actors.system.describe import counted
+from cluster_reconciler.actors.system.describe import counted, one_line
 from cluster_reconciler.decider import later
-from cluster_reconciler.executors.operations.checked_provider import checked_listing
+from cluster_reconciler.executors.operations.checked_provider import (
+    CheckedProvider,
+    checked_listing,
+    said,
+)
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
 from cluster_reconciler.messages import AttemptIdentity, ProviderKind, ProviderLeaseId, RunId
 
@@ -36,6 +41,12 @@ NAMED_MAX = 5
 LAG_MAX = timedelta(minutes=1)
 """How long beyond the settle time the last listing may show a lease whose end is confirmed.  The
 settle time alone won't do: providers promise it only for new leases."""
+
+GOING = timedelta(seconds=1)
+"""How long a machine gets to go after its confirmed end, if the drain has the time."""
+
+LAST_LISTING_MIN_S, LAST_LISTING_MAX_S = 0.25, 5.0
+"""The listing after a drain gets the rest of the drain's time, within these bounds."""
 
 Known = Mapping[AttemptIdentity, ProviderLeaseId | None]
 """The attempts of a provider's nodes, with their leases.  None: there is none yet, or it is being
@@ -96,41 +107,46 @@ class UnknownLeases:
     def __init__(self, settle_time: timedelta) -> None:
         self._settle_time = settle_time
         self._since: dict[tuple[AttemptIdentity, ProviderLeaseId], datetime] = {}
+        self._listed: dict[tuple[AttemptIdentity, ProviderLeaseId], ListedLease] = {}
         self._named: set[tuple[AttemptIdentity, ProviderLeaseId]] = set()
+        self._asked_at: datetime | None = None
+
+    def take_in(self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]) -> None:
+        """Note a listing, unless a newer one has overtaken it.  `known`: what was known before it
+        was requested or after it came, so that what was made or destroyed meanwhile is known."""
+        if self._asked_at is not None and asked_at < self._asked_at:
+            return
+        self._asked_at = asked_at
+        self._listed = {_key(lease): lease for lease in _others(listed, known)}
+        self._since = {key: self._since.get(key, asked_at) for key in self._listed}
+
+    def name(self, leases: Iterable[ListedLease]) -> tuple[ListedLease, ...]:
+        """Name these too.  Returns all that are named, as far as the newest listing has them."""
+        self._named = self._listed.keys() & {*self._named, *map(_key, leases)}
+        return tuple(lease for key, lease in self._listed.items() if key in self._named)
 
     def judge(
-        self,
-        asked_at: datetime,
-        known: Known,
-        listed: Sequence[ListedLease],
-        ended: Known | None = None,
+        self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]
     ) -> tuple[ListedLease, ...]:
-        """Take in one listing.  `known`: what was known before it was requested or after it came,
-        so that a lease that was made or destroyed meanwhile is no unknown one.
-
-        A lease is named from the second listing on, and after the settle time: until then the
-        listing may still show what was destroyed before.  If `ended` says what that is, all others
-        are named at once.
-        """
-        ids = {lease.lease.lease_id for lease in listed}
-        unknown = {
-            (lease.identity, lease.lease.lease_id): lease
-            for lease in listed
-            if lease.state is LeaseState.LIVE and not _is_known(lease, known, ids)
-        }
-        before = self._since
-        self._since = {key: before.get(key, asked_at) for key in unknown}
-        self._named = {
-            key
-            for key, lease in unknown.items()
-            if key in self._named
-            or (ended is not None and not _is_known(lease, ended, ids))
-            or (ended is None and key in before and self._has_settled(before[key], asked_at))
-        }
-        return tuple(lease for key, lease in unknown.items() if key in self._named)
+        """Take in a regular listing.  A lease is named from the second one on, and after the settle
+        time: until then a listing may still show what was destroyed before."""
+        settled = {key for key, since in self._since.items() if self._has_settled(since, asked_at)}
+        self.take_in(asked_at, known, listed)
+        return self.name(lease for lease in listed if _key(lease) in settled)
 
     def _has_settled(self, since: datetime, asked_at: datetime) -> bool:
         return later(since, self._settle_time) <= asked_at
+
+
+def _key(lease: ListedLease) -> tuple[AttemptIdentity, ProviderLeaseId]:
+    return lease.identity, lease.lease.lease_id
+
+
+def _others(listed: Sequence[ListedLease], known: Known) -> list[ListedLease]:
+    """The live leases of a listing beside the known ones."""
+    ids = {lease.lease.lease_id for lease in listed}
+    live = (lease for lease in listed if lease.state is LeaseState.LIVE)
+    return [lease for lease in live if not _is_known(lease, known, ids)]
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
@@ -179,7 +195,9 @@ class LeaseCheck:
         self._settle_time = provider.settle_time
         self._ended: deque[tuple[datetime, AttemptIdentity, ProviderLeaseId]] = deque()
         """Leases whose end was confirmed lately, oldest first."""
-        self._judged_at = clock.now()
+        self._last: tuple[threading.Thread, float] | None = None
+        """The newest listing after a drain, and when it began."""
+        self._awaited: set[threading.Thread] = set()
         self._lock = threading.Lock()
         """Guards what is unknown or ended: the last listing runs beside the regular ones."""
         self._stop = threading.Event()
@@ -193,6 +211,8 @@ class LeaseCheck:
 
     def stop(self) -> None:
         """Stop after the present listing.  One that hangs does not keep the process alive."""
+        if any(thread.is_alive() for thread in self._awaited.copy()):
+            self._warn_unchecked("the cluster was closed before the answer")
         self._stop.set()
 
     def check_once(self) -> None:
@@ -206,9 +226,13 @@ class LeaseCheck:
             held = [identity for identity, lease_id in before.items() if lease_id is not None]
             listed = [lease.identity for lease in leases]
             verdict = self._missing.judge(asked_at, held, listed, self._is_alive)
-            self._find_unknown(asked_at, {**before, **self._known()}, leases)
+            known = {**before, **self._known()}
+            with self._lock:
+                self._show(self._unknown.judge(asked_at, known, leases))
         except BaseException as error:  # noqa: BLE001 - the next check must still come
-            self._warn(topic, f"provider {kind} could not list its machines: {error!r}")
+            self._warn(
+                topic, f"provider {kind} could not list its machines: {one_line(said(error))}"
+            )
             return
         self._warn(topic, None)
         self._named({lease.lease.provider for lease in leases})
@@ -229,62 +253,100 @@ class LeaseCheck:
     def begin_last(self, seconds: float) -> Callable[[], None]:
         """Begin the listing after a drain, and return the function that waits for it: until these
         seconds have passed, or until `stop`.  It has its own thread, since it may hang."""
-        deadline = monotonic() + seconds
+        if self._stop.is_set():
+            self._warn_unchecked("the cluster was closed before the answer")
+            return lambda: None
+        began = monotonic()
+        # The time for which the one before has been hanging is not waited for again.
+        spent = began - self._last[1] if self._last and self._last[0].is_alive() else 0.0
+        seconds = max(LAST_LISTING_MIN_S, min(seconds, LAST_LISTING_MAX_S - spent))
+        deadline = began + seconds
         name = f"last-listing-{self._provider.kind}"
-        thread = threading.Thread(target=self._check_last, name=name, daemon=True)
+        thread = threading.Thread(target=self._check_last, args=[deadline], name=name, daemon=True)
+        self._last = thread, began
+        self._awaited.add(thread)
         try:
             thread.start()
         except RuntimeError as error:
-            self._warn_unchecked(repr(error))
+            self._warn_unchecked(said(error))
 
         def wait() -> None:
             while thread.is_alive() and not self._stop.is_set():
                 if monotonic() >= deadline:
                     self._warn_unchecked(f"no answer within {seconds:.2g} s")
-                    return
+                    break
                 thread.join(0.05)
+            self._awaited.discard(thread)
 
         return wait
 
-    def _check_last(self) -> None:
-        kind, asked_at, before = self._provider.kind, self._clock.now(), self._known()
+    def _check_last(self, deadline: float) -> None:
+        asked_at, before = self._clock.now(), self._known()
         try:
             leases = checked_listing(self._provider, self._run_id)
         except BaseException as error:  # noqa: BLE001 - it must not fail a complete drain
-            self._warn_unchecked(repr(error))
+            if self._is_newest():
+                self._warn_unchecked(said(error))
             return
         known = {**before, **self._known()}
         with self._lock:
             ended = {identity: lease_id for _, identity, lease_id in self._ended}
-        self._find_unknown(asked_at, known, leases, ended)
-        named = {lease.lease.lease_id for lease in self.unknown}
-        live = (one for one in leases if one.state is LeaseState.LIVE and one.identity in ended)
-        late = _some([one.lease.lease_id for one in live if one.lease.lease_id not in named])
+            ended_at = {identity: at for at, identity, _ in self._ended}
+            self._unknown.take_in(asked_at, known, leases)
+            self._show(self._unknown.name(_others(leases, ended)))
+        if self._is_newest():
+            self._warn(f"last listing of {self._provider.kind}", None)
+        late = [lease for lease in _others(leases, known) if lease.identity in ended]
+        self._warn_late(late)  # Before the looks, which may hang.
+        for lease in late:
+            if self._has_stayed(lease, ended_at[lease.identity], deadline):
+                with self._lock:
+                    self._show(self._unknown.name([lease]))
+        self._warn_late(late)
+
+    def _is_newest(self) -> bool:
+        """Whether this thread's listing still decides what the warnings say."""
+        return self._last is not None and self._last[0] is threading.current_thread()
+
+    def _has_stayed(self, lease: ListedLease, ended_at: datetime, deadline: float) -> bool:
+        """Whether a direct look finds the machine when the settle time after its end is over."""
+        age, rest = self._clock.now() - ended_at, deadline - monotonic()
+        spare = max(0.0, rest - LAST_LISTING_MIN_S)
+        if rest <= 0 or (self._settle_time - age).total_seconds() > spare:
+            return False
+        pause = min(spare, (max(self._settle_time, GOING) - age).total_seconds())
+        look_at = monotonic() + pause
+        if self._stop.is_set() or not self._finds(lease):
+            return False
+        return pause <= 0 or (not self._stop.wait(look_at - monotonic()) and self._finds(lease))
+
+    def _finds(self, lease: ListedLease) -> bool:
+        try:
+            kind = ProviderKind(self._provider.kind)
+            found = CheckedProvider(self._provider, kind, lease.identity).find_lease()
+        except BaseException:  # noqa: BLE001 - no witness; the warning still names the machine
+            return False
+        return found is not None and found.lease.lease_id == lease.lease.lease_id
+
+    def _warn_late(self, leases: Sequence[ListedLease]) -> None:
+        kind, named = self._provider.kind, set(map(_key, self.unknown))
+        late = _some([one.lease.lease_id for one in leases if _key(one) not in named])
         text = f"provider {kind} still lists machines that it has ended; see that they go: {late}"
-        self._warn(f"last listing of {kind}", text if late else None)
+        if self._is_newest():
+            self._warn(f"ended machines of {kind}", text if late else None)
 
     def _warn_unchecked(self, why: str) -> None:
         kind = self._provider.kind
         self._warn(
             f"last listing of {kind}",
-            f"provider {kind} could not list its machines at the end: {why}; "
+            f"provider {kind} could not list its machines at the end: {one_line(why)}; "
             f"look there for machines of run {self._run_id}",
         )
 
-    def _find_unknown(
-        self,
-        asked_at: datetime,
-        known: Known,
-        listed: Sequence[ListedLease],
-        ended: Known | None = None,
-    ) -> None:
-        with self._lock:
-            if ended is None and asked_at < self._judged_at:
-                return  # The last listing has overtaken this one.
-            self._judged_at = asked_at
-            unknown = self._unknown.judge(asked_at, known, listed, ended)
-            self.unknown = tuple(one for one in unknown if one.identity not in self._reported)
-            self._warn(f"unknown machines of {self._provider.kind}", self._told_unknown())
+    def _show(self, unknown: Iterable[ListedLease]) -> None:
+        """Called with the lock held."""
+        self.unknown = tuple(one for one in unknown if one.identity not in self._reported)
+        self._warn(f"unknown machines of {self._provider.kind}", self._told_unknown())
 
     def _told_unknown(self) -> str | None:
         if not self.unknown:
@@ -301,6 +363,6 @@ class LeaseCheck:
 
 
 def _some(things: Sequence[object]) -> str:
-    named = ", ".join(str(thing) for thing in things[:NAMED_MAX])
+    named = ", ".join(one_line(str(thing)) for thing in things[:NAMED_MAX])
     more = len(things) - NAMED_MAX
     return f"{named} and {more} more" if more > 0 else named

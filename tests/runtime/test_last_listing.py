@@ -1,10 +1,12 @@
 """Machines that no node has, in a run that is too short for a regular listing."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from cluster_reconciler.actors import DrainIncomplete
+from cluster_reconciler.actors.runtime import lease_check as checks
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.process.process_kit import wait_until
 from tests.runtime.cluster_kit import identity, nodes, started
@@ -64,6 +66,7 @@ def test_a_listing_that_fails_or_hangs_is_only_a_warning(hangs):
 def test_a_close_without_a_drain_ends_the_wait_for_the_listing():
     provider = MemoryProvider()
     cluster = started(provider)
+    events = cluster.events()
     provider.close = lambda: None  # So that nothing releases the call.
     hang = provider.script.list().hang()
     with ThreadPoolExecutor() as threads:
@@ -72,6 +75,7 @@ def test_a_close_without_a_drain_ends_the_wait_for_the_listing():
         cluster.close(drain=False)
         draining.result(timeout=2)
     hang.release()
+    assert any("closed before the answer" in event.text for event in events)
 
 
 @pytest.mark.parametrize("made", [False, True])
@@ -95,3 +99,72 @@ def test_a_machine_behind_an_answer_with_a_neighbours_id_is_ended_or_named(made,
     else:
         assert provider.world.size == 2
         cluster.close()
+
+
+@pytest.mark.parametrize("settle_time", [0, 0.2, 60])
+def test_an_end_that_did_not_happen_counts_as_left_after_the_settle_time(settle_time):
+    provider = MemoryProvider(settle_time=settle_time)
+    provider.destroy_lease = lambda *_: True
+    cluster = started(provider)
+    if settle_time < 60:
+        assert left_by(cluster.drain) == ["memory-7-g-0-1"]
+    else:
+        cluster.drain()
+        assert "see that they go" in cluster.status().warnings[0]
+    cluster.close(drain=False)
+
+
+def test_a_drain_whose_last_machine_ends_during_the_listing_is_complete(monkeypatch):
+    monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", 20)
+    provider, listing = MemoryProvider(), threading.Event()
+    with started(provider) as cluster:
+        destroy = provider.destroy_lease
+        provider.destroy_lease = lambda *given: listing.wait(20) and destroy(*given)
+
+        def list_leases(_run):
+            listing.set()
+            wait_until(lambda: not cluster.possibly_left(), "the end")
+            return ()
+
+        provider.list_leases = list_leases
+        cluster.drain(timeout=0)
+
+
+def test_a_late_answer_of_an_older_listing_erases_nothing():
+    provider, answer, asking = MemoryProvider(), threading.Event(), []
+    cluster = started(provider, count=0)
+
+    def late(_run):
+        asking.append(threading.current_thread())
+        answer.wait(20)
+        return ()
+
+    provider.list_leases = late
+    cluster.drain(timeout=0)
+    wait_until(lambda: asking, "the listing")
+    del provider.list_leases
+    _, lease_id = make(provider, 9, "stray-0")
+    assert left_by(cluster.close) == [lease_id]
+    answer.set()
+    asking[0].join()
+    assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
+
+
+def test_a_listing_that_hangs_gets_its_time_once(monkeypatch):
+    monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)
+    provider, answer = MemoryProvider(), threading.Event()
+    with started(provider, count=0) as cluster:
+        provider.list_leases = lambda _run: answer.wait(20) and ()
+        for seconds in (0.5, 0.25):
+            cluster.drain()
+            assert f"within {seconds} s" in cluster.status().warnings[0]
+        answer.set()
+
+
+def test_a_huge_error_is_cut():
+    provider = MemoryProvider()
+    with started(provider, count=0) as cluster:
+        provider.script.list().fail(OSError("\x1b[2J\n" + "x" * 100_000))
+        cluster.drain()
+        [warning] = cluster.status().warnings
+    assert (len(warning) < 3000, warning.isprintable()) == (True, True)

@@ -34,6 +34,12 @@ class OneHost(MemoryProvider):
     def start_bootstrap(self, session, context):
         context.report(SwactorJoined(context.session_id, "x"))
 
+    def destroy_lease(self, identity, handle):
+        gone = super().destroy_lease(identity, handle)
+        for lease in self.world.leases_of(identity):
+            self.world.destroy(lease.facts.lease_id)
+        return gone
+
 
 class Misspelt(MemoryProvider):
     """Gives its leases another provider's name."""

@@ -196,7 +196,7 @@ def test_a_node_whose_lease_is_gone_is_replaced_although_a_listing_has_failed():
     with start(provider, count=2, lease_check=0.04) as cluster:
         events = cluster.events()
         warning = first(events, EventKind.WARNING).text
-        assert "could not list its machines: SystemExit(3)" in warning
+        assert "could not list its machines: SystemExit: 3" in warning
         cluster.wait_converged(timeout=10)
         provider.remove(identity("g-0", 1))
         failed = first(events, EventKind.FAILED)

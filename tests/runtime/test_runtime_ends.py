@@ -99,7 +99,7 @@ def test_an_error_in_closing_is_logged_and_the_rest_is_closed():
     assert (provider.locked, provider.closed) == (False, True)
     assert log == [
         "ERROR closing: a step failed, the others go on: OSError('the network is away')",
-        "WARNING provider memory could not close: SystemExit(3)",
+        "WARNING provider memory could not close: SystemExit: 3",
     ]
 
 

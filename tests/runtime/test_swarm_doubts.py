@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from cluster_reconciler.actors import EventKind
+from cluster_reconciler.actors import EventKind, NotConverged
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.process.process_kit import wait_until
@@ -57,3 +57,27 @@ def test_a_node_that_stays_away_is_restarted_whatever_its_provider_says(looks_fa
         assert "did not come back within 2.55 s" in first(events, EventKind.FAILED).text
         provider.script.clear()
         assert first(events, EventKind.READY).attempt == 2
+
+
+def test_an_outage_restarts_one_node_and_the_status_says_so():
+    world, provider = World(), MemoryProvider()
+    world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05)
+    with started(provider, count=6, swarm=world.listener) as cluster:
+        events, old = cluster.events(), set(provider.world.live)
+        for node in old:
+            world.present(identity=node)
+            world.sockets[-1].close()
+        first(events, EventKind.READY)
+        [warning] = cluster.wait_converged(timeout=20).warnings
+        assert "only one is restarted" in warning
+        assert len(old & provider.world.live) == 5
+
+
+def test_a_timeout_says_what_a_running_node_waits_for():
+    with connected() as (world, provider, cluster):
+        hang = provider.script.lookup().hang()
+        world.sockets[0].close()
+        assert hang.wait_until_reached()
+        with pytest.raises(NotConverged, match="g-0 is running; waits for a direct look"):
+            cluster.wait_converged(timeout=0)
+        hang.release()
