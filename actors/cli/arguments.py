@@ -81,7 +81,9 @@ def make_parser() -> Parser:
     new = verb("plan", "say what a change would do", "new.toml --from old.toml", data)
     _add_file(new, "new", default=FIRST_FILE)
     new.add_argument("--from", dest="old", metavar="OLD", help="what runs now; default: nothing")
-    new.add_argument("--trace", type=Path, metavar="LOG", help="of OLD: name lost nodes that wait")
+    new.add_argument(
+        "--trace", type=Path, metavar="LOG", help="the run's trace: show pending restarts"
+    )
     new.add_argument("--exit-code", action="store_true", help="exit with 3 if anything changes")
 
     log = Parser(add_help=False)

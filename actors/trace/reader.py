@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 from msgspec import Struct
@@ -24,6 +25,13 @@ from cluster_reconciler.actors.trace.format import (
 from cluster_reconciler.messages import ClusterShape, UpdateDesired
 
 TraceItem = TraceHeader | TraceLine | TraceTorn | TraceAltered
+
+LINE_BYTES_MAX = 256 * 2**20
+"""Far above a pass over 100 000 nodes.  A file without line ends must not fill the memory."""
+
+
+class NoTrace(TraceError):
+    """The file is something else than a trace."""
 
 
 class _AnyHeader(Struct, tag="header"):
@@ -48,7 +56,16 @@ def read_trace(path: Path) -> Iterator[TraceItem]:
         OSError: the file cannot be read.
     """
     with path.open("rb") as file:
-        yield from read_lines(path, file)
+        yield from read_lines(path, iter(lambda: next_line(path, file), b""))
+
+
+def next_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
+    """Read the next line, or on from its `begun` part.  Raises TraceError if it is too long."""
+    line = begun + file.readline(LINE_BYTES_MAX + 1 - len(begun))
+    if len(line) > LINE_BYTES_MAX:
+        found = f"it has a line of more than {LINE_BYTES_MAX // 2**20} MiB"
+        raise NoTrace(f"{path} is no trace of cluster-reconciler: {found}")
+    return line
 
 
 def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
@@ -63,7 +80,7 @@ def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
             yield TraceTorn(1, f"{path} breaks off in its first line")
             return
         found = f"its first line is no header: {error}" if first else "it is empty"
-        raise TraceError(f"{path} is no trace of cluster-reconciler: {found}") from error
+        raise NoTrace(f"{path} is no trace of cluster-reconciler: {found}") from error
     yield header
     if not chain.fits(first):
         yield TraceAltered(1)

@@ -7,6 +7,8 @@ import pytest
 
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.actors.trace import reader
+from cluster_reconciler.actors.trace.format import ENDED
 from tests.trace.replay_kit import replay, report, trace_world
 from tests.trace.trace_kit import run_verb
 
@@ -48,10 +50,20 @@ def test_the_state_of_a_replay_names_them():
         ("new.yaml --trace log", "no --from"),
         ("other.yaml --from other.yaml --trace log", "one of run 7"),
         ("new.yaml --from old.yaml --trace absent", "No such file"),
-        ("new.yaml --from old.yaml --trace old.yaml", "expected a trace"),
+        ("new.yaml --from old.yaml --trace old.yaml", "found a file that is no trace"),
+        ("new.yaml --from old.yaml --trace /dev/zero", "found a file that is no trace"),
+        ("new.yaml --from old.yaml --trace ended", "the disk was too slow"),
+        ("new.yaml --from old.yaml --trace torn", "breaks off in line"),
+        ("new.yaml --from old.yaml --trace altered", "altered in line"),
+        ("new.yaml --from new.yaml --trace log", "another shape, with g-2"),
         ("new.yaml --from old.yaml --trace /dev/null", "expected a trace"),
     ],
 )
-def test_a_trace_that_does_not_fit_is_a_fault(words, found):
+def test_a_trace_that_does_not_fit_is_a_fault(words, found, monkeypatch):
+    monkeypatch.setattr(reader, "LINE_BYTES_MAX", 2**20)
+    whole = Path("log").read_bytes()
+    Path("ended").write_bytes(whole + ENDED)
+    Path("torn").write_bytes(whole[:-20])
+    Path("altered").write_bytes(whole.replace(b"preempted", b"something"))
     said = run_verb("plan", *words.split())
     assert (said.code, found in said.out) == (2, True)

@@ -25,7 +25,7 @@ from cluster_reconciler.actors.cli.trace.summary import Summary
 from cluster_reconciler.actors.cli.words import node_lines, one_line
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
-from cluster_reconciler.actors.trace.reader import TraceItem, read_lines, read_trace
+from cluster_reconciler.actors.trace.reader import TraceItem, next_line, read_lines, read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import is_lost
@@ -104,7 +104,7 @@ def _grown(log: Path, output: Output) -> Iterator[bytes]:
             with suppress(FileNotFoundError):
                 is_there = False
                 is_there = os.path.samefile(log, file.fileno())
-            while (line := line + file.readline()).endswith(b"\n"):
+            while (line := next_line(log, file, line)).endswith(b"\n"):
                 yield line
                 line = b""
             output.look_for_reader()
