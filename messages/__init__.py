@@ -7,6 +7,7 @@ The members of a union are `final`, so that code on the way of every message can
 That takes 0.03 µs; an `isinstance` or a `case` that does not match takes 0.18 µs.
 """
 
+from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, BootSpec, ProviderMount, ReadyCheck
 from cluster_reconciler.messages.commands import (
     BootstrapConvergenceObserved,
     BootstrapSessionSpec,
@@ -88,14 +89,12 @@ from cluster_reconciler.messages.shape import (
     DEFAULT_IN_FLIGHT,
     NEXT_GENERATION,
     NODES_MAX,
-    BootSpec,
     ClusterShape,
     ContentChanged,
     DesiredNodeShape,
     GenerationRegressed,
     LogicalNodeSpec,
     ProviderLimits,
-    ProviderMount,
     RunMismatch,
     RunNodeGroupSpec,
     ShapeError,
@@ -107,6 +106,7 @@ from cluster_reconciler.messages.shape import (
 
 __all__ = [
     "DEFAULT_IN_FLIGHT",
+    "DEFAULT_STOP_TIME",
     "NEXT_GENERATION",
     "NODES_MAX",
     "AttemptIdentity",
@@ -167,6 +167,7 @@ __all__ = [
     "ProviderLeaseId",
     "ProviderLimits",
     "ProviderMount",
+    "ReadyCheck",
     "RetryPolicy",
     "RoleId",
     "RunId",

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
+from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
+from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
 from cluster_reconciler.messages.ids import (
     LogicalNodeId,
     NodeGroupId,
@@ -58,14 +60,6 @@ class ContentChanged(ShapeRefused):
     """The shape has the accepted generation, but other content."""
 
 
-class ProviderMount(Struct, frozen=True, gc=False):
-    """A path of the host that the node sees."""
-
-    host_path: str
-    container_path: str
-    readonly: bool = False
-
-
 class DesiredNodeShape(Struct, frozen=True, gc=False):
     """The machine for a node.  Providers ignore what they don't know."""
 
@@ -79,49 +73,6 @@ class DesiredNodeShape(Struct, frozen=True, gc=False):
     require_verified: bool = False
     provider_labels: dict[str, str] = {}
     options: dict[str, str] = {}
-
-
-class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
-    """What runs on the node.
-
-    Commands are shell command lines, and `args` are appended to the start command.  An `env` value
-    may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts.  `*_sources`
-    are files on the node whose lines are shown as output.
-
-    Two specs are equal if they differ only in the order of their mounts or sources: a file that was
-    sorted anew must replace no node.
-    """
-
-    ssh_user: str = ""
-    verify_commands: tuple[str, ...] = ()
-    start_swactor_command: str = ""
-    stdout_sources: tuple[str, ...] = ()
-    stderr_sources: tuple[str, ...] = ()
-    env: dict[str, str] = {}
-    args: tuple[str, ...] = ()
-    mounts: tuple[ProviderMount, ...] = ()
-
-    def __eq__(self, other: object) -> bool:
-        """Compare the values as they are, so that what is stored and summed keeps its order."""
-        if Struct.__eq__(self, other) is True:
-            return True  # The rest takes ten times as long, and most specs are equal to the letter.
-        if type(other) is not type(self):
-            return NotImplemented
-        both = zip(self.__struct_fields__, astuple(self), astuple(other), strict=True)
-        return all(
-            mine == others or (field in _IN_ANY_ORDER and _has_same_items(mine, others))
-            for field, mine, others in both
-        )
-
-
-_IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
-
-
-def _has_same_items(one: object, other: object) -> bool:
-    """Whether two tuples differ only in their order.  A caller's values may be of any type."""
-    if not (isinstance(one, tuple) and isinstance(other, tuple) and len(one) == len(other)):
-        return False
-    return all(one.count(item) == other.count(item) for item in one)
 
 
 class SwarmJoinTemplate(Struct, frozen=True, gc=False):

@@ -27,6 +27,7 @@ __all__ = [
     "ProviderError",
     "ProviderLimits",
     "ProviderMount",
+    "ReadyCheck",
     "RetryPolicy",
     "RunLocked",
     "RunNodeGroupSpec",
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
         DesiredNodeShape,
         ProviderLimits,
         ProviderMount,
+        ReadyCheck,
         RunNodeGroupSpec,
         ShapeRefused,
     )
@@ -93,6 +95,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "DesiredNodeShape",
                 "ProviderLimits",
                 "ProviderMount",
+                "ReadyCheck",
                 "RunNodeGroupSpec",
                 "ShapeRefused",
             ),

@@ -16,22 +16,28 @@ from zlib import crc32
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from cluster_reconciler.decider import (
     ClusterState,
     Dispatch,
+    Insert,
     ManagedNode,
     NodeAction,
     ReconcilePlan,
+    Restart,
 )
 from cluster_reconciler.messages import (
+    DEFAULT_STOP_TIME,
+    BootSpec,
+    CreateLease,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeIntent,
     NodeRecord,
     NodeStage,
     PlannedEffect,
+    StartBootstrap,
 )
 
 _encode_into: Callable[[object, bytearray], None] = msgspec.msgpack.Encoder(
@@ -63,6 +69,39 @@ def _sum_of(value: object) -> int:
     return crc32(buffer)
 
 
+_READY = BootSpec.__struct_fields__.index("ready")
+_SummedBoot = msgspec.defstruct(
+    "_SummedBoot",
+    [
+        *BootSpec.__struct_fields__[:_READY],
+        *((field, object, None) for field in BootSpec.__struct_fields__[_READY:]),
+    ],
+    omit_defaults=True,
+    gc=False,
+)
+"""Older traces know only the fields before `ready`.  The others count only where they are set."""
+
+
+def _summed_boot(boot: BootSpec) -> Struct:
+    summed = _SummedBoot(*astuple(boot))
+    # msgspec omits a default by its identity, which a copied duration has lost.
+    return replace(summed, stop_time=None) if boot.stop_time == DEFAULT_STOP_TIME else summed
+
+
+def _summed_spec(spec: LogicalNodeSpec) -> Struct:
+    return replace(spec, boot=_summed_boot(spec.boot))
+
+
+def _effect_sum(effect: PlannedEffect) -> int:
+    command = effect.command
+    if type(command) is CreateLease:
+        effect = replace(effect, command=replace(command, spec=_summed_spec(command.spec)))
+    elif type(command) is StartBootstrap:
+        session = replace(command.session, boot=_summed_boot(command.session.boot))
+        effect = replace(effect, command=replace(command, session=session))
+    return _sum_of(effect)
+
+
 class EffectMark(Struct, frozen=True, gc=False):
     """An effect that was submitted, and its checksum."""
 
@@ -72,7 +111,7 @@ class EffectMark(Struct, frozen=True, gc=False):
 
 def effect_mark(effect: PlannedEffect) -> EffectMark:
     """The mark of an effect.  Raises TypeError: msgspec cannot encode it."""
-    return EffectMark(effect, _sum_of(effect))
+    return EffectMark(effect, _effect_sum(effect))
 
 
 class NodeMark(Struct, frozen=True, array_like=True, gc=False):
@@ -170,7 +209,7 @@ def _spec_sum(spec: LogicalNodeSpec) -> int:
     """Compute and keep the checksum of a new spec."""
     if len(_spec_sums) >= SPECS_MAX:
         _spec_sums.clear()
-    checksum = _sum_of(spec)
+    checksum = _sum_of(_summed_spec(spec))
     _spec_sums[id(spec)] = spec, checksum
     return checksum
 
@@ -261,7 +300,9 @@ def _actions(
         if type(action) is Dispatch:
             checksum = known.get(id(action.effect))
             if checksum is None:
-                checksum = _sum_of(action.effect)
+                checksum = _effect_sum(action.effect)
+        elif type(action) is Insert or type(action) is Restart:
+            checksum = _sum_of(replace(action, desired=_summed_spec(action.desired)))
         else:
             checksum = _sum_of(action)
         found = crc32(checksum.to_bytes(4), found)

@@ -1,0 +1,83 @@
+"""What runs on a node, when it counts as ready, and how long it may take to stop."""
+
+from datetime import timedelta
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+DEFAULT_STOP_TIME = timedelta(seconds=10)
+
+
+class ProviderMount(Struct, frozen=True, gc=False):
+    """A path of the host that the node sees."""
+
+    host_path: str
+    container_path: str
+    readonly: bool = False
+
+
+class ReadyCheck(Struct, frozen=True, gc=False):
+    """When a node counts as ready.  Give exactly one of `port`, `command` and `output`."""
+
+    port: int | None = None
+    """It accepts connections on localhost.  A port that is taken before the start is an error."""
+    command: str = ""
+    """This shell command line exits with 0."""
+    output: str = ""
+    """A line of the node's output contains this plain text."""
+    timeout: timedelta = timedelta(minutes=5)
+    """A node that is not ready so long after its command started is restarted."""
+    every: timedelta | None = None
+    """How often a ready node is checked again; None: never.  Not with `output`."""
+    failures: int = 3
+    """A ready node that fails so many checks in a row is restarted."""
+    check_time: timedelta = timedelta(seconds=30)
+    """The limit of one run of `command`."""
+
+
+class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
+    """What runs on the node.
+
+    Commands are shell command lines, and `args` are appended to the start command.  An `env` value
+    may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts.  `*_sources`
+    are files on the node whose lines are shown as output.
+
+    Two specs are equal if they differ only in the order of their mounts or sources: a file that was
+    sorted anew must replace no node.
+    """
+
+    ssh_user: str = ""
+    verify_commands: tuple[str, ...] = ()
+    start_swactor_command: str = ""
+    stdout_sources: tuple[str, ...] = ()
+    stderr_sources: tuple[str, ...] = ()
+    env: dict[str, str] = {}
+    args: tuple[str, ...] = ()
+    mounts: tuple[ProviderMount, ...] = ()
+    ready: ReadyCheck | None = None
+    stop_time: timedelta = DEFAULT_STOP_TIME
+    """The time between TERM and KILL."""
+    verify_time: timedelta | None = None
+    """The limit of each verify command.  None: the provider's own, 60 s for `ProcessProvider`."""
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the values as they are, so that what is stored and summed keeps its order."""
+        if Struct.__eq__(self, other) is True:
+            return True  # The rest takes ten times as long, and most specs are equal to the letter.
+        if type(other) is not type(self):
+            return NotImplemented
+        both = zip(self.__struct_fields__, astuple(self), astuple(other), strict=True)
+        return all(
+            mine == others or (field in _IN_ANY_ORDER and _has_same_items(mine, others))
+            for field, mine, others in both
+        )
+
+
+_IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
+
+
+def _has_same_items(one: object, other: object) -> bool:
+    """Whether two tuples differ only in their order.  A caller's values may be of any type."""
+    if not (isinstance(one, tuple) and isinstance(other, tuple) and len(one) == len(other)):
+        return False
+    return all(one.count(item) == other.count(item) for item in one)
