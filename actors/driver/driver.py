@@ -343,8 +343,8 @@ class Driver:
                 self._guard.dispatch(self.state, action.effect)
             self._outputs.append(Submit(action.effect))
             return node.pending.deadline
-        if type(action) is not Reap:
-            self.request_pass()
+        if type(action) is not Reap or self.planning.waiting:
+            self.request_pass()  # A reaped node may have had the place that another waits for.
         if node is not None:
             self._outputs += released_by(action, node)
         return None

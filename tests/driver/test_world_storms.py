@@ -104,3 +104,16 @@ def test_it_is_told_once_that_lost_nodes_wait_for_their_turn():
     told = [event.text for event in world.cluster.events if event.kind == "warning"]
     assert told == ["many nodes of g were lost: some restart later, by its repair_share"]
     assert len(world.ready) == 6
+
+
+def test_a_lost_node_gets_the_place_of_a_removed_one_without_waiting_for_a_tick():
+    world = SteppingWorld(shape(group(count=2)))
+    world.settle()
+    for node in ("g-1", "g-0"):
+        world.lose(node)
+        world.settle()
+
+    world.cluster.update_desired(shape(group(count=1), generation=2))
+    world.run(5)
+
+    assert world.ready == {"g-0"}
