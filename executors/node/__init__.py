@@ -1,1 +1,5 @@
-"""What runs on a node.  It is started as plain files, so it imports only the standard library."""
+"""The keeper: the program that starts, watches and stops a node's command on its machine.
+
+It is sent to the machine on standard input, so it uses only the standard library of Python 3.8.
+Begin with `protocol.py` and `keeper.py`.
+"""

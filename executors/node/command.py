@@ -1,19 +1,18 @@
-"""One shell command of a node, in a session of its own, with its output read line by line.
+"""One shell command of a node, in a session of its own, and the words for its end."""
 
-The agent waits for its end and sets `status`.
-"""
+from __future__ import annotations
 
 import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, NoReturn
+from contextlib import suppress
+from typing import NoReturn
 
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.node.streams import LineReader, Mask
-else:
-    from streams import LineReader
+from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.loop import Loop
+from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.streams import Lines, Mask, Pipe, as_terminal_shows
 
 LAST_LINES = 5
 """The reason for a node's end quotes so many lines of output."""
@@ -28,114 +27,108 @@ SOON_S = 10.0
 """A command that ends with exit code 0 before this was probably started in the background."""
 
 
+class Shell:
+    """What all commands of a node share."""
+
+    def __init__(
+        self, loop: Loop, processes: Processes, mask: Mask, directory: str, env: dict[str, str]
+    ) -> None:
+        self.loop, self.processes, self.mask = loop, processes, mask
+        self.directory, self.env = directory, env
+
+
 class Command:
     """A running, or ended, command."""
 
-    def __init__(
-        self,
-        line: str,
-        env: dict[str, str],
-        directory: str,
-        tell: Callable[[str, str], None],
-        mask: "Mask",
-    ) -> None:
-        """Start it.  `tell(stream, text)` gets each line, with secrets masked by `mask`."""
-        self.line = line
-        self._directory = directory
+    def __init__(self, shell: Shell, line: str, stdout: Lines, stderr: Lines) -> None:
+        """Start it.  Raises OSError if the machine gives no process."""
+        self.code: int | None = None
+        """Once it has ended; negative: the signal that ended it."""
+        self._line = shell.mask.text(line)
+        self._directory = shell.directory
         self._begun = time.monotonic()
-        self.status: int | None = None
-        """What `waitpid` said, once it has ended."""
         self._last: deque[str] = deque(maxlen=LAST_LINES)
         self._last_error = ""
-        self._tell = tell
-        out_read, out_write = os.pipe2(os.O_CLOEXEC)
-        err_read, err_write = os.pipe2(os.O_CLOEXEC)
+        stdout.whole.append(self._note)
+        stderr.whole += [self._note, self._note_error]
+        (out_read, out), (err_read, err) = os.pipe(), os.pipe()
+        self._pipes = Pipe(shell.loop, out_read, stdout), Pipe(shell.loop, err_read, stderr)
         # A TERM that arrives too early is delivered when the child has reset its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        self.pid = os.fork()
-        if self.pid == 0:
-            _become(line, env, directory, out_write, err_write)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-        os.close(out_write)
-        os.close(err_write)
-        self.readers = {
-            out_read: LineReader(out_read, lambda text: self._line("stdout", text), mask),
-            err_read: LineReader(err_read, lambda text: self._line("stderr", text), mask),
-        }
+        try:
+            self.pid = os.fork()
+            if self.pid == 0:
+                _become(shell, line, out, err)
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+            os.close(out)
+            os.close(err)
+        shell.processes.on_end(self.pid, self._note_end)
 
-    def _line(self, stream: str, text: str) -> None:
-        self._last.append(text)
-        if stream == "stderr" and text.strip():
-            self._last_error = text
-        self._tell(stream, text)
+    def _note(self, text: str) -> None:
+        self._last.extend(text.rsplit("\n", LAST_LINES)[-LAST_LINES:])
+
+    def _note_error(self, text: str) -> None:
+        self._last_error = text.rstrip().rpartition("\n")[2] or self._last_error
+
+    def _note_end(self, code: int) -> None:
+        self.code = code
+
+    def has_ended(self) -> bool:
+        """Whether its shell has ended.  Processes that it started may still run."""
+        return self.code is not None
 
     def drain(self) -> None:
         """Read all output until now."""
-        for reader in self.readers.values():
-            reader.drain()
+        for pipe in self._pipes:
+            pipe.drain()
 
-    def how_it_ended(self) -> str:
-        """The cause, with the exit code or signal, and the details behind it."""
-        assert self.status is not None, "it has not ended"
-        code = os.waitstatus_to_exitcode(self.status)
-        if code < 0:
-            return self.with_details(f"was ended by {_signal_name(-code)}")
-        if code == 0 and time.monotonic() - self._begun < SOON_S:
-            return self.with_details("exited with code 0: the command must stay in the foreground")
-        return self.with_details(f"exited with code {code}", quotes=True)
+    def discard(self) -> None:
+        """Kill its process group, and read no more."""
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signal.SIGKILL)
+        for pipe in self._pipes:
+            pipe.close()
 
-    def with_details(self, cause: str, *, quotes: bool = False) -> str:
-        """The cause, then the command and its last output.  `quotes`: the last line that it printed
-        belongs to the cause, since programs say there why they end."""
+    def cause(self) -> str:
+        """How it ended.  Programs say in their last line why they exit."""
+        assert self.code is not None, "it has not ended"
+        how = how_it_ended(self.code)
+        if self.code == 0 and time.monotonic() - self._begun < SOON_S:
+            return f"{how}: the command must stay in the foreground"
+        return how if self.code < 0 else f"{how}: {self.last_words()}"
+
+    def last_words(self) -> str:
+        """The last line of standard error, or else of standard output.  Paths in the node's folder
+        are relative, as the command has them."""
         self.drain()
-        if quotes:
-            line = self._last_words() or f"`{self.line}` printed nothing"
-            cause += f": {_cut(line, QUOTED_MAX)}"
-            if "No such file" in line or ("./" in line and "not found" in line):
-                cause += "; a node starts in an empty folder"
-        output = " | ".join(_cut(text) for text in self._last)
+        lines = (as_terminal_shows(text) for text in (self._last_error, *reversed(self._last)))
+        line = next(filter(None, map(str.strip, lines)), f"`{self._line}` printed nothing")
+        words = _cut(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
+        if "No such file" in line or ("./" in line and "not found" in line):
+            return f"{words}; a node starts in an empty folder"
+        return words
+
+    def with_details(self, cause: str) -> str:
+        """The cause, then the command and its last output."""
+        self.drain()
+        output = " | ".join(_cut(as_terminal_shows(text)) for text in self._last)
         said = f"its last output: {output}" if output else "it printed nothing"
-        return f"{cause}; its command: {_cut(self.line)!r}; {said}"
-
-    def _last_words(self) -> str:
-        """The last line of standard error, or else of standard output, as a terminal shows it.
-        Paths in the node's folder are relative, as the command has them."""
-        lines = [text for text in (self._last_error, *reversed(self._last)) if text.strip()]
-        shown = lines[0].rpartition("\r")[2].strip() if lines else ""
-        return shown.replace(f"{self._directory}/", "")
-
-    def signal(self, number: int) -> None:
-        """Send a signal to its process group, unless the command has ended."""
-        if self.status is None:
-            try:
-                os.killpg(self.pid, number)
-            except ProcessLookupError:
-                os.kill(self.pid, number)  # Just forked, it has no group of its own yet.
-            except PermissionError:
-                return
-
-    def close(self) -> None:
-        """Close its pipes."""
-        for reader in self.readers.values():
-            reader.close()
+        return f"{cause}; its command: {_cut(self._line)!r}; {said}"
 
 
-def _become(line: str, env: dict[str, str], directory: str, out: int, err: int) -> NoReturn:
+def _become(shell: Shell, line: str, out: int, err: int) -> NoReturn:
     """In the child: make a session, connect the pipes, and run the shell."""
     try:
         os.setsid()
         signal.set_wakeup_fd(-1)
-        for number in (
-            *(signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT),
-            *(signal.SIGPIPE, signal.SIGXFSZ),
-        ):
-            signal.signal(number, signal.SIG_DFL)
+        for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
+            signal.signal(number, signal.SIG_DFL)  # An ignored signal would stay ignored.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(out, 1)
         os.dup2(err, 2)
-        os.chdir(directory)
-        os.execve("/bin/sh", ["/bin/sh", "-c", line], env)  # noqa: S606 - the user gives a shell command
+        os.chdir(shell.directory)
+        os.execve("/bin/sh", ["/bin/sh", "-c", line], shell.env)  # noqa: S606 - the user's command
     except BaseException as error:  # noqa: BLE001 - printed as an error of the node
         # No repr: that of an encoding error shows the secret that could not be encoded.
         text = f"the command cannot be started: {type(error).__name__}: {error}\n"
@@ -148,10 +141,3 @@ def _cut(text: str, length_max: int = SHOWN_MAX) -> str:
     """Leave out the middle of a long text: programs say at the end of a line what was wrong."""
     head = length_max // 3
     return text if len(text) <= length_max else f"{text[:head]}…{text[head + 1 - length_max :]}"
-
-
-def _signal_name(number: int) -> str:
-    try:
-        return signal.Signals(number).name
-    except ValueError:
-        return f"signal {number}"

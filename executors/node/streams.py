@@ -1,88 +1,141 @@
-"""Reads the lines of pipes and files without blocking, and masks the node's secrets in them.
+"""Turns what a node prints into lines without its secrets.
 
-Long lines are cut.  Secrets are masked before that, so that no part of one is left at a cut.
+Output is handled in pieces as it is read, not line by line, so that millions of lines cost little.
 """
 
+from __future__ import annotations
+
 import os
-from collections.abc import Callable
+import re
+import time
+from contextlib import suppress
+from typing import Callable
+
+from cluster_reconciler.executors.node.loop import NEVER, Loop
 
 LINE_BYTES_MAX = 64 * 1024
-READ_BYTES = 64 * 1024
-DRAIN_BYTES_MAX = 4 * 1024 * 1024
+READ_BYTES = 16 * 1024
+READS_MAX = 64
+"""So many reads in a row at most, since a process may write without end."""
+UNFINISHED_S = 1.0
+"""A line without an end is shown after this time, and again when it has changed."""
+TAIL_EVERY_S = 0.25
 
-MASK = "***"
+_ESCAPE = r"\x1b\[[0-?]*[ -/]*[@-~]"
+
+
+def as_terminal_shows(line: str) -> str:
+    """The line without colours.  After a carriage return, text replaces what was there."""
+    shown = ""
+    for part in line.split("\r"):
+        text = re.sub(_ESCAPE, "", part)
+        shown = text if re.search(r"\x1b\[[02]?K", part) else text + shown[len(text) :]
+    return shown
 
 
 class Mask:
-    """The secrets of one node, longest first."""
+    """The secrets of one node.  Neither they nor the output have to be UTF-8."""
 
-    def __init__(self, secrets: "list[str]") -> None:
-        self._secrets = sorted(set(secrets), key=len, reverse=True)
-        # Neither the output of a command nor a secret has to be UTF-8.
-        self._bytes = [os.fsencode(secret) for secret in self._secrets]
-        self.length_max = max((len(secret) for secret in self._bytes), default=0)
-        """The length of the longest secret, in bytes."""
+    def __init__(self, secrets: list[str]) -> None:
+        self._secrets = sorted(map(os.fsencode, secrets), key=len, reverse=True)
 
-    def __call__(self, text: str) -> str:
-        """The text without the secrets."""
+    def __call__(self, data: bytes) -> bytes:
+        """The data with `***` for each secret."""
         for secret in self._secrets:
-            if secret in text:
-                text = text.replace(secret, MASK)
-        return text
-
-    def line(self, data: bytes) -> bytes:
-        """The same for bytes that a command has written."""
-        for secret in self._bytes:
-            if secret in data:
-                data = data.replace(secret, MASK.encode())
+            data = data.replace(secret, b"***")
         return data
 
+    def text(self, text: str) -> str:
+        """The same for a text."""
+        return self(text.encode("utf-8", "surrogateescape")).decode("utf-8", "replace")
 
-class _Lines:
-    """Splits bytes into lines."""
+    def split(self, data: bytes) -> tuple[bytes, bytes]:
+        """What can be shown now, masked, and the end of the data if a secret may begin there."""
+        cut, line = len(data), data.rfind(b"\n") + 1
+        for secret in self._secrets:
+            at = data.find(secret[0], max(line, len(data) - len(secret) + 1))
+            while 0 <= at < cut and not secret.startswith(data[at:]):
+                at = data.find(secret[0], at + 1)
+            cut = cut if at < 0 else min(cut, at)
+        if cut < len(data):  # The cut must not go through a secret that is complete.
+            found = re.finditer(b"|".join(map(re.escape, self._secrets)), data)
+            cut = next((one.start() for one in found if one.start() < cut < one.end()), cut)
+        return self(data[:cut]), data[cut:]
 
-    def __init__(self, tell: Callable[[str], None], mask: Mask) -> None:
-        self._tell = tell
+
+class Lines:
+    """The output of one pipe or file."""
+
+    def __init__(self, mask: Mask) -> None:
+        self.raw: list[Callable[[bytes], None]] = []
+        """These get each piece as it was printed."""
+        self.masked: list[Callable[[bytes], None]] = []
+        """These get it without secrets."""
+        self.whole: list[Callable[[str], None]] = []
+        """These get one or more lines without secrets, and without the last line end."""
         self._mask = mask
-        self._rest = b""
+        self._held = self._unfinished = self._shown = b""
+        self._show_at = NEVER
 
     def feed(self, data: bytes) -> None:
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        for line in lines:
-            self._cut(self._mask.line(line))
-        # A secret may lie across the bound, so first read as many bytes more as a secret can have.
-        while len(self._rest) > LINE_BYTES_MAX + self._mask.length_max:
-            self._rest = self._mask.line(self._rest)
-            if len(self._rest) > LINE_BYTES_MAX + self._mask.length_max:
-                self._tell(_text(self._rest[:LINE_BYTES_MAX]))
-                self._rest = self._rest[LINE_BYTES_MAX:]
+        """Take the next piece."""
+        for call in self.raw:
+            call(data)
+        masked, self._held = self._mask.split(self._held + data)
+        self._take(masked)
 
     def end(self) -> None:
-        if self._rest:
-            self._cut(self._mask.line(self._rest))
-            self._rest = b""
+        """Nothing more comes: the last line needs no line end."""
+        held, self._held = self._held, b""
+        if held or self._unfinished:
+            self._take(self._mask(held) + b"\n")
 
-    def _cut(self, line: bytes) -> None:
-        for begin in range(0, max(1, len(line)), LINE_BYTES_MAX):
-            self._tell(_text(line[begin : begin + LINE_BYTES_MAX]))
+    def tick(self, now: float) -> float:
+        """Show an unfinished line when its time has come."""
+        if now >= self._show_at:
+            self._show_at, self._shown = NEVER, self._unfinished
+            self._tell(self._unfinished)
+        return self._show_at - now
+
+    def _take(self, masked: bytes) -> None:
+        for call in self.masked:
+            call(masked)
+        data = self._unfinished + masked
+        while len(data) > LINE_BYTES_MAX and b"\n" not in data[: LINE_BYTES_MAX + 1]:
+            self._tell(data[:LINE_BYTES_MAX])
+            data = data[LINE_BYTES_MAX:]
+        if b"\n" in data:
+            if self._shown and data.startswith(self._shown + b"\n"):
+                data = data[len(self._shown) + 1 :]
+            self._show_at, self._shown = NEVER, b""
+        lines, end, self._unfinished = data.rpartition(b"\n")
+        if end:
+            self._tell(lines)
+        if self._unfinished != self._shown:
+            self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
+
+    def _tell(self, lines: bytes) -> None:
+        text = lines.replace(b"\r\n", b"\n").rstrip(b"\r").decode("utf-8", "replace")
+        if "\r" in text:
+            text = "\n".join(map(as_terminal_shows, text.split("\n")))
+        for call in self.whole:
+            call(text)
 
 
-def _text(line: bytes) -> str:
-    return line.decode("utf-8", "replace").rstrip("\r")
+class Pipe:
+    """Reads a pipe until its end."""
 
-
-class LineReader:
-    """The lines of one pipe."""
-
-    def __init__(self, descriptor: int, tell: Callable[[str], None], mask: Mask) -> None:
-        self._descriptor = descriptor
+    def __init__(self, loop: Loop, descriptor: int, lines: Lines) -> None:
+        self._loop = loop
+        self._descriptor: int | None = descriptor
+        self._lines = lines
         os.set_blocking(descriptor, False)
-        self._lines = _Lines(tell, mask)
-        self.open = True
+        loop.watch(descriptor, self._read)
+        loop.ticks.append(lines.tick)
 
-    def read(self) -> bool:
-        """Read once.  True if there may be more to read now."""
-        if not self.open:
+    def _read(self) -> bool:
+        """Read once.  True if there may be more."""
+        if self._descriptor is None:
             return False
         try:
             data = os.read(self._descriptor, READ_BYTES)
@@ -90,70 +143,63 @@ class LineReader:
             return False
         if data:
             self._lines.feed(data)
-            return True
-        self.close()
-        return False
+        else:
+            self.close()
+        return bool(data)
 
     def drain(self) -> None:
-        """Read all that is there now, up to a bound, since a child may write without end."""
-        for _ in range(DRAIN_BYTES_MAX // READ_BYTES):
-            if not self.read():
+        """Read what is there now, with a last line that has no end."""
+        for _ in range(READS_MAX):
+            if not self._read():
                 break
         self._lines.end()
 
     def close(self) -> None:
-        """Close the pipe."""
-        if self.open:
-            self.open = False
+        """Close the pipe.  May be called again."""
+        if self._descriptor is not None:
             self._lines.end()
+            self._loop.ticks.remove(self._lines.tick)
+            self._loop.forget(self._descriptor)
             os.close(self._descriptor)
+            self._descriptor = None
 
 
 class Tail:
-    """The lines of a file that grows.  The file may be missing at first, cut or replaced."""
+    """Reads a file that grows.  The file may be missing at first, cut or replaced."""
 
-    def __init__(
-        self, path: str, stream: str, tell: Callable[[str, str], None], mask: Mask
-    ) -> None:
+    def __init__(self, loop: Loop, path: str, lines: Lines) -> None:
         self._path = path
-        self._lines = _Lines(lambda text: tell(stream, text), mask)
+        self._lines = lines
         self._descriptor: int | None = None
-        self._identity: tuple[int, int] | None = None
+        loop.ticks += [lines.tick, self._tick]
 
-    def read(self) -> None:
-        """Read what is new, up to a bound."""
-        try:
-            found = os.stat(self._path)
-            if self._descriptor is None or self._identity != (found.st_dev, found.st_ino):
-                self._read_on()  # The rest of the file that was replaced.
-                self._open()
-            if self._descriptor is None:
-                return
-            if os.fstat(self._descriptor).st_size < os.lseek(self._descriptor, 0, os.SEEK_CUR):
-                os.lseek(self._descriptor, 0, os.SEEK_SET)  # It was cut, so begin again.
-            self._read_on()
-        except OSError:
-            return  # Missing or not readable now; the next call tries again.
+    def catch_up(self) -> None:
+        """Read all that the file has now, but of a long one only the first MiB."""
+        self.drain()
+        if self._descriptor is not None:
+            with suppress(OSError):
+                os.lseek(self._descriptor, 0, os.SEEK_END)
 
-    def _read_on(self) -> None:
-        if self._descriptor is None:
-            return
-        for _ in range(16):
-            data = os.read(self._descriptor, READ_BYTES)
-            if not data:
-                return
-            self._lines.feed(data)
-
-    def end(self) -> None:
-        """Read the rest, including a last line without a line end."""
-        self.read()
+    def drain(self) -> None:
+        """Read what is there now, with a last line that has no end."""
+        self._tick(0.0)
         self._lines.end()
 
-    def _open(self) -> None:
-        if self._descriptor is not None:
-            os.close(self._descriptor)
-            self._descriptor = None
-        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
-        descriptor = os.open(self._path, flags)
-        status = os.fstat(descriptor)
-        self._descriptor, self._identity = descriptor, (status.st_dev, status.st_ino)
+    def _tick(self, _now: float) -> float:
+        with suppress(OSError):  # Missing or not readable now; the next tick tries again.
+            self._read_on()
+            found, old = os.stat(self._path), self._descriptor
+            if old is None or not os.path.samestat(found, os.fstat(old)):
+                self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
+                if old is not None:
+                    os.close(old)
+            elif found.st_size < os.lseek(old, 0, os.SEEK_CUR):
+                os.lseek(old, 0, os.SEEK_SET)
+            self._read_on()
+        return TAIL_EVERY_S
+
+    def _read_on(self) -> None:
+        for _ in range(READS_MAX):
+            if self._descriptor is None or not (data := os.read(self._descriptor, READ_BYTES)):
+                return
+            self._lines.feed(data)

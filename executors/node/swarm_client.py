@@ -1,9 +1,11 @@
 """The node's connection to the swarm: a hello with a token, then heartbeats.
 
-A frame is a four-byte big-endian length and a JSON object.  Nothing here blocks: the agent's loop
+A frame is a four-byte big-endian length and a JSON object.  Nothing here blocks: the keeper's loop
 calls `tick` when something is due, and `ready` when data has arrived.  A lost connection is made
 again, after growing pauses.
 """
+
+from __future__ import annotations
 
 import json
 import os
@@ -11,8 +13,9 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Callable
-from typing import Any
+from typing import Any, Callable
+
+from cluster_reconciler.executors.node.loop import Loop
 
 VERSION = 1
 FRAME_BYTES_MAX = 64 * 1024
@@ -44,6 +47,7 @@ class SwarmClient:
         self._hello = {"type": "hello", "version": VERSION, **swarm["hello"]}
         self._heartbeat_s: float = swarm["heartbeat_s"]
         self._note = note
+        self._loop: Loop | None = None
         self._socket: socket.socket | None = None
         self._connecting = False
         self._welcomed = False
@@ -63,6 +67,24 @@ class SwarmClient:
         """The events to poll it for."""
         writes = self._connecting or bool(self._outgoing)
         return select.POLLIN | (select.POLLOUT if writes else 0)
+
+    def run_in(self, loop: Loop) -> None:
+        """Let the loop call `tick` and `ready` from now on."""
+        self._loop = loop
+
+        def tick(now: float) -> float:
+            wait = self.tick(now)
+            self._unwatch()
+            if self.descriptor is not None:
+                loop.watch(self.descriptor, self.ready, self.interest)
+            return wait
+
+        loop.ticks.append(tick)
+
+    def _unwatch(self) -> None:
+        if self._loop is not None and self.descriptor is not None:
+            for events in (select.POLLIN, select.POLLIN | select.POLLOUT):
+                self._loop.forget(self.descriptor, events)
 
     def tick(self, now: float) -> float:
         """Do what is due.  The seconds until something is due again."""
@@ -95,14 +117,14 @@ class SwarmClient:
 
     def leave(self, reason: str) -> None:
         """Tell the swarm why the node ends, and close the connection."""
-        if self._socket is None or not self._welcomed:
-            return
-        self._send({"type": "leave", "reason": reason[:LEAVE_REASON_MAX]})
+        if self._welcomed:
+            self._send({"type": "leave", "reason": reason[:LEAVE_REASON_MAX]})
         self.close()
 
     def close(self) -> None:
-        """Close the connection for good."""
+        """Close the connection, and make no new one."""
         if self._socket is not None:
+            self._unwatch()
             self._socket.close()
             self._socket = None
         self._next_at = float("inf")
@@ -156,7 +178,7 @@ class SwarmClient:
     def _handle(self, message: dict[str, Any]) -> None:
         if message.get("type") == "welcome":
             heartbeat_s = float(message["heartbeat_s"])
-            # With 0 or NaN the agent's loop would never wait.
+            # With 0 or NaN the keeper's loop would never wait.
             if not HEARTBEAT_MIN_S <= heartbeat_s <= HEARTBEAT_MAX_S:
                 raise ValueError(f"the swarm asked for a heartbeat every {heartbeat_s:g} s")
             self._welcomed = True
@@ -167,9 +189,7 @@ class SwarmClient:
             raise ConnectionError(f"the swarm refused this node: {message.get('reason')}")
 
     def _drop(self, why: str) -> None:
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        self.close()
         self._note(f"swarm {self._address[0]}:{self._address[1]}: {why}; trying again")
         self._next_at = time.monotonic() + self._retry_s
         self._retry_s = min(RETRY_MAX_S, self._retry_s * 2)

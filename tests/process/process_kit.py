@@ -74,7 +74,7 @@ class Node:
         return [text for stream, _, text in self.lines if stream is Stream.STDOUT]
 
     def pids(self):
-        """The pid of shim, agent and command, as far as they have started."""
+        """The pid of keeper and command, as far as they have started."""
         path = self.directory / "processes.json"
         found = json.loads(path.read_text()) if path.exists() else {}
         return {name: pid for name, (pid, _) in found.items()}
@@ -84,6 +84,12 @@ class Node:
 
     def wait_joined(self):
         assert self.joined.wait(DEADLINE_S), f"no join: {self.losses} {self.observed} {self.lines}"
+
+    def wait_gone(self):
+        wait_until(lambda: not self.processes(), "the end of its processes")
+
+    def touch(self, name):
+        (self.directory / "work" / name).touch()
 
     def wait_said(self, text):
         wait_until(lambda: text in self.said, f"{text!r} in {self.lines}, {self.losses}")
@@ -133,6 +139,7 @@ class Ground:
 
     def bootstrap(self, node, command=SLEEP, resolved=None, **boot):
         """`resolved`: the environment that the command gets, with its secrets."""
+        boot.setdefault("stop_time", timedelta(seconds=0.3))
         spec = BootSpec(start_swactor_command=command, **boot)
         name, endpoint = node.identity.node, LocalEndpoint(str(node.directory))
         self.provider.start_bootstrap(

@@ -7,12 +7,13 @@ import os
 import signal
 import stat
 import threading
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node import reports
+from cluster_reconciler.executors.node import logs
 from cluster_reconciler.executors.node.streams import LINE_BYTES_MAX
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
@@ -144,7 +145,9 @@ def test_only_the_owner_may_read_what_a_node_writes(ground):
     def modes(paths):
         return {stat.S_IMODE(path.stat().st_mode) for path in paths}
 
-    assert modes(node.directory / f"{name}.log" for name in ("stdout", "stderr", "shim")) == {0o600}
+    assert modes(node.directory / f"{name}.log" for name in ("stdout", "stderr", "keeper")) == {
+        0o600
+    }
     run = node.directory.parent
     assert modes((ground.state_dir, run, node.directory, node.directory / "work")) == {0o700}
 
@@ -169,7 +172,10 @@ def test_nodes_get_signals_that_their_host_blocks(ground):
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     try:
         ended = ground.start("exit 3", name="ends")
-        node = ground.start("trap 'echo heard; exit' TERM; echo up; while :; do sleep 0.05; done")
+        node = ground.start(
+            "trap 'echo heard; exit' TERM; echo up; while :; do sleep 0.05; done",
+            stop_time=timedelta(seconds=10),
+        )
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     assert "exited with code 3" in ended.wait_lost(3.0)
@@ -196,34 +202,17 @@ def test_further_sources_are_read_and_last_lines_need_no_line_end(ground):
 
 
 def test_a_log_file_starts_anew_at_its_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(reports, "LOG_BYTES_MAX", 100)
+    monkeypatch.setattr(logs, "LOG_BYTES_MAX", 100)
     path = tmp_path / "stdout.log"
     # A log that is opened again keeps to the bound as well.
     for _ in range(2):
-        log = reports._Log(str(path))
+        log = logs.LogFile(str(path), pytest.fail)
         for number in range(100):
-            log.write(f"line {number}")
+            log.write(b"line %d\n" % number)
 
         sizes = [file.stat().st_size for file in tmp_path.iterdir()]
         assert (len(sizes), max(sizes) <= 100) == (2, True)
         assert path.read_text().endswith("line 99\n")
-
-
-def test_a_log_whose_folder_is_gone_writes_to_no_other_file(tmp_path, monkeypatch):
-    """The number of a closed descriptor is soon another file's."""
-    monkeypatch.setattr(reports, "LOG_BYTES_MAX", 10)
-    folder, other = tmp_path / "lease", tmp_path / "other"
-    folder.mkdir()
-    log = reports._Log(str(folder / "stdout.log"))
-    log.write("12345678")
-    (folder / "stdout.log").unlink()
-    folder.rmdir()
-    log.write("to nobody")
-    with other.open("wb"):
-        for _ in range(3):
-            log.write("to nobody")
-
-    assert other.read_bytes() == b""
 
 
 def test_a_state_directory_that_cannot_be_shown_is_refused(tmp_path):
@@ -245,7 +234,7 @@ def test_processes_are_found_by_the_real_name_of_the_state_directory(tmp_path):
     ground = Ground(tmp_path / "link", Containment.SUBREAPER)
     node = ground.start()
     real = str(tmp_path / "real" / node.lease_id)
-    wait_until(lambda: len(processes_of_lease(real)) >= 3, "shim, agent and command")
+    wait_until(lambda: len(processes_of_lease(real)) >= 3, "keeper, its parent, and command")
     assert ground.destroy(node)
     ground.close()
 

@@ -1,6 +1,7 @@
 """Leases as directories: what nodes and killed processes leave of them, and what is kept."""
 
 import fcntl
+import json
 import os
 import shutil
 import stat
@@ -13,7 +14,11 @@ from unittest.mock import Mock
 import pytest
 
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
-from cluster_reconciler.executors.providers.process import Containment, ProcessProvider, leases
+from cluster_reconciler.executors.providers.process import (
+    Containment,
+    ProcessProvider,
+    ended,
+)
 from cluster_reconciler.executors.providers.process import files as process_files
 from cluster_reconciler.executors.providers.process.files import mounts_at, remove_tree
 from cluster_reconciler.executors.providers.process.run_lock import RunHeld
@@ -140,7 +145,8 @@ def test_a_lease_that_cannot_be_made_leaves_nothing(ground, monkeypatch):
     assert list(ground.state_dir.glob("run-7/*")) == []
 
 
-def test_kept_logs_are_removed_after_a_week(ground):
+def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
+    monkeypatch.setattr(ended, "AGES_EVERY_S", 0)
     for attempt, days in ((1, 8), (2, 6)):
         end_with_log(ground, attempt)
         [kept] = ground.provider.ended_dir.glob(f"*-{attempt}-*")
@@ -151,18 +157,46 @@ def test_kept_logs_are_removed_after_a_week(ground):
     assert (kept / "stdout.log").read_text() == "hello"
 
 
-def test_only_the_newest_logs_are_kept_whatever_lies_beside_them(ground, monkeypatch):
-    monkeypatch.setattr(leases, "ENDED_MAX", 2)
-    ground.provider.ended_dir.mkdir(parents=True)
-    (ground.provider.ended_dir / "link").symlink_to("/nowhere")
-    for attempt in range(1, 5):
+@pytest.mark.parametrize(("bytes_max", "lives"), [(1000, 5), (10, 2), (1, 1)])
+def test_a_node_that_crashes_in_a_loop_pushes_out_only_its_own_logs(
+    ground, monkeypatch, bytes_max, lives
+):
+    monkeypatch.setattr(ended, "BYTES_MAX", bytes_max)
+    once = ground.create("n-0-0")
+    (once.directory / "stderr.log").write_text("worth reading")
+    ground.destroy(once)
+    folder = ground.provider.ended_dir
+    (folder / "link").symlink_to("/nowhere")
+
+    for attempt in range(100, 220):
         end_with_log(ground, attempt)
-    assert [kept.name.split("-")[-2] for kept in ground.kept()] == ["3", "4"]
+
+    assert [log.read_text() for log in folder.glob("*/stderr.log")] == ["worth reading"]
+    attempts = sorted(int(log.parent.name.split("-")[-2]) for log in folder.glob("*/stdout.log"))
+    assert attempts == list(range(220 - lives, 220))
+
+
+@pytest.mark.parametrize(("machine", "state"), [("lab2", "live"), (None, "dead"), ("", "dead")])
+def test_a_node_of_another_boot_is_dead_unless_it_is_of_another_machine(ground, machine, state):
+    node = ground.create()
+    file = node.directory / "identity.json"
+    record = json.loads(file.read_text())
+    record["owner"]["boot_id"] = "another"
+    file.write_text(json.dumps(record | ({} if machine is None else {"machine": machine})))
+
+    assert [lease.state for lease in ground.provider.list_leases(7)] == [state]
+
+    if state == "live":
+        assert ground.provider.find_lease(node.identity) is None
+        for call in (ground.create, lambda: ground.destroy(node)):
+            with pytest.raises(ProviderError, match="a node of the machine lab2"):
+                call()
+        assert file.exists()
 
 
 def test_an_attempt_number_that_comes_again_does_not_replace_kept_logs(ground, monkeypatch):
     seconds = count(1)
-    monkeypatch.setattr(leases, "_ended_at", lambda: f"20260101T00000{next(seconds)}")
+    monkeypatch.setattr(ended, "_ended_at", lambda: f"20260101T00000{next(seconds)}")
     for word in ("first", "second"):
         end_with_log(ground, 1, word)
     logs = [(path / "stdout.log").read_text() for path in ground.kept()]
@@ -225,8 +259,8 @@ def test_a_lock_file_that_is_replaced_before_it_is_locked_is_opened_again(ground
 
 
 def test_pipes_in_the_place_of_our_files_block_nobody(ground):
-    # Given a node that replaces its log and its identity by pipes, and kills its agent
-    files = "identity.json shim.log stdout.log"
+    # Given a node that replaces its log and its identity by pipes, and kills its keeper
+    files = "identity.json keeper.log stdout.log"
     piped = ground.start(f"cd ..; rm {files}; mkfifo {files}; kill -9 $PPID")
 
     # Then its end is reported, other nodes start, and listings answer
@@ -293,8 +327,8 @@ def test_remove_tree_tells_whether_anything_is_left(tmp_path, monkeypatch):
     assert not remove_tree(tmp_path / "kept")
 
 
-def test_a_pipe_in_the_place_of_the_shims_log_is_an_error(ground):
+def test_a_pipe_in_the_place_of_the_keepers_log_is_an_error(ground):
     node = ground.create()
-    os.mkfifo(node.directory / "shim.log")
+    os.mkfifo(node.directory / "keeper.log")
     with pytest.raises(ProviderError, match="the node's processes cannot be started"):
         ground.bootstrap(node)

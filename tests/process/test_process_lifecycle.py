@@ -9,7 +9,6 @@ import pytest
 
 from cluster_reconciler.executors.node.machine import descendants
 from cluster_reconciler.executors.provider import ProviderError, Stream
-from cluster_reconciler.executors.providers.process import provider
 from cluster_reconciler.executors.providers.process.processes import identify
 from tests.process.process_kit import SLEEP, STUBBORN, command_line, wait_until
 
@@ -36,7 +35,7 @@ def test_a_whole_life(ground):
 
     # And the provider says where to look for it
     pids = node.pids()
-    assert sorted(pids) == ["agent", "command", "shim"]
+    assert sorted(pids) == ["agent", "command", "keeper", "shim"]
     found = {part: identify(pid) for part, pid in pids.items()}
     assert provider.describe_node(node.identity) == {
         "directory": str(node.directory),
@@ -55,26 +54,30 @@ def test_a_whole_life(ground):
     assert [ground.destroy(node), ground.destroy(node)] == [True, True]
     assert (node.directory.exists(), node.losses, node.failures) == (False, [], [])
     [kept] = ground.kept()
-    assert (kept / "stderr.log").read_text() == "two\n"
+    assert (kept / "stderr.log").read_text().splitlines() == [
+        "two",
+        "[keeper] killed 0.3 s after TERM; if it needs longer, raise stop_time",
+    ]
     assert "one\n" in (kept / "stdout.log").read_text()
 
 
-def test_a_node_without_a_command_is_its_agent_alone(ground):
+def test_a_node_without_a_command_is_its_keeper_alone(ground):
     node = ground.start("", args=("not", "a", "command"))
     node.wait_joined()
-    assert sorted(node.pids()) == ["agent", "shim"]
+    assert sorted(node.pids()) == ["agent", "keeper", "shim"]
     assert ground.destroy(node)
 
 
 def test_a_command_gets_its_arguments_environment_and_directory(ground):
     node = ground.create(attempt=3)
     own = [f'"$CLUSTER_RECONCILER_{name}"' for name in ("RUN", "NODE", "ATTEMPT", "LEASE")]
+    own += [f'"$CLUSTER_RECONCILER_{name}"' for name in ("GROUP", "INDEX", "RUN_NAME")]
     printed = f'"$PWD" "$GREETING" {" ".join(own)} "$@"'
     command = f"sh -c 'printf \"%s\\n\" {printed}; sleep 1000' sh"
     ground.bootstrap(node, command, {"GREETING": "hello  you"}, args=("a b", "$HOME", "it's"))
     node.wait_said("it's")
     own = f"{node.directory}/work", "hello  you", "7", "n-0", "3", str(node.directory)
-    assert node.said == [*own, "a b", "$HOME", "it's"]
+    assert node.said == [*own, "n", "0", "7", "a b", "$HOME", "it's"]
 
 
 def test_a_running_session_is_not_touched_by_requests_for_another(ground):
@@ -100,8 +103,9 @@ def settled(ground, node):
     """The node's one reason; nothing of it runs any more."""
     reason = node.wait_lost()
     wait_until(lambda: node.failures, "a failed bootstrap")
-    assert (node.losses, node.failures, node.processes()) == ([reason], [reason], [])
+    node.wait_gone()
     assert ground.destroy(node)
+    assert (node.losses, node.failures) == ([reason], [reason])
     return reason
 
 
@@ -130,6 +134,10 @@ LONG = f"for i in 1 2 3 4 5 6; do printf '%s\\n' {'y' * 50_000}; done; exit 9"
             {},
             "cannot open worker.py: No such file; a node starts in an empty folder; its command: ",
         ),
+        (r"printf ' 10%%\r 90%%\rout of memory' >&2; exit 1", {}, "code 1: out of memory; "),
+        (r"printf 'a long bar\r\033[K\033[31mno\033[0m\r\n'; exit 1", {}, "code 1: no; "),
+        ("seq 30000 | tr '\n' '\r'; exit 1", {}, "code 1: 30000; "),
+        ("kill -40 $$", {}, "was ended by signal 40; "),
         ("./worker.sh", {}, "; a node starts in an empty folder; its command: "),
         (f"echo {'so ' * 99} that is why; exit 1", {}, "so so that is why; its command: "),
         (
@@ -205,17 +213,16 @@ def test_sigkill_of_a_part_ends_the_whole_node(ground, stopped, killed):
     pids = node.pids()
     for part in stopped:
         os.kill(pids[part], signal.SIGSTOP)
-    for part in killed:
-        os.kill(pids[part], signal.SIGKILL)
+    for pid in {pids[part] for part in killed}:
+        os.kill(pid, signal.SIGKILL)
     reason = node.wait_lost(1.0)
     assert "SIGKILL" in reason
-    assert "sleep 1000" in reason or any(part in reason for part in killed)
+    assert "sleep 1000" in reason or reason == "its keeper was ended by SIGKILL"
     assert settled(ground, node) == reason
 
 
 @pytest.mark.parametrize("stopped", ["nothing", "command", "agent", "shim"])
-def test_a_destroy_ends_a_node_that_ignores_term_or_is_stopped(ground, stopped, monkeypatch):
-    monkeypatch.setattr(provider, "STOP_SECONDS", 0.5)
+def test_a_destroy_ends_a_node_that_ignores_term_or_is_stopped(ground, stopped):
     node = stubborn_node(ground, "trap '' TERM; while :; do sleep 1; done")
     if stopped != "nothing":
         os.kill(node.pids()[stopped], signal.SIGSTOP)

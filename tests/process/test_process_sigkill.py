@@ -1,6 +1,6 @@
 """The reconciler is killed with SIGKILL: no process of a node outlives it.
 
-At a hundred random moments, and with `up`: `python -m tests.proofs.checks sigkill`.
+At 200 random moments, and with `up`: `python -m tests.proofs.survivors`.
 """
 
 import subprocess

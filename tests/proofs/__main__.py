@@ -69,6 +69,7 @@ PROOFS = {
         tests.proofs.mutation --set executors --workers N""",
     ),
     "planted": Proof("which proof notices which planted fault", "tests.proofs.planted_faults"),
+    "survivors": Proof("no process of a node outlives `up`", "tests.proofs.survivors"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 

@@ -1,7 +1,6 @@
 """Long checks of real nodes, and of growth; each prints what it measured.
 
     python -m tests.proofs.checks kills            # kill -9 and -STOP of single processes of a node
-    python -m tests.proofs.checks sigkill --rounds 100     # kill -9 of `up` at random moments
     python -m tests.proofs.checks crashes --attempts 2000
     python -m tests.proofs.checks many --nodes 200         # and 2 000 in memory
     python -m tests.proofs.checks leaks            # 100 000 attempts, stepped: about 5 minutes
@@ -12,10 +11,8 @@ Each works in a temporary folder, ends what it started, and exits with 1 when it
 
 import json
 import os
-import random
 import resource
 import signal
-import subprocess
 import sys
 import tempfile
 import threading
@@ -28,15 +25,13 @@ from loguru import logger
 from cluster_reconciler.actors import Cluster, EventKind, RetryPolicy
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.log import logger as ours
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
-from cluster_reconciler.executors.providers.process.processes import LEASE_VARIABLE
 from tests.decider.decider_words import group, shape
 from tests.proofs.command_line import parser_of
 from tests.runtime.growing_log import WAYS, FailingNodes
 from tests.runtime.leaks import WARM_UP, FailingForLong, grown
-
-UP = (sys.executable, "-m", "cluster_reconciler.actors", "up")
 
 
 def wanted(count, command="exec sleep 1000", provider="process"):
@@ -106,53 +101,6 @@ def kills(state_dir, _options):
             expect(seconds < 5 + 2, f"ready again after {seconds:.2f} s")
 
 
-UP_FILE = """
-run_id = 1
-[[groups]]
-group_id = "n"
-role = "worker"
-count = 5
-provider = "process"
-[groups.boot]
-start_swactor_command = "(setsid sleep 1000 &); exec sleep 1.5"
-[retry]
-initial_delay = "50ms"
-max_delay = "200ms"
-[providers.process]
-state_dir = "{state_dir}"
-"""
-
-
-def sigkill(state_dir, options):
-    """Nodes come and go all the time."""
-    chance = random.Random(options.seed)
-    print(f"seed {options.seed}")
-    file, log = state_dir.parent / "up.toml", state_dir.parent / "up.log"
-    file.write_text(UP_FILE.format(state_dir=state_dir))
-    slowest, named = 0.0, 0
-    for number in range(options.rounds):
-        with log.open("wb") as out:
-            up = subprocess.Popen([*UP, file], stdin=subprocess.DEVNULL, stdout=out, stderr=out)
-        time.sleep(chance.uniform(0.3, 4.0))
-        if up.poll() is not None:
-            expect(False, f"round {number}: up ended by itself: {log.read_text()}")
-        up.kill()
-        up.wait()
-        begun = time.monotonic()
-        while (left := marked(state_dir)) and time.monotonic() - begun < 2.0:
-            time.sleep(0.02)
-        slowest = max(slowest, time.monotonic() - begun)
-        if left:
-            expect(False, f"round {number}: processes {left} outlived the reconciler by 2 s")
-        named += "left by an earlier process" in log.read_text()
-    expect(True, f"{options.rounds} kills: every node was gone {slowest:.2f} s later at the latest")
-    print(f"      {named} starts named what the one before had left")
-    done = subprocess.run([*UP, file, "--once"], capture_output=True, text=True, check=False)
-    print("      " + "\n      ".join(done.stderr.splitlines()[-8:]))
-    expect(done.returncode == 0, "the next start converges and drains")
-    expect(not list(state_dir.glob("run-*/*")), "no lease directory is left")
-
-
 def crashes(state_dir, options):
     with start(4, state_dir, "exit 3", milliseconds=5) as cluster:
         begun, levels = time.monotonic(), []
@@ -206,19 +154,17 @@ def many(state_dir, options):
         print(f"      drained in {time.monotonic() - begun:.1f} s")
 
 
-PROOFS = {one.__name__: one for one in (kills, sigkill, crashes, many, leaks, log)}
+PROOFS = {one.__name__: one for one in (kills, crashes, many, leaks, log)}
 
 
 def main():
     parser = parser_of(".checks", __doc__)
     parser.add_argument("proof", choices=[*PROOFS, "all"])
     for name, default in {
-        "rounds": 100,
         "attempts": 2000,
         "nodes": 200,
         "leak-attempts": 100_000,
         "log-nodes": 500,
-        "seed": int(time.time()),
     }.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Leases as directories: creates, lists and removes them, and keeps the logs of ended ones.
+"""Leases as directories: creates, lists and removes them.
 
 A lease's directory has its identity (`identity.json`, written before anything runs), the node's
 working directory `work`, its logs, and the pids of its processes.
@@ -8,7 +8,6 @@ import contextlib
 import hashlib
 import os
 import re
-import time
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,33 +16,25 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.machine import own_pid
+from cluster_reconciler.executors.providers.process.ended import EndedLogs
 from cluster_reconciler.executors.providers.process.files import (
-    has_content,
     read_regular_file,
     refuse_mounts,
     regain,
     remove_tree,
 )
 from cluster_reconciler.executors.providers.process.processes import (
+    PARTS,
+    PROCESSES_FILE,
     ProcessIdentity,
+    boot_id,
     identify,
+    machine_name,
 )
 from cluster_reconciler.executors.providers.process.run_lock import RunLock, lock_run
-from cluster_reconciler.executors.providers.process.spawning import SHIM_LOG
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
-ENDED_MAX = 100
-"""How many ended leases keep their logs."""
-
-ENDED_DAYS_MAX = 7
-"""For how many days they keep them."""
-
-KEPT = ("stdout.log", "stdout.log.1", "stderr.log", "stderr.log.1", SHIM_LOG)
-
 SLUG_MAX = 60
-
-PARTS = ("shim", "agent", "command")
-"""The processes in a node's `processes.json`."""
 
 
 class LeaseRecord(Struct, frozen=True):
@@ -56,6 +47,13 @@ class LeaseRecord(Struct, frozen=True):
     options: dict[str, str] = {}
     instance: str = ""
     """The id of the provider object that made it.  One process may have several."""
+    machine: str = ""
+    """Where it was made: several machines may share a home folder.  Empty in version 0.1.0."""
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether another machine made it.  Then nothing here can tell whether its node runs."""
+        return self.owner.boot_id != boot_id() and self.machine not in ("", machine_name())
 
 
 class LeaseDirectories:
@@ -63,7 +61,7 @@ class LeaseDirectories:
 
     def __init__(self, state_dir: Path, instance: str = "") -> None:
         self.state_dir = state_dir
-        self.ended_dir = state_dir / "ended"
+        self.ended = EndedLogs(state_dir / "ended")
         self._instance = instance
 
     def path(self, identity: AttemptIdentity) -> Path:
@@ -94,7 +92,9 @@ class LeaseDirectories:
             directory.mkdir(exist_ok=True, mode=0o700)
         owner = identify(own_pid())
         assert owner is not None, "this process is not alive"
-        record = LeaseRecord(identity, owner, datetime.now(UTC), options, self._instance)
+        record = LeaseRecord(
+            identity, owner, datetime.now(UTC), options, self._instance, machine_name()
+        )
         data = msgspec.json.encode(record)
         temporary = path / f"identity.json.{os.getpid()}"
         with temporary.open("wb") as file:
@@ -121,9 +121,9 @@ class LeaseDirectories:
         return record if self.path(record.identity) == path else None
 
     def processes(self, path: Path) -> dict[str, tuple[int, int]]:
-        """The pid and start time of each part of the node, as far as it has written them."""
+        """The pid and start time of each part of the node, as far as they are known."""
         try:
-            text = read_regular_file(path / "processes.json")
+            text = read_regular_file(path / PROCESSES_FILE)
             found = msgspec.json.decode(text, type=dict[str, tuple[int, int]])
         except Exception:  # noqa: BLE001 - a node may have written anything there
             return {}
@@ -149,7 +149,7 @@ class LeaseDirectories:
         refuse_mounts(path)
         if path.is_dir() and not path.is_symlink():
             try:
-                self._keep_logs(path)
+                self.ended.keep(path)
             except OSError as error:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
             # The identity first: after an interruption, the rest does not count as a lease.
@@ -158,28 +158,6 @@ class LeaseDirectories:
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)
         with contextlib.suppress(OSError):
             path.parent.rmdir()  # The run's directory, if this was its last lease.
-        self._prune()
-
-    def _keep_logs(self, path: Path) -> None:
-        # With the time, since a later process may use the same attempt numbers.
-        kept = self.ended_dir / f"{path.parent.name}-{path.name}-{_ended_at()}"
-        self.ended_dir.mkdir(exist_ok=True, mode=0o700)
-        kept.mkdir(exist_ok=True, mode=0o700)
-        for name in KEPT:
-            with contextlib.suppress(FileNotFoundError):
-                if has_content(path / name):
-                    (path / name).replace(kept / name)
-        if not any(kept.iterdir()):
-            kept.rmdir()  # The node printed nothing.
-
-    def _prune(self) -> None:
-        with contextlib.suppress(OSError):
-            ages = [(path.lstat().st_mtime, path) for path in self.ended_dir.iterdir()]
-            oldest = time.time() - ENDED_DAYS_MAX * 86_400
-            for place, (ended_at, path) in enumerate(sorted(ages)):
-                if place < len(ages) - ENDED_MAX or ended_at < oldest:
-                    with contextlib.suppress(OSError):  # Go on with the others.
-                        remove_tree(path)
 
     def lock(self, run_id: RunId) -> RunLock:
         """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""
@@ -218,11 +196,6 @@ class LeaseDirectories:
             self._put_aside(path, f"{path.parent.name}-{path.name}")
 
     def _put_aside(self, path: Path, name: str) -> None:
-        self.ended_dir.mkdir(exist_ok=True, mode=0o700)
-        aside = self.ended_dir / f"{name}-{_ended_at()}"
+        aside = self.ended.place_for(name)
         path.rename(aside)
         logger.warning("{} is no node's folder that can be read: put aside as {}", path, aside)
-
-
-def _ended_at() -> str:
-    return f"{datetime.now(UTC):%Y%m%dT%H%M%S}"

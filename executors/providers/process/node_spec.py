@@ -1,55 +1,65 @@
-"""Makes the node's spec, the line that its shim reads from the control pipe.
+"""Makes what a keeper is told about its node.  It contains secrets."""
 
-The spec contains secrets, so it is sent through that pipe only.
-"""
-
-import json
 import os
 import shlex
+import subprocess
 from contextlib import suppress
 from datetime import timedelta
+from functools import lru_cache
 from pathlib import Path
-from typing import Any
 
 from cluster_reconciler.executors.durations import parse_text
+from cluster_reconciler.executors.node.protocol import Hello, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
-from cluster_reconciler.executors.providers.process.processes import LEASE_VARIABLE
+from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
-from cluster_reconciler.messages import BootSpec
+from cluster_reconciler.messages import AttemptIdentity, BootSpec, BootstrapSessionSpec, ReadyCheck
 
 INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TMPDIR", "TZ")
 """A command inherits only these variables, because others may contain secrets."""
 
+HELLO: Hello = {"t": "hello", "owner": "its parent", "epoch": 1, "position": 0, "silence": None}
+"""No limit on silence: a reconciler that is paused with Ctrl-Z keeps its nodes."""
+
 
 def node_spec(
-    boot: BootSpec,
+    session: BootstrapSessionSpec,
     context: BootstrapContext,
     path: Path,
+    *,
+    run_name: str,
     join_after: timedelta,
     verify_timeout: timedelta,
-) -> dict[str, Any]:
-    """The spec, as the files in `executors/node` read it."""
-    identity, ticket = context.identity, context.ticket
-    command = boot.start_swactor_command.strip()
-    arguments = "".join(f" {shlex.quote(word)}" for word in boot.args)
+) -> Spec:
+    """Raises OSError, or UnicodeError for text that no environment or command line can contain."""
+    boot, identity, ticket = session.boot, context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
-    own = {
-        "CLUSTER_RECONCILER_RUN": str(identity.run_id),
-        "CLUSTER_RECONCILER_NODE": identity.node,
-        "CLUSTER_RECONCILER_ATTEMPT": str(identity.attempt),
-    }
+    env = {**inherited, **_own_variables(identity, run_name), **context.env}
+    for text in (
+        boot.start_swactor_command,
+        *boot.args,
+        *boot.verify_commands,
+        *env,
+        *env.values(),
+    ):
+        os.fsencode(text)
+    # A token that our swarm has made is known to no command.
+    token = (ticket.token,) if session.swarm_join.join_token_ref else ()
     return {
-        "lease_dir": str(path),
-        "directory": str(path / "work"),
-        "verify_commands": boot.verify_commands,
-        "start_command": f"{command}{arguments}" if command else "",
-        "stdout_sources": [_below(path, name) for name in boot.stdout_sources],
-        "stderr_sources": [_below(path, name) for name in boot.stderr_sources],
-        "env": {**inherited, **own, **context.env, LEASE_VARIABLE: str(path)},
-        "secrets": _secrets(boot, context),
-        "join_after": join_after.total_seconds(),
-        "verify_timeout": verify_timeout.total_seconds(),
+        "folder": str(path),
+        "verify": list(boot.verify_commands),
+        "verify_time": (boot.verify_time or verify_timeout).total_seconds(),
+        "command": _command_line(boot),
+        "env": env,
+        "secrets": sorted(parts_to_hide((*secrets_of(boot, context.env), *token))),
+        "sources": {"stdout": list(boot.stdout_sources), "stderr": list(boot.stderr_sources)},
+        "ready": None if boot.ready is None else _ready(boot.ready),
+        "ready_after": join_after.total_seconds(),
+        "stop_time": boot.stop_time.total_seconds(),
+        "orphan_after": 0,
+        "open_files": OPEN_FILES.callers_limit,
+        "owner_pidfd": None,
         "swarm": {
             "address": ticket.address,
             "heartbeat_s": ticket.heartbeat.total_seconds(),
@@ -65,22 +75,50 @@ def node_spec(
     }
 
 
-def encoded(spec: dict[str, Any]) -> bytes:
-    """The spec as one line.
+def _own_variables(identity: AttemptIdentity, run_name: str) -> dict[str, str]:
+    group, _, index = identity.node.rpartition("-")
+    return {
+        "CLUSTER_RECONCILER_RUN": str(identity.run_id),
+        "CLUSTER_RECONCILER_RUN_NAME": run_name or str(identity.run_id),
+        "CLUSTER_RECONCILER_NODE": identity.node,
+        "CLUSTER_RECONCILER_GROUP": group,
+        "CLUSTER_RECONCILER_INDEX": index,
+        "CLUSTER_RECONCILER_ATTEMPT": str(identity.attempt),
+    }
 
-    Inherited variables need not be UTF-8.  Raises UnicodeError for text that no environment or
-    command line can contain.
-    """
-    for text in (spec["start_command"], *spec["verify_commands"], *spec["env"].keys()):
-        os.fsencode(text)
-    for value in spec["env"].values():
-        os.fsencode(value)
-    return json.dumps(spec).encode("ascii")
+
+def _ready(check: ReadyCheck) -> Ready:
+    return {
+        "port": check.port,
+        "command": check.command,
+        "output": check.output,
+        "timeout": check.timeout.total_seconds(),
+        "every": None if check.every is None else check.every.total_seconds(),
+        "failures": check.failures,
+        "check_time": check.check_time.total_seconds(),
+    }
 
 
-def _secrets(boot: BootSpec, context: BootstrapContext) -> list[str]:
-    """What has to be masked in the node's output and reports."""
-    return sorted(parts_to_hide((*secrets_of(boot, context.env), context.ticket.token)))
+def _command_line(boot: BootSpec) -> str:
+    """The command with its arguments.  Comments at its end are cut off: they would hide those."""
+    command = boot.start_swactor_command.strip()
+    if not command or not boot.args:
+        return command
+    while _ends_in_comment(command):
+        command = command.rpartition("#")[0].rstrip()
+    return f"{command or ':'} {shlex.join(boot.args)}"
+
+
+@lru_cache(maxsize=256)
+def _ends_in_comment(command: str) -> bool:
+    """Only the shell knows all its ways to quote.  It is given the command with a stray bracket to
+    parse, not to run: it complains unless the bracket is in a comment."""
+    if "#" not in command.rpartition("\n")[2]:
+        return False
+    text = os.fsencode(f"{command} )")
+    return not subprocess.run(
+        ["/bin/sh", "-n"], input=text, capture_output=True, check=False
+    ).stderr
 
 
 def join_after_of(options: dict[str, str], default: timedelta) -> timedelta:
@@ -95,8 +133,3 @@ def join_after_of(options: dict[str, str], default: timedelta) -> timedelta:
         'shape.options.join_after must be a time below a day, such as "500ms", "2s" or '
         f'"1.5" (seconds), found {found!r}'
     )
-
-
-def _below(path: Path, name: str) -> str:
-    """The path of a source file.  A relative name is relative to the working directory."""
-    return str(path / "work" / name)

@@ -5,7 +5,9 @@ as ended.
 """
 
 import contextlib
+import hashlib
 import os
+import re
 import signal
 import time
 from collections.abc import Collection
@@ -13,10 +15,11 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.machine import descendants
+from cluster_reconciler.executors.node.machine import children, descendants, marked, read, stat
 
-LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
-"""The mark of a node's processes, which inherit it.  Its value is the lease's directory."""
+PROCESSES_FILE = "processes.json"
+PARTS = ("keeper", "command", "shim", "agent")
+"""Its keys.  Scripts for version 0.1.0 read the last two: the first process, and the keeper."""
 
 
 class ProcessIdentity(Struct, frozen=True, gc=False):
@@ -28,20 +31,31 @@ class ProcessIdentity(Struct, frozen=True, gc=False):
     """In clock ticks since the boot."""
 
 
-def boot_id() -> str:
-    """The id of this boot; empty if the machine has none."""
+def _text_of(path: str) -> str:
     try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        return Path(path).read_text("ascii", "replace").strip()
     except OSError:
         return ""
 
 
+def boot_id() -> str:
+    """The id of this boot; empty if the machine has none."""
+    return _text_of("/proc/sys/kernel/random/boot_id")
+
+
+def machine_name() -> str:
+    """The same after a reboot.  It has host name and machine id, because copies of one image may
+    share either.  The id is confidential, so only its hash is shown."""
+    digest = hashlib.sha256(f"cluster-reconciler {_text_of('/etc/machine-id')}".encode())
+    return f"{os.uname().nodename} ({digest.hexdigest()[:8]})"
+
+
 def identify(pid: int) -> ProcessIdentity | None:
     """The living process with this pid; None if there is none, or only a zombie."""
-    found = _stat(pid)
-    if found is None or found[0] in "ZX":
+    fields = stat(pid)
+    if not fields or fields[0] in b"ZX":
         return None
-    return ProcessIdentity(boot_id(), pid, found[1])
+    return ProcessIdentity(boot_id(), pid, int(fields[19]))
 
 
 def is_alive(process: ProcessIdentity) -> bool:
@@ -49,33 +63,27 @@ def is_alive(process: ProcessIdentity) -> bool:
     return identify(process.pid) == process
 
 
-def _stat(pid: int) -> tuple[str, int] | None:
-    """State and start time."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return fields[0].decode("ascii"), int(fields[19])
-    except (OSError, IndexError):  # It has ended, perhaps while it was read.
-        return None
+def parts_of(
+    first: int, pids: dict[str, int], *, has_namespace: bool
+) -> dict[str, tuple[int, int]]:
+    """The pid and start time of those `PARTS` that live.  `first` is the process that we started,
+    and `pids` are those that its keeper has reported."""
+    if has_namespace:
+        below = [pid for keeper in children(first) for pid in (*children(keeper), keeper)]
+        outer = {_inner_pid(pid): pid for pid in below}
+        pids = {part: outer.get(pid, 0) for part, pid in pids.items()}
+    named = {**pids, "shim": pids["keeper"] if has_namespace else first, "agent": pids["keeper"]}
+    return {part: (pid, int(fields[19])) for part, pid in named.items() if (fields := stat(pid))}
+
+
+def _inner_pid(pid: int) -> int | None:
+    found = re.search(rb"^NSpid:.*\s(\d+)$", read(pid, "status"), re.MULTILINE)
+    return int(found[1]) if found else None
 
 
 def processes_of_lease(directory: str) -> list[int]:
     """Every living process with the lease's mark."""
-    return _marked({directory}).get(directory, [])
-
-
-def _marked(directories: Collection[str]) -> dict[str, list[int]]:
-    """The living processes of each lease, found in one pass over /proc."""
-    marks = {os.fsencode(f"{LEASE_VARIABLE}={directory}"): directory for directory in directories}
-    found: dict[str, list[int]] = {}
-    for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()):
-        try:
-            environment = Path(f"/proc/{pid}/environ").read_bytes()
-        except OSError:
-            continue
-        for mark in marks.keys() & environment.split(b"\0"):
-            if identify(pid) is not None:
-                found.setdefault(marks[mark], []).append(pid)
-    return found
+    return marked({directory}).get(directory, [])
 
 
 def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
@@ -87,7 +95,7 @@ def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
     deadline = time.monotonic() + seconds
     quiet = 0
     while True:
-        found = _marked(directories)
+        found = marked(directories)
         quiet = 0 if found else quiet + 1
         if quiet == 2 or time.monotonic() >= deadline:
             return frozenset(found)

@@ -1,6 +1,6 @@
 """The process provider: each node is a group of processes on this machine.
 
-A lease is a directory.  A bootstrap session is a shim with its agent and the user's command.  The
+A lease is a directory.  A bootstrap session is a keeper with the user's command.  The
 nodes end when this process ends, and the next process finds their directories.  Works on Linux
 only, because it reads /proc.
 
@@ -13,10 +13,10 @@ import time
 import uuid
 from collections.abc import Sequence
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -29,10 +29,11 @@ from cluster_reconciler.executors.providers.process.leases import (
     LeaseRecord,
 )
 from cluster_reconciler.executors.providers.process.node_spec import (
-    encoded,
+    HELLO,
     join_after_of,
     node_spec,
 )
+from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import (
     boot_id,
     is_alive,
@@ -44,14 +45,14 @@ from cluster_reconciler.executors.providers.process.run_lock import RunLock
 from cluster_reconciler.executors.providers.process.session import Session
 from cluster_reconciler.executors.providers.process.spawning import (
     Containment,
-    best_containment,
-    start_shim,
+    Launcher,
 )
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
     DestroyHandle,
+    Disposition,
     EndpointLookup,
     LeaseAbsent,
     LeaseCreated,
@@ -64,8 +65,6 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 
-STOP_SECONDS = 2.0
-"""Between TERM and KILL."""
 END_SECONDS = 0.5
 """For a node that has to end at once.  After that it is killed."""
 KILL_SECONDS = 3.0
@@ -105,13 +104,16 @@ class ProcessProvider:
         join_after: timedelta | float = timedelta(seconds=1),
         verify_timeout: timedelta | float = timedelta(seconds=60),
         containment: Containment | None = None,
+        run_name: str = "",
     ) -> None:
         """Make a provider.  Durations are timedeltas or seconds.
 
-        A node joins once its command has run for `join_after`; `shape.options["join_after"]`
-        replaces it for a group.  `verify_timeout` limits each verify command.  `containment` is the
-        best that the machine allows if None.
+        A node without `ready` joins once its command has run for `join_after`;
+        `shape.options["join_after"]` replaces it for a group.  `verify_timeout` is for groups
+        without `verify_time`.  `containment` is the best that the machine allows if None.  Nodes
+        find `run_name` in their environment.  Raises ProviderError.
         """
+        self._launcher = Launcher(containment)
         join_after = duration("join_after", join_after)
         verify_timeout = duration("verify_timeout", verify_timeout, above=timedelta(0))
         root = _expanded(state_dir) if state_dir is not None else default_state_dir()
@@ -128,7 +130,7 @@ class ProcessProvider:
         self._leases = LeaseDirectories(Path(os.path.realpath(root)), self._instance)
         self._join_after = join_after
         self._verify_timeout = verify_timeout
-        self._containment = containment
+        self._run_name = run_name
         self._lock = threading.Lock()
         self._sessions: dict[AttemptIdentity, Session] = {}
         """The latest session of each lease that exists."""
@@ -148,7 +150,7 @@ class ProcessProvider:
     @property
     def ended_dir(self) -> Path:
         """Where the logs of ended leases are kept for a while."""
-        return self._leases.ended_dir
+        return self._leases.ended.folder
 
     # -- leases -----------------------------------------------------------------------------------
 
@@ -156,9 +158,12 @@ class ProcessProvider:
         """Make the attempt's directory."""
         self._refuse_if_closed()
         join_after_of(spec.shape.options, self._join_after)
+        self._refuse_if_elsewhere(identity, Disposition.ATTEMPT_ENDING)
         try:
+            OPEN_FILES.reserve(self._instance, identity)
             path = self._leases.create(identity, spec.shape.options)
         except (OSError, UnicodeError) as error:
+            OPEN_FILES.release(self._instance, identity)
             raise ProviderError(
                 f"the node's folder cannot be made below {self._leases.state_dir}: {error}; "
                 "make the place writable or choose another state_dir"
@@ -168,7 +173,8 @@ class ProcessProvider:
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
         path = self._leases.path(identity)
-        return self._created(path) if self._leases.read(path) is not None else None
+        record = self._leases.read(path)
+        return None if record is None or record.is_elsewhere else self._created(path)
 
     def lookup_endpoint(
         self,
@@ -185,6 +191,7 @@ class ProcessProvider:
         handle: DestroyHandle,  # noqa: ARG002 - the identity is enough
     ) -> bool:
         """End all processes of the node, then remove its directory."""
+        self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
         path = self._leases.path(identity)
         with self._lock:
             session = self._sessions.get(identity)
@@ -202,7 +209,14 @@ class ProcessProvider:
                 raise ProviderError(f"the node's folder cannot be removed: {error}") from error
         with self._lock:
             self._sessions.pop(identity, None)
+        OPEN_FILES.release(self._instance, identity)
         return True
+
+    def _refuse_if_elsewhere(self, identity: AttemptIdentity, disposition: Disposition) -> None:
+        path = self._leases.path(identity)
+        if (record := self._leases.read(path)) is not None and record.is_elsewhere:
+            reason = f"{path} is a node of the machine {record.machine}"
+            raise ProviderError(f"{reason}; end it there, or remove the folder", disposition)
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """Every directory of the run.
@@ -215,7 +229,8 @@ class ProcessProvider:
                 record.identity,
                 self._created(path).lease,
                 LeaseState.LIVE if _is_held(record) else LeaseState.DEAD,
-                f"{path}, made by process {record.owner.pid} at {record.created_at:%F %T} UTC",
+                f"{path}, made by process {record.owner.pid} at {record.created_at:%F %T} UTC"
+                + f" on {record.machine}" * record.is_elsewhere,
             )
             for path, record in self._leases.listing(run_id)
         ]
@@ -251,37 +266,40 @@ class ProcessProvider:
     # -- sessions ---------------------------------------------------------------------------------
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node's shim and send it the spec."""
+        """Start the node's keeper and send it the spec."""
         self._refuse_if_closed()
         path = self._leases.path(context.identity)
         record = self._leases.read(path)
         if record is None:
             raise ProviderError(f"the node's folder is gone: there is no {path}")
         self._refuse_a_second(context.identity)
-        join_after = join_after_of(record.options, self._join_after)
-        node = node_spec(session.boot, context, path, join_after, self._verify_timeout)
         try:
-            # Before anything runs.  No repr of the error: it shows the text, perhaps a secret.
-            spec = encoded(node)
+            spec = node_spec(
+                session, context, path, run_name=self._run_name,
+                join_after=join_after_of(record.options, self._join_after),
+                verify_timeout=self._verify_timeout,
+            )  # fmt: skip
+            keeper = self._launcher.start(str(path))
+            self._add(Session(keeper, context, str(path), spec["stop_time"]))
         except UnicodeError as error:
+            # No repr of the error: it shows the text, perhaps a secret.
             raise ProviderError(
                 f"a command or variable of the node is no text: {error}; write it in UTF-8"
             ) from None
-        try:
-            shim = start_shim(self._containment_or_best(), str(path))
-        except OSError as error:
+        except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
-        started = Session(shim, context, str(path))
-        with self._lock:
-            closed = self._closed
-            if not closed:
-                self._sessions[context.identity] = started
-                self._reader.add(started)
-        if closed:  # While the shim was starting.
-            shim.discard()
-        self._refuse_if_closed()
-        if not shim.write(spec):
-            shim.end()  # It has ended, or would wait for the rest.  The reader reports it.
+        spec["owner_pidfd"] = keeper.owner_pidfd
+        keeper.write(self._launcher.program + encoded(spec) + encoded(HELLO))
+
+    def _add(self, session: Session) -> None:
+        try:
+            with self._lock:
+                self._refuse_if_closed()
+                self._reader.add(session)
+                self._sessions[session.context.identity] = session
+        except BaseException:
+            session.keeper.discard()
+            raise
 
     def _refuse_if_closed(self) -> None:
         if self._closed:
@@ -308,7 +326,7 @@ class ProcessProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Does nothing, because the node needs its shim."""
+        """Does nothing, because the node needs its keeper."""
 
     def cancel_bootstrap(
         self,
@@ -338,11 +356,12 @@ class ProcessProvider:
                 session.kill()
             _all_ended(sessions, KILL_SECONDS)
         self._reader.close(1.0)
+        OPEN_FILES.release_all(self._instance)
 
     def _end(self, session: Session) -> bool:
         """End the node.  True if no process is left."""
         for ask, seconds in (
-            (partial(session.ask_to_end, STOP_SECONDS), STOP_SECONDS + 0.5),
+            (session.ask_to_end, session.stop_time + END_SECONDS),
             (session.end_now, END_SECONDS),
             (session.kill, KILL_SECONDS),
         ):
@@ -354,14 +373,11 @@ class ProcessProvider:
             return True
         return kill_lease(session.directory, KILL_SECONDS)
 
-    def _containment_or_best(self) -> Containment:
-        if self._containment is None:
-            self._containment = best_containment()
-        return self._containment
-
 
 def _is_held(record: LeaseRecord) -> bool:
-    """Whether the provider that made the lease still exists."""
+    """Whether the provider that made the lease may still exist."""
+    if record.is_elsewhere:
+        return True
     if record.owner.pid == own_pid() and record.instance not in _open_instances:
         return False
     return is_alive(record.owner)

@@ -1,6 +1,6 @@
 """One thread that reads the reports of all nodes and notices their ends.
 
-If a shim was killed, it also kills the processes that the shim has left.
+If a keeper was killed, it also kills the processes that the keeper has left.
 """
 
 import os
@@ -20,7 +20,7 @@ LAST_BYTES_MAX = 4 * 1024 * 1024
 
 SWEEP_SECONDS = 2.0
 POLL_SECONDS = 0.05
-"""How often shims without a pidfd are checked."""
+"""How often keepers without a pidfd are checked."""
 
 
 class Reader:
@@ -31,24 +31,25 @@ class Reader:
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._selector.register(self._wake_read, selectors.EVENT_READ, self._take_fresh)
         self._fresh: deque[Session] = deque()
+        self._heard: set[Session] = set()
         self._polled: set[Session] = set()
-        """Sessions whose shim has no pidfd, on old kernels."""
+        """Sessions whose keeper has no pidfd."""
         self._ended: list[Session] = []
-        """Sessions whose shim has just ended."""
+        """Sessions whose keeper has just ended."""
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._closing = False
 
     def add(self, session: Session) -> None:
-        """Read this session's reports too.  Not after `close`."""
+        """Read this session's reports too.  Not after `close`.  Raises RuntimeError if no
+        thread can be started; the next call tries again."""
         with self._lock:
             assert not self._closing, "nobody is heard any more"
-            self._fresh.append(session)
             if self._thread is None:
-                self._thread = threading.Thread(
-                    target=self._run, name="process-node-reader", daemon=True
-                )
-                self._thread.start()
+                thread = threading.Thread(target=self._run, name="process-node-reader", daemon=True)
+                thread.start()
+                self._thread = thread
+            self._fresh.append(session)
             self._wake()
 
     def close(self, seconds: float) -> None:
@@ -77,7 +78,7 @@ class Reader:
                 handle: Callable[[], object] = key.data
                 self._contained(handle)
             for session in self._polled:
-                if session.shim.process.poll() is not None:
+                if session.keeper.process.poll() is not None:
                     self._ended.append(session)
             self._contained(self._collect)
         self._let_go()
@@ -93,68 +94,65 @@ class Reader:
         os.read(self._wake_read, 4096)
         while self._fresh:
             session = self._fresh.popleft()
-            shim = session.shim
+            self._heard.add(session)
+            keeper = session.keeper
             self._selector.register(
-                shim.reports, selectors.EVENT_READ, partial(self._read, session)
+                keeper.connection, selectors.EVENT_READ, partial(self._read, session)
             )
-            if shim.exited is None:
+            if keeper.exited is None:
                 self._polled.add(session)
             else:
                 seen = partial(self._ended.append, session)
-                self._selector.register(shim.exited, selectors.EVENT_READ, seen)
+                self._selector.register(keeper.exited, selectors.EVENT_READ, seen)
 
     def _read(self, session: Session) -> bool:
         """Read once.  True if there may be more."""
-        if session.shim.reports not in self._selector.get_map():
+        if session.keeper.connection not in self._selector.get_map():
             return False
         try:
-            data = os.read(session.shim.reports, READ_BYTES)
+            data = os.read(session.keeper.connection.fileno(), READ_BYTES)
         except BlockingIOError:
             return False
+        except ConnectionResetError:  # The keeper has ended without reading all that we sent.
+            data = b""
         if data:
             session.feed(data)
             return True
-        self._selector.unregister(session.shim.reports)  # The shim's end is noticed separately.
+        self._selector.unregister(session.keeper.connection)  # Its end is noticed separately.
         return False
 
     def _collect(self) -> None:
-        """For each ended shim: kill what it left, read its last reports, report the end."""
-        if not self._ended:
-            return
+        """For each ended keeper: read its last reports, kill what it left, report the end."""
         ended = tuple(self._ended)
         self._ended.clear()
-        codes = {session: session.shim.process.wait() for session in ended}
-        # A shim with exit code 0 has ended all other processes first.
-        torn = [session.directory for session, code in codes.items() if code != 0]
+        for session in ended:
+            self._contained(partial(self._read_the_rest, session))
+        torn = [session.directory for session in ended if not session.clean]
         left = kill_leases(torn, SWEEP_SECONDS) if torn else frozenset()
-        for session, code in codes.items():
-            clean = session.directory not in left
-            self._contained(partial(self._finish, session, code, clean=clean))
+        for session in ended:
+            code, clean = session.keeper.process.wait(), session.directory not in left
+            self._contained(partial(session.closed, code, clean=clean))
 
-    def _finish(self, session: Session, code: int, *, clean: bool) -> None:
+    def _read_the_rest(self, session: Session) -> None:
         try:
             for _ in range(LAST_BYTES_MAX // READ_BYTES):
                 if not self._read(session):
                     break
+            session.read_last_state()
         finally:
             self._forget(session)
-            session.closed(code, clean=clean)
 
     def _forget(self, session: Session) -> None:
+        self._heard.discard(session)
         self._polled.discard(session)
-        for descriptor in (session.shim.reports, session.shim.exited):
-            if descriptor is None:
-                continue
-            if descriptor in self._selector.get_map():
-                self._selector.unregister(descriptor)
-            os.close(descriptor)
+        for watched in (session.keeper.connection, session.keeper.exited):
+            if watched is not None and watched in self._selector.get_map():
+                self._selector.unregister(watched)
+        session.keeper.release()
 
     def _let_go(self) -> None:
-        for session in self._fresh:
+        for session in (*self._fresh, *self._heard):
             self._forget(session)
-        for key in list(self._selector.get_map().values()):
-            if key.fd != self._wake_read:
-                os.close(key.fd)
         self._selector.close()
         os.close(self._wake_read)
         os.close(self._wake_write)

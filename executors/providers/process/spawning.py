@@ -1,37 +1,31 @@
-"""Starts a node's shim so that no process of the node can outlive this one.
+"""Starts a node's keeper so that no process of the node can outlive this one.
 
-There are two ways.  If the machine allows a pid namespace, the shim is process 1 in it, and the
-kernel kills all others when the shim ends.  Otherwise the shim adopts the orphans among its
-descendants, and kills them itself.
-
-In both cases the shim notices when this process ends, even by SIGKILL: it has a pipe that only this
+The keeper notices when this process ends, even by SIGKILL: it has a connection that only this
 process keeps open, and a pidfd of this process.
 """
 
 import errno
 import os
-import select
 import shutil
+import socket
 import subprocess
 import sys
 import threading
-import time
+from contextlib import ExitStack, suppress
 from enum import StrEnum, auto
 from functools import cache
-from pathlib import Path
-from typing import assert_never
 
-import cluster_reconciler.executors.node as node_package
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.keeper_program import ARGUMENTS, keeper_program
 from cluster_reconciler.executors.providers.process.files import open_log
-from cluster_reconciler.executors.providers.process.processes import LEASE_VARIABLE
 
-SHIM = Path(str(node_package.__file__)).resolve().parent / "shim.py"
-
-SHIM_LOG = "shim.log"
-"""The standard error of shim and agent."""
+KEEPER_LOG = "keeper.log"
+"""The keeper's standard error."""
 
 PROBE_SECONDS = 10
-WRITE_SECONDS = 5.0
+WRITE_SECONDS = 30.0
 
 
 class Containment(StrEnum):
@@ -41,153 +35,172 @@ class Containment(StrEnum):
     SUBREAPER = auto()
 
 
-_WAYS = (
-    ("--fork", "--pid", "--kill-child"),
-    ("--fork", "--pid", "--kill-child", "--user", "--map-current-user"),
-)
+_PIDS = ("--fork", "--pid", "--kill-child")
+_USER = ("--user", "--map-current-user")
+_OWN_PROC = ("--mount-proc", "--propagation", "slave")
+"""As a slave, the node also sees what is mounted later, by an automounter for example."""
 
 
 @cache
-def unshare_command() -> tuple[str, ...] | None:
-    """The command that starts a pid namespace here; None if this machine allows none."""
-    program = shutil.which("unshare")  # A full path, because the shim is started without our PATH.
+def unshare_command(*, own_proc: bool = True) -> tuple[str, ...] | None:
+    """The command that starts a pid namespace here; None if this machine allows none.  Raises
+    OSError if that cannot be found out now."""
+    program = shutil.which("unshare")  # A full path: the keeper is started without our PATH.
     if program is None:
         return None
-    for way in _WAYS:
-        command = (program, *way)
-        try:
-            done = subprocess.run(
-                [*command, "true"], capture_output=True, timeout=PROBE_SECONDS, check=False
-            )
-        except (OSError, subprocess.TimeoutExpired):
-            return None
-        if done.returncode == 0:
-            return command
+    for user in ((), _USER):
+        command = (program, *_PIDS, *user, *(_OWN_PROC if own_proc else ()), "--")
+        probe = [*command, "/bin/sh", "-c", "echo $$"]
+        with suppress(subprocess.TimeoutExpired, PermissionError):
+            done = subprocess.run(probe, capture_output=True, timeout=PROBE_SECONDS, check=False)
+            # Not its exit code: in a program that ignores SIGCHLD, that is always 0.
+            if done.stdout == b"1\n":
+                return command
     return None
 
 
-def best_containment() -> Containment:
-    """A namespace, if the machine allows one."""
-    return Containment.NAMESPACE if unshare_command() is not None else Containment.SUBREAPER
+class KeeperProcess:
+    """A started keeper, and the connection to it."""
 
-
-class Shim:
-    """A started shim, with the control pipe to it and the report pipe from it."""
-
-    def __init__(self, process: "subprocess.Popen[bytes]", control: int, reports: int) -> None:
+    def __init__(
+        self,
+        process: "subprocess.Popen[bytes]",
+        connection: socket.socket,
+        owner_pidfd: int | None,
+        has_namespace: bool,
+    ) -> None:
         self.process = process
-        self.reports = reports
-        self.exited = _pidfd(process.pid)
-        """A pidfd, readable once the process has ended; None if the machine has none."""
-        self._control = control
-        self._lock = threading.Lock()
-        for descriptor in (control, reports):
-            os.set_blocking(descriptor, False)
+        """The keeper's parent, which ends with it."""
+        self.connection = connection
+        self.owner_pidfd = owner_pidfd
+        """The number under which the keeper has a pidfd of this process."""
+        self.has_namespace = has_namespace
+        self.exited: int | None = None
+        """A pidfd, readable once the process has ended; None if there is none."""
+        with suppress(OSError):
+            self.exited = _pidfd(process.pid)
+        self._writing = threading.Lock()
+        connection.settimeout(WRITE_SECONDS)
 
-    def write(self, line: bytes) -> bool:
-        """Write a line to the control pipe.  False if the shim has ended or does not read."""
-        with self._lock:
-            if self._control < 0:
-                return False
-            data = memoryview(line + b"\n")
-            deadline = time.monotonic() + WRITE_SECONDS
-            while data:
-                try:
-                    data = data[os.write(self._control, data) :]
-                except BlockingIOError:
-                    if not self._writable(deadline - time.monotonic()):
-                        return False
-                except OSError:
-                    return False
-        return True
-
-    def _writable(self, seconds: float) -> bool:
-        poll = select.poll()
-        poll.register(self._control, select.POLLOUT)
-        return seconds > 0 and bool(poll.poll(seconds * 1000))
+    def write(self, data: bytes) -> None:
+        """Send the data.  If the keeper does not take it, the node is ended."""
+        with self._writing:
+            try:
+                self.connection.sendall(data, socket.MSG_NOSIGNAL)
+            except OSError:
+                self.end()
 
     def end(self) -> None:
-        """Close the control pipe, which ends the node at once.  May be called again."""
-        with self._lock:
-            if self._control >= 0:
-                os.close(self._control)
-                self._control = -1
+        """End our side of the connection, which ends the node at once.  May be called again."""
+        with suppress(OSError):
+            self.connection.shutdown(socket.SHUT_WR)
 
-    def discard(self) -> None:
-        """End a shim that has no session, and release everything."""
-        self.end()
-        self.kill()
-        self.process.wait()
-        os.close(self.reports)
+    def release(self) -> None:
+        """Close its descriptors."""
+        self.end()  # This ends a `write` that waits.
+        with self._writing:
+            self.connection.close()
         if self.exited is not None:
             os.close(self.exited)
+            self.exited = None
 
-    def kill(self) -> None:
-        """Kill the shim.  Takes no lock, because `write` may be stuck."""
+    def discard(self) -> None:
+        """End a keeper that has been sent nothing."""
+        self.release()
         self.process.kill()
+        self.process.wait()
 
 
-def start_shim(containment: Containment, directory: str) -> Shim:
-    """Start a shim, which then waits for its spec.  Raises OSError."""
-    command = _command(containment)
-    owner = _pidfd(os.getpid())
-    own: list[int] = []
-    handed_down = [owner] if owner is not None else []
-    try:
-        control_read, control_write = os.pipe2(os.O_CLOEXEC)
-        handed_down.append(control_read)
-        own.append(control_write)
-        report_read, report_write = os.pipe2(os.O_CLOEXEC)
-        handed_down.append(report_write)
-        own.append(report_read)
-        with open(os.path.join(directory, SHIM_LOG), "ab", opener=open_log) as log:
+class Launcher:
+    """Starts keepers.  Safe for threads."""
+
+    def __init__(self, containment: Containment | None) -> None:
+        """`containment`: None is the best that the machine allows.  Raises ProviderError."""
+        if not sys.platform.startswith("linux"):
+            raise ProviderError(
+                "nodes on this machine need Linux; use a Linux container, or another provider"
+            )
+        self._containment = containment and Containment(containment)
+        self._python, self.program = _python_and_program()
+        self._prefix: tuple[str, ...] | None = None
+        self._lock = threading.Lock()
+        """One start at a time, because each needs several more descriptors for a moment."""
+
+    def start(self, directory: str) -> KeeperProcess:
+        """Start a keeper, which then waits for `program`.  Raises OSError."""
+        with self._lock, ExitStack() as handed_down, ExitStack() as on_failure:
+            if self._prefix is None:
+                self._prefix = _prefix_for(self._containment)
+                logger.info("nodes on this machine run {}", _described(self._prefix))
+            ours, theirs = socket.socketpair()
+            on_failure.enter_context(ours)
+            handed_down.enter_context(theirs).setblocking(True)
+            if (owner := _pidfd(os.getpid())) is not None:
+                handed_down.callback(os.close, owner)
+            log = os.path.join(directory, KEEPER_LOG)
             process = subprocess.Popen(
-                [*command, str(owner)] if owner is not None else command,
-                stdin=control_read,
-                stdout=report_write,
-                stderr=log,
+                [*self._prefix, self._python, *ARGUMENTS],
+                stdin=theirs.fileno(),
+                stdout=theirs.fileno(),
+                stderr=handed_down.enter_context(open(log, "ab", opener=open_log)),
                 cwd="/",
                 env={**_loader_settings(), LEASE_VARIABLE: directory},
                 start_new_session=True,  # Otherwise Ctrl-C at the terminal would end the nodes.
                 pass_fds=() if owner is None else (owner,),
             )
-        return Shim(process, control_write, report_read)
-    except BaseException:
-        for descriptor in own:
-            os.close(descriptor)
-        raise
-    finally:
-        for descriptor in handed_down:
-            os.close(descriptor)
+            on_failure.pop_all()
+            return KeeperProcess(process, ours, owner, has_namespace=bool(self._prefix))
+
+
+def _python_and_program() -> tuple[str, bytes]:
+    """In a frozen program `sys.executable` is that program, and no Python."""
+    is_own = bool(sys.executable) and not getattr(sys, "frozen", False)
+    # The real path, because a virtual environment may be made anew during the run.
+    python = os.path.realpath(sys.executable) if is_own else shutil.which("python3")
+    if python is None:
+        raise ProviderError(
+            "this program has no Python to start nodes with; put python3 (3.8 or later) on PATH"
+        )
+    try:
+        return python, keeper_program(compiled=is_own)
+    except OSError as error:
+        raise ProviderError(
+            f"the keeper's source cannot be read: {error}; include the package's source files, "
+            "with PyInstaller by `--collect-all cluster_reconciler`"
+        ) from error
+
+
+def _prefix_for(containment: Containment | None) -> tuple[str, ...]:
+    """A namespace with the machine's /proc misleads `ps` and psutil, so it must be asked for."""
+    if containment is Containment.SUBREAPER:
+        return ()
+    if containment is None:
+        return unshare_command() or ()
+    if prefix := unshare_command() or unshare_command(own_proc=False):
+        return prefix
+    raise OSError('this machine allows no pid namespace; set containment = "subreaper"')
+
+
+def _described(prefix: tuple[str, ...]) -> str:
+    if not prefix:
+        return 'without a namespace (containment = "subreaper")'
+    if "--user" in prefix:
+        return 'in a pid and a user namespace; for sudo or ssh set containment = "subreaper"'
+    return 'in a pid namespace (containment = "namespace")'
 
 
 def _loader_settings() -> dict[str, str]:
-    """Without LD_LIBRARY_PATH, some installations of Python do not start."""
-    found = os.environ.get("LD_LIBRARY_PATH")
+    """Without LD_LIBRARY_PATH, some installations of Python do not start.  PyInstaller sets it to
+    its own libraries, and keeps the user's under another name."""
+    found = os.environ.get("LD_LIBRARY_PATH" + "_ORIG" * hasattr(sys, "_MEIPASS"))
     return {} if found is None else {"LD_LIBRARY_PATH": found}
 
 
-def _command(containment: Containment) -> list[str]:
-    if not sys.executable:
-        raise OSError("this program does not say where its Python is (sys.executable is empty)")
-    command = [sys.executable, "-I", "-S", str(SHIM)]
-    match containment:
-        case Containment.NAMESPACE:
-            unshare = unshare_command()
-            if unshare is None:
-                raise OSError("this machine allows no pid namespace; use the subreaper")
-            return [*unshare, "--", *command]
-        case Containment.SUBREAPER:
-            return command
-        case _:
-            assert_never(containment)
-
-
 def _pidfd(pid: int) -> int | None:
-    """A descriptor that is readable once the process has ended.  None if an old kernel or a
-    container does not allow it."""
+    """A descriptor that is readable once the process has ended.  None if this build of Python, an
+    old kernel or a container does not allow it."""
     try:
-        return os.pidfd_open(pid)
+        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else None
     except OSError as error:
         if error.errno in (errno.ENOSYS, errno.EPERM):
             return None

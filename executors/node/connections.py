@@ -1,0 +1,205 @@
+"""The keeper's connections, and which one is attached.  `protocol.py` says what they carry."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import socket
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Callable
+
+from cluster_reconciler.executors.node.logs import MEMORY_BYTES_MAX, Logs, encoded
+from cluster_reconciler.executors.node.loop import NEVER, Loop
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Gap, Hello, State
+
+SOCKET = "sock"
+"""Relative to the node's folder, because a socket's path has at most 108 bytes."""
+HELLO_S = 6.0
+MESSAGE_BYTES_MAX = 64 * 1024
+BYTES_A_SECOND = 256 * 1024
+"""Output is passed on no faster, after a first MiB: a reconciler reads many nodes."""
+
+
+class Connection:
+    """Lines of JSON in both directions.  Nothing here blocks."""
+
+    def __init__(
+        self, loop: Loop, reads: int, writes: int, handle: Callable[[Connection, Any], None]
+    ) -> None:
+        self.is_open = True
+        self.silence = HELLO_S
+        """It is closed when it says nothing for so long."""
+        self.unsent = b""
+        self._loop, self._reads, self._writes, self._handle = loop, reads, writes, handle
+        self._unread = b""
+        self._heard_at = time.monotonic()
+        os.set_blocking(reads, False)
+        os.set_blocking(writes, False)
+        loop.watch(reads, self._read)
+        loop.ticks.append(self._tick)
+
+    def feed(self, data: bytes) -> None:
+        """Take bytes that came.  What is not the protocol ends the connection."""
+        self._heard_at = time.monotonic()
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        try:
+            for line in lines:
+                if self.is_open:
+                    self._handle(self, json.loads(line))
+        except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+            self.close()
+        if len(self._unread) > MESSAGE_BYTES_MAX:
+            self.close()
+
+    def send(self, data: bytes = b"") -> None:
+        """Write as much as is taken now, and the rest later."""
+        if not self.is_open:
+            return
+        self.unsent += data
+        try:
+            self.unsent = self.unsent[os.write(self._writes, self.unsent) :]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self.close()
+        if self.unsent:
+            self._loop.watch(self._writes, self.send, select.POLLOUT)
+        else:
+            self._loop.forget(self._writes, select.POLLOUT)
+
+    def refuse(self, reason: str) -> None:
+        """Say why, and close."""
+        self.send(encoded({"t": "refused", "reason": reason}))
+        self.close()
+
+    def close(self) -> None:
+        """May be called again."""
+        if self.is_open:
+            self.is_open, self.unsent = False, b""
+            self._loop.ticks.remove(self._tick)
+            self._loop.forget(self._reads)
+            self._loop.forget(self._writes, select.POLLOUT)
+            for descriptor in {self._reads, self._writes}:
+                os.close(descriptor)
+
+    def _read(self) -> None:
+        try:
+            data = os.read(self._reads, MESSAGE_BYTES_MAX)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if data:
+            self.feed(data)
+        else:
+            self.close()
+
+    def _tick(self, now: float) -> float:
+        if self.is_open and now >= self._heard_at + self.silence:
+            self._read()  # It may be this process that stood still.
+            if now >= self._heard_at + self.silence:
+                self.close()
+        return self._heard_at + self.silence - now
+
+
+class Attachment:
+    """Reports to the connection that is attached, and takes its orders."""
+
+    def __init__(self, loop: Loop, logs: Logs, state: Callable[[], State]) -> None:
+        self.asked_to_stop = False
+        self.alone_since = NEVER
+        """Since when nobody is attached."""
+        self._loop, self._logs, self._state = loop, logs, state
+        self._attached: Connection | None = None
+        self._owner, self._epoch = "", 0
+        self._position = 0
+        self._next_output_at = -NEVER
+        loop.ticks.append(self._tick)
+
+    def connect(self, reads: int, writes: int) -> Connection:
+        """A new connection, which may attach."""
+        return Connection(self._loop, reads, writes, self._handle)
+
+    def listen(self) -> None:
+        """Let others connect.  Raises OSError."""
+        with suppress(FileNotFoundError):
+            os.unlink(SOCKET)
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(SOCKET)
+        os.chmod(SOCKET, 0o600)
+        listener.listen()
+        listener.setblocking(False)
+
+        def accept() -> None:
+            with suppress(OSError):
+                descriptor = listener.accept()[0].detach()
+                self.connect(descriptor, descriptor)
+
+        self._loop.watch(listener.fileno(), accept)
+
+    def send_state(self) -> None:
+        """Report the state, behind the output that came before it."""
+        if self._attached is not None:
+            if not self._attached.unsent:
+                self._send_output(self._attached)
+            self._attached.send(encoded(self._state()))
+
+    def warn(self, text: str) -> None:
+        """Tell of a fault that does not end the node, unless the reader is behind."""
+        if self._attached is not None and not self._attached.unsent:
+            self._attached.send(encoded({"t": "warning", "text": text}))
+
+    def flush(self, seconds: float) -> None:
+        """Send all that is left, if it is taken within this time."""
+        if (attached := self._attached) is not None:
+            self._send_output(attached)
+            self._loop.run_until(lambda: not attached.unsent, seconds)
+
+    def _handle(self, connection: Connection, message: Any) -> None:  # noqa: ANN401 - it is JSON
+        if connection is not self._attached:
+            self._attach(connection, message)
+        elif message["t"] == "stop":
+            self.asked_to_stop = True
+
+    def _attach(self, connection: Connection, hello: Hello) -> None:
+        owner, epoch, position = str(hello["owner"]), int(hello["epoch"]), int(hello["position"])
+        connection.silence = float(hello["silence"] or NEVER)
+        before = self._attached
+        if owner != self._owner and before is not None and before.is_open:
+            connection.refuse(f"{self._owner} keeps this node: end that first")
+        elif owner == self._owner and epoch < self._epoch:
+            connection.refuse(f"a later start of {owner} has taken this node over")
+        else:
+            if before is not None:
+                before.refuse(f"another connection of {owner} has taken this node over")
+            self._attached, self._owner, self._epoch = connection, owner, epoch
+            self._position, self.alone_since = position, NEVER
+            connection.send(encoded(self._state()))
+
+    def _tick(self, now: float) -> float:
+        attached = self._attached
+        if attached is not None and attached.is_open and not attached.unsent:
+            if now < self._next_output_at:
+                return self._next_output_at - now
+            earliest = now - MEMORY_BYTES_MAX / BYTES_A_SECOND
+            pause = self._send_output(attached) / BYTES_A_SECOND
+            self._next_output_at = max(self._next_output_at, earliest) + pause
+        if attached is None or not attached.is_open:
+            self.alone_since = min(self.alone_since, now)
+        return NEVER
+
+    def _send_output(self, connection: Connection) -> int:
+        """Send what is new, and return its size."""
+        pieces = self._logs.since(self._position)
+        if not pieces:
+            return 0
+        if pieces[0].begin > self._position:
+            gap: Gap = {"t": "gap", "lines": pieces[0].begin - self._position}
+            connection.send(encoded(gap))
+        self._position = pieces[-1].end
+        connection.send(b"".join(piece.data for piece in pieces))
+        return sum(piece.size for piece in pieces)

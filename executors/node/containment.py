@@ -1,0 +1,92 @@
+"""Reaches every process of the node, also one that has left its parent, group and session.
+
+The best way that the machine allows is taken:
+
+1. The keeper is process 1 of a pid namespace, and all other processes there are the node's.
+2. It adopts orphans, so all processes of the node stay its descendants.
+3. It finds them by the mark in their environment, and by the groups of its own children.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+from typing import Callable
+
+from cluster_reconciler.executors.node.machine import descendants, exit_code, marked
+
+PR_SET_CHILD_SUBREAPER = 36
+KILL_S = 5.0
+"""How long processes may take to end after KILL."""
+
+
+class Processes:
+    """All processes that this one has started, and those that they have started."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self.has_namespace = os.getpid() == 1
+        self.adopts = self.has_namespace or _adopt_orphans()
+        self._ends: dict[int, Callable[[int], None]] = {}
+
+    def on_end(self, pid: int, call: Callable[[int], None]) -> None:
+        """Let `collect` call with this child's exit code."""
+        self._ends[pid] = call
+
+    def collect(self) -> bool:
+        """Collect the children that have ended.  Returns whether there are others."""
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                return False
+            if pid == 0:
+                return True
+            if pid in self._ends:
+                self._ends.pop(pid)(exit_code(status))
+
+    def have_ended(self) -> bool:
+        """Whether none is left."""
+        return not self.collect() and (self.adopts or not self._all())
+
+    def send(self, number: int) -> None:
+        """Send the signal to each process once."""
+        for target in {-1} if self.has_namespace else set(map(_group_of, self._all())):
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(target, number)
+
+    def kill(self) -> bool:
+        """Send KILL until none is left; False: some do not end."""
+        deadline = time.monotonic() + KILL_S
+        while not self.have_ended():
+            if time.monotonic() >= deadline:
+                return False
+            self.send(signal.SIGKILL)
+            time.sleep(0.005)
+        return True
+
+    def _all(self) -> set[int]:
+        found = {*self._ends, *descendants(os.getpid())}
+        if not self.adopts:
+            found.update(marked([self._folder]).get(self._folder, ()))
+        return found - {os.getpid()}
+
+
+def _group_of(pid: int) -> int:
+    """The process's group, as `kill` takes it: that also reaches a child that is forked just now.
+    A process of our own session is addressed alone."""
+    with suppress(OSError):
+        if os.getsid(pid) != os.getsid(0):
+            return -os.getpgid(pid)
+    return pid
+
+
+def _adopt_orphans() -> bool:
+    try:
+        import ctypes  # noqa: PLC0415 - some builds of Python lack it
+
+        return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
+    except (ImportError, AttributeError, OSError):
+        return False

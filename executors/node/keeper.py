@@ -1,0 +1,214 @@
+"""A node's life on its machine: verifying, running, ready, stopping, ended.
+
+The life is written down in order.  Each wait runs the loop, which meanwhile reads output, serves
+connections and collects processes.  Whatever ends the node raises `Over` out of the current wait.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from typing import TYPE_CHECKING, Callable, NoReturn
+
+from cluster_reconciler.executors.node.command import Command, Shell
+from cluster_reconciler.executors.node.connections import Attachment
+from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.logs import STREAMS, Logs, encoded, replace_file
+from cluster_reconciler.executors.node.loop import NEVER, Loop
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, how_it_ended
+from cluster_reconciler.executors.node.readiness import Readiness
+from cluster_reconciler.executors.node.streams import Lines, Mask, Tail
+from cluster_reconciler.executors.node.swarm_client import SwarmClient
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Spec, Stage, State
+
+STATE_FILE = "state.json"
+SAVE_AGAIN_S = 5.0
+FLUSH_S = 1.0
+
+
+class Over(Exception):
+    """The node ends.  `reason` is None if it was asked to."""
+
+    def __init__(self, reason: str | None) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class Keeper:
+    """Keeps one node.  The current directory is the node's folder."""
+
+    def __init__(self, spec: Spec, loop: Loop, processes: Processes) -> None:
+        self._spec, self._loop, self._processes = spec, loop, processes
+        folder, mask = spec["folder"], Mask(spec["secrets"])
+        env = {**spec["env"], LEASE_VARIABLE: folder}
+        self._shell = Shell(loop, processes, mask, os.path.join(folder, "work"), env)
+        self._logs = Logs(folder, mask, self._warn)
+        loop.ticks.append(self._tick)
+        self.attachment = Attachment(loop, self._logs, self._state)
+        ready = spec["ready"]
+        self._readiness = Readiness(ready, self._shell, self._wait) if ready else None
+        self._stage: Stage = "verifying"
+        self._reason: str | None = None
+        self._clean = False
+        self._save_at = 0.0
+        self._command: Command | None = None
+        self._outputs: list[Command | Tail] = []
+        self._swarm: SwarmClient | None = None
+
+    def live(self) -> None:
+        """Run the node until it ends, and end all its processes."""
+        try:
+            self._verify()
+            self._start()
+            self._await_readiness()
+            self._watch()
+        except Over as over:
+            self._reason = over.reason and self._shell.mask.text(over.reason)
+        self._stop()
+
+    # -- the stages -------------------------------------------------------------------------------
+
+    def _verify(self) -> None:
+        limit = self._spec["verify_time"]
+        for line in self._spec["verify"]:
+            check = self._run(line, self._logs.source)
+            if not self._wait(check.has_ended, limit):
+                late = f"`verify` did not end within {limit:g} s: {check.last_words()}"
+                raise Over(check.with_details(f"{late}; if it needs longer, raise verify_time"))
+            if check.code != 0:
+                raise Over(check.with_details(f"`verify` {check.cause()}"))
+            check.drain()
+
+    def _start(self) -> None:
+        if self._readiness is not None and (obstacle := self._readiness.obstacle()):
+            raise Over(obstacle)
+        for stream, names in self._spec["sources"].items():
+            for name in names:
+                path = os.path.join(self._shell.directory, name)
+                tail = Tail(self._loop, path, lines := self._logs.source(stream))
+                tail.catch_up()  # What an earlier life has written does not make this one ready.
+                self._awaited(lines)
+                self._outputs.append(tail)
+        if line := self._spec["command"]:
+            self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
+        self._enter("running")
+
+    def _await_readiness(self) -> None:
+        if self._readiness is None:
+            self._wait(lambda: False, self._spec["ready_after"])
+        elif late := self._readiness.until_ready():
+            self._fail(late)
+        self._enter("ready")
+        if self._spec["swarm"] is not None:
+            self._swarm = SwarmClient(self._spec["swarm"], self._logs.note)
+            self._swarm.run_in(self._loop)
+
+    def _watch(self) -> None:
+        ready = self._spec["ready"]
+        if self._readiness is not None and ready is not None and ready["every"]:
+            self._fail(self._readiness.until_failed(ready["every"], self._logs.note))
+        self._wait(lambda: False, NEVER)
+
+    def _stop(self) -> None:
+        """TERM to every process, and KILL after the stop time.  The reason is reported first, so
+        that a node that has failed does not show as running meanwhile."""
+        processes, seconds = self._processes, self._spec["stop_time"]
+        self._enter("stopping")
+        if self._swarm is not None:
+            self._swarm.leave(self._reason or "the node was asked to end")
+        processes.send(signal.SIGTERM)
+        processes.send(signal.SIGCONT)  # A stopped process cannot act on TERM.
+        if not processes.adopts:
+            self._loop.ticks.append(lambda _now: 0.1)  # No signal tells of the end of an orphan.
+        if not self._loop.run_until(lambda: processes.have_ended() or self._must_hurry(), seconds):
+            killed = f"killed {seconds:g} s after TERM; if it needs longer, raise stop_time"
+            self._logs.note(killed)
+            self._warn(killed)
+        self._clean = processes.kill()
+        for output in self._outputs:
+            output.drain()
+        self._enter("ended")
+        self.attachment.flush(FLUSH_S)
+
+    # -- what they share --------------------------------------------------------------------------
+
+    def _run(self, line: str, source: Callable[[str], Lines]) -> Command:
+        self._wait(lambda: True, 0.0)  # A node that has to end starts nothing more.
+        try:
+            command = Command(self._shell, line, *map(source, STREAMS))
+        except OSError as error:
+            raise Over(
+                f"its command cannot be started: {error.strerror}; see `ulimit -a`"
+            ) from None
+        self._outputs.append(command)
+        return command
+
+    def _awaited(self, lines: Lines) -> Lines:
+        if self._readiness is not None:
+            self._readiness.read(lines)
+        return lines
+
+    def _warn(self, text: str) -> None:
+        self.attachment.warn(text)
+
+    def _fail(self, cause: str) -> NoReturn:
+        for output in self._outputs:
+            output.drain()
+        raise Over(self._command.with_details(cause) if self._command else cause)
+
+    def _wait(self, holds: Callable[[], bool], seconds: float) -> bool:
+        """Wait until `holds()`; False: the time is over.  Raises Over."""
+
+        def goes_on() -> bool:
+            self._raise_if_over()
+            return holds()
+
+        return self._loop.run_until(goes_on, seconds)
+
+    def _raise_if_over(self) -> None:
+        if self.attachment.asked_to_stop:
+            raise Over(None)
+        if self._loop.stop_signal is not None:
+            raise Over(f"its keeper {how_it_ended(-self._loop.stop_signal)}")
+        if time.monotonic() >= self._orphaned_at():
+            raise Over(f"no reconciler was attached for {self._spec['orphan_after']:g} s")
+        if self._command is not None and self._command.has_ended():
+            self._fail(self._command.cause())
+
+    def _orphaned_at(self) -> float:
+        return self.attachment.alone_since + self._spec["orphan_after"]
+
+    def _must_hurry(self) -> bool:
+        """Whether the reconciler is gone, and the node must not outlive it."""
+        return self._spec["orphan_after"] == 0 and self.attachment.alone_since < NEVER
+
+    def _enter(self, stage: Stage) -> None:
+        self._stage = stage
+        self._save(time.monotonic())
+        self.attachment.send_state()
+
+    def _save(self, now: float) -> None:
+        is_saved = replace_file(STATE_FILE, encoded(self._state()))
+        self._save_at = NEVER if is_saved else now + SAVE_AGAIN_S
+
+    def _tick(self, now: float) -> float:
+        self._processes.collect()
+        if now >= self._save_at:
+            self._save(now)
+        orphaned_at = self._orphaned_at()
+        return min(self._save_at, orphaned_at if orphaned_at > now else NEVER) - now
+
+    def _state(self) -> State:
+        command = self._command
+        return {
+            "t": "state",
+            "stage": self._stage,
+            "pids": {"keeper": os.getpid(), **({"command": command.pid} if command else {})},
+            "lines": self._logs.counts,
+            "code": command.code if command else None,
+            "reason": self._reason,
+            "clean": self._clean,
+        }

@@ -1,0 +1,137 @@
+"""Where a node's output goes: into a file for each stream, and into memory for whoever attaches.
+
+Both have a limited size.  Neither a full disk nor a slow reader makes the command wait.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Callable, NamedTuple
+
+from cluster_reconciler.executors.node.streams import Lines, Mask
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Output
+
+STREAMS = ("stdout", "stderr")
+LOG_BYTES_MAX = 8 * 1024 * 1024
+"""At this size a log is renamed to `.log.1`, and a new one begins."""
+MEMORY_BYTES_MAX = 1024 * 1024
+BYTES_A_LINE = 80
+"""Each line counts as so much longer than it is, because a reader has work with each one."""
+
+
+def encoded(report: object) -> bytes:
+    """One line of the protocol."""
+    return json.dumps(report).encode() + b"\n"
+
+
+class Piece(NamedTuple):
+    """An encoded `Output`, with the positions before and behind its lines."""
+
+    begin: int
+    end: int
+    data: bytes
+
+    @property
+    def size(self) -> int:
+        """What it counts as."""
+        return len(self.data) + BYTES_A_LINE * (self.end - self.begin)
+
+
+class Logs:
+    """The output of one node."""
+
+    def __init__(self, folder: str, mask: Mask, warn: Callable[[str], None]) -> None:
+        self.counts = dict.fromkeys(STREAMS, 0)
+        """The lines of each stream until now."""
+        self._mask = mask
+        self._pieces: deque[Piece] = deque()
+        self._size = 0
+        self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
+
+    def source(self, stream: str) -> Lines:
+        """A new source of this stream's output."""
+        lines = Lines(self._mask)
+        lines.masked.append(self._files[stream].write)
+        lines.whole.append(partial(self._add, stream))
+        return lines
+
+    def note(self, text: str) -> None:
+        """A line of the keeper's own, on standard error."""
+        self.source("stderr").feed(f"[keeper] {text}\n".encode("utf-8", "replace"))
+
+    def since(self, position: int) -> list[Piece]:
+        """The pieces that are still in memory and end behind this position."""
+        found = []
+        for piece in reversed(self._pieces):
+            if piece.end <= position:
+                break
+            found.append(piece)
+        return found[::-1]
+
+    def _add(self, stream: str, text: str) -> None:
+        position, lines = sum(self.counts.values()), text.count("\n") + 1
+        number = self.counts[stream] + 1
+        self.counts[stream] += lines
+        output: Output = {
+            "t": "output", "position": position, "stream": stream, "number": number, "text": text
+        }  # fmt: skip
+        self._pieces.append(Piece(position, position + lines, encoded(output)))
+        self._size += self._pieces[-1].size
+        while self._size > MEMORY_BYTES_MAX and len(self._pieces) > 1:
+            self._size -= self._pieces.popleft().size
+
+
+class LogFile:
+    """A log of limited size.  It is opened for each piece, so others may rename or remove it."""
+
+    def __init__(self, path: str, warn: Callable[[str], None]) -> None:
+        self._path = path
+        self._warn = warn
+        self._missing = 0
+        """Bytes that could not be written since the last ones that could."""
+        self.write(b"")
+
+    def write(self, data: bytes) -> None:
+        """Append the data.  Warns once if that fails, and later marks the gap in the file."""
+        gap = b"\n[keeper] %d bytes are missing here\n" % self._missing if self._missing else b""
+        try:
+            self._append(gap + data)
+            self._missing = 0
+        except OSError as error:
+            if data and not self._missing:
+                name = os.path.basename(self._path)
+                self._warn(f"its {name} cannot be written: {error.strerror}; the node goes on")
+            self._missing += len(data)
+
+    def _append(self, data: bytes) -> None:
+        with suppress(FileNotFoundError):
+            if os.stat(self._path).st_size + len(data) > LOG_BYTES_MAX:
+                os.replace(self._path, f"{self._path}.1")
+        write_file(self._path, data, os.O_APPEND)
+
+
+def write_file(path: str, data: bytes, mode: int) -> None:
+    """Write to a file that only its owner may read.  Raises OSError, and does not wait, if the
+    node's command has put a pipe in its place."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | mode, 0o600)
+    try:
+        while data:
+            data = data[os.write(descriptor, data) :]
+    finally:
+        os.close(descriptor)
+
+
+def replace_file(path: str, data: bytes) -> bool:
+    """Replace the file in one step; False if that fails, as on a full disk."""
+    try:
+        write_file(f"{path}.new", data, os.O_TRUNC)
+        os.replace(f"{path}.new", path)
+    except OSError:
+        return False
+    return True

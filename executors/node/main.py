@@ -1,0 +1,128 @@
+"""The keeper's start: it reads the spec, claims the node's folder, and sees that nothing is left
+when the keeper itself is killed.
+
+In a pid namespace the kernel does that.  Without one there are two processes, the keeper and its
+parent, and each kills the node when the other one ends.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import resource
+import signal
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn
+
+from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.keeper import Keeper
+from cluster_reconciler.executors.node.logs import encoded
+from cluster_reconciler.executors.node.loop import STOP_SIGNALS, Loop
+from cluster_reconciler.executors.node.machine import exit_code
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Spec
+
+
+def main() -> NoReturn:
+    """Keep the node whose spec comes on standard input."""
+    spec, rest = _read_spec()
+    try:
+        _claim(spec["folder"])
+    except BlockingIOError:
+        _refuse(f"the node of {spec['folder']} runs already")
+    except OSError as error:
+        _refuse(f"the node's folder cannot be written: {error}")
+    with suppress(PermissionError):  # It has a session of its own already.
+        os.setsid()
+    if spec["open_files"] is not None:
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))
+    processes, parent = Processes(spec["folder"]), None
+    if processes.adopts and not processes.has_namespace:
+        parent = _fork_and_guard(processes)
+        processes = Processes(spec["folder"])
+    try:
+        _keep(spec, rest, processes, parent)
+    except BaseException:
+        processes.kill()
+        raise
+    os._exit(0)
+
+
+def _read_spec() -> tuple[Spec, bytes]:
+    """The spec, and what has come behind it: the hello at least."""
+    data = b""
+    while data.count(b"\n") < 2:
+        data += os.read(0, 65536) or sys.exit("the input ended before the spec and the hello")
+    line, _, rest = data.partition(b"\n")
+    return json.loads(line), rest
+
+
+def _refuse(reason: str) -> NoReturn:
+    os.write(1, b"\n" + encoded({"t": "refused", "reason": reason}))
+    os._exit(1)
+
+
+def _claim(folder: str) -> None:
+    """Enter the folder, and lock it for as long as this process lives."""
+    for path in (folder, os.path.join(folder, "work")):
+        os.makedirs(path, 0o700, exist_ok=True)
+    os.chdir(folder)
+    fcntl.flock(os.open("lock", os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> None:
+    loop = Loop()
+    keeper = Keeper(spec, loop, processes)
+    if spec["orphan_after"] > 0:  # Otherwise the node ends with its first connection.
+        keeper.attachment.listen()
+    first = keeper.attachment.connect(os.dup(0), os.dup(1))
+    _release_stdio()
+    first.send(b"\n")  # A login script may have left its line unfinished.
+    first.feed(rest)
+    if (owner := spec["owner_pidfd"]) is not None:
+        # A fork of the reconciler may hold the connection open.
+        os.set_inheritable(owner, False)
+
+        def owner_has_ended() -> None:
+            loop.forget(owner)
+            first.close()
+
+        loop.watch(owner, owner_has_ended)
+    if parent is not None:
+        loop.watch(parent, sys.exit)
+    keeper.live()
+
+
+def _release_stdio() -> None:
+    nowhere = os.open(os.devnull, os.O_RDWR)
+    os.dup2(nowhere, 0)
+    os.dup2(nowhere, 1)
+    os.close(nowhere)
+
+
+def _fork_and_guard(processes: Processes) -> int:
+    """Returns in the child only, with a descriptor that is readable once the parent has ended.  The
+    parent kills what the child leaves, and then ends in the same way as the child."""
+    ended, alive = os.pipe()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    child = os.fork()
+    if child == 0:
+        os.close(alive)
+        return ended
+    _release_stdio()
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda number, _frame: os.kill(child, number))
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    try:
+        code = exit_code(os.waitpid(child, 0)[1])
+    finally:
+        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        processes.kill()
+    if code < 0:
+        os.kill(os.getpid(), -code)
+    os._exit(abs(code))

@@ -1,0 +1,108 @@
+"""What a keeper is told, and what it reports.  Each is one line of JSON.
+
+The `Spec` comes first, on standard input.  It has secrets, so it is never written to the disk.
+After that, standard input and output are the first connection.  If the node may outlive it, others
+can be made to the socket `sock` in the node's folder:
+
+    to the keeper     a `Hello`; then {"t": "ping"} or {"t": "stop"}
+    from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
+                      {"t": "warning", "text": ...};
+                      or {"t": "refused", "reason": ...}, and the connection ends
+
+Login scripts may print before the keeper does: ignore lines that are no JSON.  Times are seconds.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal, TypedDict
+
+Stage = Literal["verifying", "running", "ready", "stopping", "ended"]
+
+
+class Ready(TypedDict):
+    """When the node is ready; see `messages.ReadyCheck`."""
+
+    port: int | None
+    command: str
+    output: str
+    timeout: float
+    every: float | None
+    failures: int
+    check_time: float
+
+
+class Spec(TypedDict):
+    """What to run."""
+
+    folder: str
+    """An absolute path.  Commands start in `work` below it."""
+    verify: list[str]
+    verify_time: float
+    command: str
+    env: dict[str, str]
+    secrets: list[str]
+    """Texts that are masked in all output."""
+    sources: dict[str, list[str]]
+    """For `stdout` and `stderr`: files whose lines count as that output too."""
+    ready: Ready | None
+    ready_after: float
+    """Without `ready`: for how long the command must have run."""
+    stop_time: float
+    orphan_after: float
+    """When nobody is attached for so long, the node is stopped.  With 0 it is killed."""
+    open_files: int | None
+    """The soft limit for the commands; None: the one that the keeper was started with."""
+    owner_pidfd: int | None
+    """An inherited pidfd.  When that process ends, the first connection counts as closed."""
+    swarm: dict[str, Any] | None
+    """A swarm to join when the node is ready."""
+
+
+class Hello(TypedDict):
+    """Attaches a connection.  One is attached at a time."""
+
+    t: Literal["hello"]
+    owner: str
+    """Another owner is refused while this one is attached."""
+    epoch: int
+    """Counts the owner's starts.  A later one takes the node over; an earlier one is refused."""
+    position: int
+    """How many lines of output it has read already."""
+    silence: float | None
+    """When it says nothing for so long, its connection counts as broken.  None: never."""
+
+
+class State(TypedDict):
+    """How the node is.  The same stands in `state.json`, which outlasts the keeper."""
+
+    t: Literal["state"]
+    stage: Stage
+    pids: dict[str, int]
+    """Of `keeper` and `command`, inside the node's pid namespace if it has one."""
+    lines: dict[str, int]
+    """How many lines each stream has had."""
+    code: int | None
+    """The command's exit code; negative: the signal that ended it."""
+    reason: str | None
+    """Why the node stops, unless it was asked to."""
+    clean: bool
+    """Whether all its processes have ended."""
+
+
+class Output(TypedDict):
+    """Some lines of one stream."""
+
+    t: Literal["output"]
+    position: int
+    """How many lines of both streams came before."""
+    stream: str
+    number: int
+    """Of the first line in its stream, from 1."""
+    text: str
+
+
+class Gap(TypedDict):
+    """Lines that were dropped before this connection had read them."""
+
+    t: Literal["gap"]
+    lines: int

@@ -1,0 +1,110 @@
+"""Checks whether a node is ready, and later whether it still is."""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Callable
+
+from cluster_reconciler.executors.node.command import Command, Shell
+from cluster_reconciler.executors.node.streams import Lines
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Ready
+
+CONNECT_S = 0.2
+"""On loopback a port answers at once, unless too many connections wait for it."""
+PAUSE_MIN_S, PAUSE_MAX_S = 0.05, 2.0
+"""Until a node is ready, the pause between two checks is a tenth of the time since its start."""
+
+
+def accepts(port: int) -> bool:
+    """Whether a program on this machine accepts connections there."""
+    for family, host in ((socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")):
+        with suppress(OSError), socket.socket(family) as probe:
+            probe.settimeout(CONNECT_S)
+            probe.connect((host, port))
+            if probe.getsockname() != probe.getpeername():  # TCP can connect a socket to itself.
+                return True
+    return False
+
+
+class Readiness:
+    """The `ready` of one node."""
+
+    def __init__(
+        self, ready: Ready, shell: Shell, wait: Callable[[Callable[[], bool], float], bool]
+    ) -> None:
+        """`wait` is like `Loop.run_until`, and raises when the node ends."""
+        self._ready, self._shell, self._wait = ready, shell, wait
+        self._printed = False
+
+    def obstacle(self) -> str | None:
+        """Why the command must not start: another program would pass its check."""
+        port = self._ready["port"]
+        if port is None or not accepts(port):
+            return None
+        return f"port {port} is taken by another program; end that, or choose another port"
+
+    def read(self, lines: Lines) -> None:
+        """Look for the awaited text in this output."""
+        wanted, before = self._ready["output"].encode(), b""
+
+        def look(data: bytes) -> None:
+            nonlocal before
+            self._printed = self._printed or wanted in before + data
+            before = (before + data)[-len(wanted) :]
+
+        if wanted:
+            lines.raw.append(look)
+
+    def until_ready(self) -> str | None:
+        """Wait until the check passes, or return why it did not in time."""
+        timeout, begun = self._ready["timeout"], time.monotonic()
+        fault = None
+        while (left := begun + timeout - time.monotonic()) > 0 or fault is None:
+            latest = self._check(max(left, 0.0))
+            if latest is None:
+                return None
+            # A check that the time limit has cut short says less than the one before.
+            fault = latest if time.monotonic() < begun + timeout else fault or latest
+            age = time.monotonic() - begun
+            self._wait(lambda: False, min(max(age / 10, PAUSE_MIN_S), PAUSE_MAX_S, timeout - age))
+        return f"was not ready within {timeout:g} s: {fault}"
+
+    def until_failed(self, every: float, note: Callable[[str], None]) -> str:
+        """Check again and again, until it has failed too often in a row.  Returns the reason."""
+        failures, limit = 0, self._ready["failures"]
+        while True:
+            self._wait(lambda: False, every)
+            fault = self._check(self._ready["check_time"])
+            failures = 0 if fault is None else failures + 1
+            if failures >= limit:
+                return f"its check failed{f' {limit} times' if limit > 1 else ''}: {fault}"
+            if failures:
+                note(f"its check failed ({failures} of {limit}): {fault}")
+
+    def _check(self, seconds: float) -> str | None:
+        """Check once, within this time.  Returns what is wrong."""
+        port, output = self._ready["port"], self._ready["output"]
+        if port is not None:
+            return None if accepts(port) else f"port {port} accepts no connection on localhost"
+        if not output:
+            return self._run(min(seconds, self._ready["check_time"]))
+        if self._wait(lambda: self._printed, seconds):
+            return None
+        return f"it did not print {output!r}; if it is Python, set PYTHONUNBUFFERED=1"
+
+    def _run(self, seconds: float) -> str | None:
+        shell = self._shell
+        try:
+            check = Command(shell, self._ready["command"], Lines(shell.mask), Lines(shell.mask))
+        except OSError as error:
+            return f"`ready.command` cannot be started: {error.strerror}"
+        try:
+            if not self._wait(check.has_ended, seconds):
+                return f"`ready.command` did not end within {round(seconds, 1):g} s"
+            return None if check.code == 0 else f"`ready.command` {check.cause()}"
+        finally:
+            check.discard()

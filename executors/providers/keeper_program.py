@@ -1,0 +1,50 @@
+"""Packs the keeper (`executors/node`) so that a bare Python runs it from standard input.
+
+    python3 ARGUMENTS  <  program, spec, hello
+
+Nothing is installed, and nothing is read from this package's files after the first call: a package
+that is updated during a run does not change that run's keepers.
+"""
+
+import marshal
+from functools import cache
+from importlib.resources import files
+
+PACKAGE = "cluster_reconciler.executors.node"
+MODULES = (
+    "loop", "machine", "containment", "streams", "logs", "connections", "command", "readiness",
+    "swarm_client", "keeper", "main",
+)  # fmt: skip
+"""Each imports only those before it."""
+
+ARGUMENTS = ("-I", "-S", "-c", "exec(eval(open(0,'rb',0,closefd=False).readline()))", "keeper")
+"""They read one line byte by byte, and run it.  The last word is for people who read `ps`."""
+
+_LOADER = """
+import marshal, os, sys
+if sys.version_info < (3, 8):
+    sys.exit("a node needs Python 3.8 or later, found " + sys.version.split()[0])
+data = b""
+while len(data) < {size}:
+    data += os.read(0, {size} - len(data)) or sys.exit("the input ended inside the keeper")
+for name, code in marshal.loads(data):
+    sys.modules[name] = module = type(sys)(name)
+    exec(compile(code, name, "exec") if isinstance(code, str) else code, vars(module))
+del data
+module.main()
+"""
+
+
+@cache
+def keeper_program(*, compiled: bool) -> bytes:
+    """What to send first.  Raises OSError if the package has no source files.
+
+    `compiled`: for the same Python as this one only.  That saves each node the compilation.
+    """
+    modules = []
+    for module in MODULES:
+        name = f"{PACKAGE}.{module}"
+        source = files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8")
+        modules.append((name, compile(source, name, "exec", optimize=2) if compiled else source))
+    data = marshal.dumps(modules, 4)  # Every Python since 3.4 reads texts of this version.
+    return f"{_LOADER.format(size=len(data))!r}\n".encode() + data

@@ -1,0 +1,75 @@
+"""The folder `ended`: the logs of each node's last lives.
+
+Each node has its own limit, so nodes that crash in a loop do not push out the logs of another.
+"""
+
+import os
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cluster_reconciler.executors.providers.process.files import has_content, remove_tree
+from cluster_reconciler.executors.providers.process.spawning import KEEPER_LOG
+
+LIVES_MAX = 5
+BYTES_MAX = 32 * 1024 * 1024
+"""For the ended lives of one node together.  The logs of one life are never larger."""
+DAYS_MAX = 7
+AGES_EVERY_S = 3600.0
+
+KEPT = ("stdout.log", "stdout.log.1", "stderr.log", "stderr.log.1", KEEPER_LOG, "shim.log")
+"""The last one is in the folders of version 0.1.0."""
+
+
+class EndedLogs:
+    """Its folders are called RUN-NODE-HASH-ATTEMPT-TIME."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._next_look_at_ages = 0.0
+
+    def place_for(self, name: str) -> Path:
+        """A new path.  It has the time, since a later process may use the same attempt numbers."""
+        self.folder.mkdir(exist_ok=True, mode=0o700)
+        return self.folder / f"{name}-{_ended_at()}"
+
+    def keep(self, lease: Path) -> None:
+        """Move the lease's logs here, and remove older ones.  Raises OSError."""
+        name = f"{lease.parent.name}-{lease.name}"
+        kept = self.place_for(name)
+        if time.monotonic() >= self._next_look_at_ages:
+            self._next_look_at_ages = time.monotonic() + AGES_EVERY_S
+            self._remove_old()
+        for log in KEPT:
+            with suppress(FileNotFoundError):
+                if has_content(lease / log):
+                    kept.mkdir(exist_ok=True, mode=0o700)
+                    (lease / log).replace(kept / log)
+        with suppress(OSError):
+            self._limit(name.rpartition("-")[0], kept)
+
+    def _limit(self, node: str, newest: Path) -> None:
+        """`newest` stays even if the clock was set back."""
+        names = (name for name in os.listdir(self.folder) if name.rsplit("-", 2)[0] == node)
+        lives = sorted(
+            (self.folder / name for name in names),
+            key=lambda life: (life == newest, life.lstat().st_mtime_ns, life.name),
+            reverse=True,
+        )
+        size = 0
+        for place, life in enumerate(lives):
+            size += sum(log.lstat().st_size for log in life.glob("*.log*"))
+            if place >= LIVES_MAX or (place and size > BYTES_MAX):
+                remove_tree(life)
+
+    def _remove_old(self) -> None:
+        oldest = time.time() - DAYS_MAX * 86_400
+        for path in tuple(self.folder.iterdir()):
+            with suppress(OSError):  # Go on with the others.
+                if path.lstat().st_mtime < oldest:
+                    remove_tree(path)
+
+
+def _ended_at() -> str:
+    return f"{datetime.now(UTC):%Y%m%dT%H%M%S}"

@@ -1,0 +1,65 @@
+"""The limit of open files: how many nodes fit under it, and which limit a node gets.
+
+The limit belongs to the process, so all its providers share one `OPEN_FILES`.
+"""
+
+import os
+import resource
+import threading
+from collections.abc import Hashable
+
+from cluster_reconciler.executors.provider import ProviderError
+
+FILES_A_NODE = 3
+"""The connection to its keeper, a pidfd, and its connection to the swarm."""
+SPARE = 32
+"""Kept free for starts, listings and the host program."""
+RAISED = 65_536
+
+
+class OpenFiles:
+    """Safe for threads."""
+
+    def __init__(self) -> None:
+        self.callers_limit: int | None = None
+        """The soft limit before `raise_limit`; None: it was not raised."""
+        self._nodes: set[tuple[Hashable, Hashable]] = set()
+        self._others = 0
+        """How many files were open before the first of these nodes."""
+        self._lock = threading.Lock()
+
+    def raise_limit(self) -> None:
+        """Take a higher soft limit for this process, but not for its nodes."""
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < RAISED:  # Negative: no limit.
+            resource.setrlimit(
+                resource.RLIMIT_NOFILE, (min(RAISED, hard) if hard > 0 else RAISED, hard)
+            )
+            self.callers_limit = self.callers_limit or soft
+
+    def reserve(self, provider: Hashable, node: Hashable) -> None:
+        """Count the node's files from now on.  Raises ProviderError if they do not fit: a node that
+        got only some of them would fail, and hold what the others need.  Raises OSError."""
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        with self._lock:
+            if not self._nodes:
+                self._others = len(os.listdir("/proc/self/fd"))
+            fit = max(1, (limit - self._others - SPARE) // FILES_A_NODE)
+            if limit >= 0 and len(self._nodes) >= fit and (provider, node) not in self._nodes:
+                raise ProviderError(
+                    f"the limit of {limit} open files has room for {fit} nodes; raise `ulimit -n`"
+                )
+            self._nodes.add((provider, node))
+
+    def release(self, provider: Hashable, node: Hashable) -> None:
+        """The node has no files any more."""
+        with self._lock:
+            self._nodes.discard((provider, node))
+
+    def release_all(self, provider: Hashable) -> None:
+        """The provider is closed."""
+        with self._lock:
+            self._nodes = {held for held in self._nodes if held[0] != provider}
+
+
+OPEN_FILES = OpenFiles()

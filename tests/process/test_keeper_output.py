@@ -1,0 +1,100 @@
+"""What the keeper makes of output: lines, masks, log files."""
+
+import time
+from itertools import pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster_reconciler.executors.node.logs import LogFile
+from cluster_reconciler.executors.node.streams import Lines, Mask, as_terminal_shows
+
+SECRETS = ["abab", "ababcd", "dxyz"]
+
+
+def lines_of(*secrets):
+    lines, shown = Lines(Mask(secrets)), []
+    lines.whole.append(lambda text: shown.extend(text.split("\n")))
+    return lines, shown
+
+
+def a_second_passes(lines):
+    lines.tick(time.monotonic() + 1)
+
+
+@pytest.mark.parametrize(
+    ("then", "more"), [(b"\n", []), (b"\nnext\n", ["next"]), (b"no\n", ["Password: no"])]
+)
+def test_an_unfinished_line_shows_after_a_second_and_again_if_it_changes(then, more):
+    lines, shown = lines_of()
+    begun = time.monotonic()
+    lines.feed(b"Password: ")
+    lines.tick(begun + 0.9)
+    assert shown == []
+
+    a_second_passes(lines)
+    a_second_passes(lines)
+    assert shown == ["Password: "]
+
+    lines.feed(then)
+    lines.end()
+    assert shown == ["Password: ", *more]
+
+
+def test_an_unfinished_line_shows_no_beginning_of_a_secret():
+    lines, shown = lines_of("s3cr3t")
+    lines.feed(b"key: s3cr")
+    a_second_passes(lines)
+    lines.feed(b"3t\n")
+    assert shown == ["key: ", "key: ***"]
+
+
+@given(st.lists(st.sampled_from([*SECRETS, "ab", "ü", "\n"])), st.sets(st.integers(0, 60)))
+def test_where_the_reads_end_changes_nothing(words, cuts):
+    data = " ".join([*words, "end"]).encode()
+    lines, shown = lines_of(*SECRETS)
+
+    for begin, end in pairwise(sorted({0, *cuts, len(data)})):
+        lines.feed(data[begin:end])
+    lines.end()
+
+    masked = ["***" if word in SECRETS else word for word in words]
+    assert "\n".join(shown) == " ".join([*masked, "end"])
+
+
+@pytest.mark.parametrize(
+    ("line", "shown"), [("10%\r99%", "99%"), ("1 of 9\r2", "2 of 9"), ("long\r\x1b[2Kno", "no")]
+)
+def test_a_line_as_a_terminal_shows_it(line, shown):
+    assert as_terminal_shows(line) == shown
+
+
+@pytest.mark.parametrize(
+    "rotate",
+    [lambda p: p.rename(f"{p}.old"), lambda p: p.unlink(), lambda p: p.write_text("")],
+    ids=["renamed", "removed", "cut"],
+)
+def test_a_log_that_somebody_rotates_goes_on_under_its_name(tmp_path, rotate):
+    path = tmp_path / "stdout.log"
+    log = LogFile(str(path), pytest.fail)
+    log.write(b"before\n")
+    rotate(path)
+    log.write(b"after\n")
+    assert path.read_text() == "after\n"
+
+
+def test_a_full_disk_is_told_once_and_leaves_a_mark_in_the_log(tmp_path):
+    path, warnings = tmp_path / "stdout.log", []
+    path.symlink_to("/dev/full")
+    log = LogFile(str(path), warnings.append)
+
+    log.write(b"one\n")
+    log.write(b"two\n")
+    path.unlink()
+    log.write(b"three\n")
+
+    assert warnings == [
+        "its stdout.log cannot be written: No space left on device; the node goes on"
+    ]
+    assert path.read_text() == "\n[keeper] 8 bytes are missing here\nthree\n"
