@@ -31,6 +31,7 @@ from typing import Protocol, runtime_checkable
 from msgspec import Struct
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -49,7 +50,7 @@ from cluster_reconciler.messages import (
 )
 
 
-class ProviderError(Exception):
+class ProviderError(PicklableError):
     """Raise this when you know what a failure means.
 
     The disposition says it:

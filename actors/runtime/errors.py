@@ -9,6 +9,7 @@ from cluster_reconciler.actors.driver.events import cause_and_details, state_wor
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.decider import ClusterState, ManagedNode
+from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -56,7 +57,7 @@ def named_leftover(lease: ListedLease) -> str:
     return f"{lease.identity.node} at provider {machine}"
 
 
-class ClusterError(Exception):
+class ClusterError(PicklableError):
     """The base class of the errors below."""
 
 

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from cluster_reconciler.actors.system.describe import one_line
+from cluster_reconciler.executors.picklable import PicklableError
 
 SWARM_VERSION = 1
 
@@ -26,7 +27,7 @@ FRAME_BYTES_MAX = 64 * 1024
 LENGTH_BYTES = 4
 
 
-class FrameError(Exception):
+class FrameError(PicklableError):
     """The peer sent something that is not a message of the protocol.  `kind` is a word for what is
     wrong, and never contains what the peer sent."""
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.driver.interfaces import UpdateRetry
 from cluster_reconciler.actors.trace.marks import NodeMarks, PlanMark
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
     ClusterShape,
     DriverMessage,
@@ -39,7 +40,7 @@ ENDED = b'"the disk was too slow, or hung"'
 _Aware = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
-class TraceError(Exception):
+class TraceError(PicklableError):
     """The file is not a readable trace; the text says where and why."""
 
 

@@ -12,6 +12,7 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     ListedLease,
@@ -40,7 +41,7 @@ REASON_LENGTH_MAX = 2_000
 LEASE_ID_LENGTH_MAX = 200
 
 
-class CallFailed(Exception):
+class CallFailed(PicklableError):
     """A provider call has failed.  `error` says why, and whether anything may have been made."""
 
     def __init__(self, error: EffectError) -> None:
