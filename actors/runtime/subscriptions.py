@@ -1,29 +1,45 @@
 """Gives events to readers in other threads.
 
 A reader that is too slow loses the oldest events, and gets an event that says how many.  It never
-makes the driver wait.
+makes the driver wait.  The nodes' output has room of its own, so it pushes out nothing but output.
 """
 
 import threading
 import weakref
 from collections import deque
-from collections.abc import Iterator
-from datetime import datetime
+from collections.abc import Callable, Iterator
 
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 
 EVENTS_MAX = 10_000
-"""How many events are kept for a slow reader."""
+"""How many events are kept for a slow reader, and how many lines of output beside them."""
 PAST_MAX = 1_000
-"""How many events are kept for later readers."""
+"""The same for later readers."""
+
+_EVENTS_DROPPED = "events were dropped: this reader is too slow or too late"
+_OUTPUT_DROPPED = "events were dropped, all of them output: this reader is too slow or too late"
+_OUTPUT = EventKind.OUTPUT
+
+
+def is_about_output(event: ClusterEvent) -> bool:
+    """Whether the event is a line of output, or stands where such lines are missing."""
+    kind = event.kind
+    return kind is _OUTPUT or (kind is EventKind.DROPPED and event.text.endswith(_OUTPUT_DROPPED))
 
 
 class Subscriptions:
     """May be used from any thread."""
 
-    def __init__(self, events_max: int = EVENTS_MAX, past_max: int = PAST_MAX) -> None:
+    def __init__(
+        self,
+        events_max: int = EVENTS_MAX,
+        past_max: int = PAST_MAX,
+        shown: Callable[[ClusterEvent], ClusterEvent] = lambda event: event,
+    ) -> None:
+        """`shown` makes of an event what the readers get."""
         self._events_max = events_max
-        self._past: deque[ClusterEvent] = deque(maxlen=past_max)
+        self._shown = shown
+        self._past = _lanes(past_max)
         self._published = 0
         self._lock = threading.Lock()
         self._readers: list[weakref.ref[_Reader]] = []
@@ -32,21 +48,24 @@ class Subscriptions:
 
     def publish(self, event: ClusterEvent) -> None:
         """Give the event to every reader.  Never blocks."""
+        event, lane = self._shown(event), event.kind is _OUTPUT
         with self._lock:
-            self._past.append(event)
             self._published += 1
+            numbered = self._published, event
+            self._past[lane].put(numbered)
             if self._readers:
                 for reader in self._live_readers():
-                    reader.put(event)
+                    reader.put(lane, numbered)
 
     def subscribe(self, *, past: bool = False) -> Iterator[ClusterEvent]:
         """The events from this call on until `close`; with `past` also those that are kept."""
-        reader = _Reader(self._events_max)
+        lanes = _lanes(self._events_max)
+        reader = _Reader(lanes)
         with self._lock:
-            if past and self._past:
-                reader.missed(self._published - len(self._past), self._past[0].at)
-                for event in self._past:
-                    reader.put(event)
+            if past:
+                for lane, kept in zip(lanes, self._past, strict=True):
+                    lane.events.extend(kept.events)
+                    lane.unread = kept.unread
             if self._closed:
                 reader.close()
             else:
@@ -68,43 +87,60 @@ class Subscriptions:
 
 
 def _read(reader: "_Reader") -> Iterator[ClusterEvent]:
-    while (event := reader.get()) is not None:
-        yield event
+    while events := reader.get():
+        yield from events
+
+
+class _Lane:
+    """The latest events of one sort, each with its number among all events."""
+
+    def __init__(self, room: int, dropped: str) -> None:
+        self.events: deque[tuple[int, ClusterEvent]] = deque(maxlen=room)
+        self.unread = 0
+        """These events, and those that were dropped before them."""
+        self._dropped = dropped
+
+    def put(self, numbered: tuple[int, ClusterEvent]) -> None:
+        self.events.append(numbered)
+        self.unread += 1
+
+    def take(self) -> tuple[ClusterEvent, ...]:
+        """The oldest event, behind a note if some are missing.  Both at once: otherwise a slow
+        reader would get nothing but notes during a flood."""
+        missing = self.unread - len(self.events)
+        _, event = self.events.popleft()
+        self.unread = len(self.events)
+        if not missing:
+            return (event,)
+        text = f"{missing} {self._dropped}"
+        return ClusterEvent(event.at, EventKind.DROPPED, None, None, text), event
+
+
+def _lanes(room: int) -> tuple[_Lane, _Lane]:
+    return _Lane(room, _EVENTS_DROPPED), _Lane(room, _OUTPUT_DROPPED)
 
 
 class _Reader:
-    def __init__(self, events_max: int) -> None:
-        self._events: deque[ClusterEvent] = deque()
-        self._events_max = events_max
+    def __init__(self, lanes: tuple[_Lane, _Lane]) -> None:
+        self._lanes = lanes
         self._changed = threading.Condition()
-        self._dropped = 0
-        self._dropped_at: datetime | None = None
         self._closed = False
 
-    def put(self, event: ClusterEvent) -> None:
+    def put(self, lane: int, numbered: tuple[int, ClusterEvent]) -> None:
         with self._changed:
-            if len(self._events) >= self._events_max:
-                self._dropped_at = self._events.popleft().at
-                self._dropped += 1
-            self._events.append(event)
+            self._lanes[lane].put(numbered)
             self._changed.notify()
-
-    def missed(self, count: int, at: datetime) -> None:
-        with self._changed:
-            self._dropped, self._dropped_at = count, at
 
     def close(self) -> None:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
 
-    def get(self) -> ClusterEvent | None:
-        """Wait for the next event; None: there will be none."""
+    def get(self) -> tuple[ClusterEvent, ...]:
+        """Wait for the next events; empty: there will be none."""
         with self._changed:
-            while not self._events and not self._closed:
+            while not (filled := [lane for lane in self._lanes if lane.events]):
+                if self._closed:
+                    return ()
                 self._changed.wait(timeout=1.0)  # A signal is handled between two waits.
-            if self._dropped and self._dropped_at is not None:
-                text = f"{self._dropped} events were dropped: this reader is too slow or too late"
-                self._dropped = 0
-                return ClusterEvent(self._dropped_at, EventKind.DROPPED, None, None, text)
-            return self._events.popleft() if self._events else None
+            return min(filled, key=lambda lane: lane.events[0][0]).take()
