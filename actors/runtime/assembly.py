@@ -22,6 +22,7 @@ from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Takeover
+from cluster_reconciler.actors.runtime.wall_time import WallTime
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.actors.system.describe import one_line
@@ -35,6 +36,7 @@ from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.ledger import RunningOperation
 from cluster_reconciler.executors.provider import ListedLease, Provider, Stream
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -85,6 +87,7 @@ class Assembly:
         self._takeover = takeover
         self._settings = settings
         self.clock = SystemClock()
+        self._wall = WallTime(self.clock)
         # First, because it may fail, and nothing has been started yet.
         self._trace = (
             TraceWriter(
@@ -101,7 +104,7 @@ class Assembly:
         )
         self._system = ActorSystem(f"run-{shape.run_id}", self.clock)
         self._timers = ThreadTimers(self.clock)
-        self.subscriptions = Subscriptions()
+        self.subscriptions = Subscriptions(shown=self._wall.event)
         # The swarm may be the program's own, and block.
         self._over: Backlog[AttemptIdentity] = Backlog("swarm-retire", self._retire, 1)
         self.host = RuntimeHost(
@@ -118,7 +121,7 @@ class Assembly:
             check_invariants=settings.check_invariants,
             providers=frozenset(provider.kind for provider in providers),
         )
-        self.actor = DriverActor(self._system, self.driver, self.host, self._handled)
+        self.actor = DriverActor(self._system, self.driver, self.host, self._handled, self._wall)
         self._faults = ProviderFaults(self.clock, self.host.happened)
         self._executors = Executors(
             shape.run_id,
@@ -296,7 +299,7 @@ class Assembly:
         steps: list[Callable[[], object]] = [
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
-            lambda: self._report_running(self._executors.close(left(0.3))),
+            lambda: self._report_running(map(self._shown, self._executors.close(left(0.3)))),
             lambda: self._report_running(self._system.stop(left(0.5))),
             self.host.news.close,
             lambda: self._over.settle(left(0.2).total_seconds()),
@@ -319,6 +322,9 @@ class Assembly:
                 interrupted = error
         if interrupted is not None:
             raise interrupted
+
+    def _shown(self, running: RunningOperation) -> RunningOperation:
+        return replace(running, since=running.since and self._wall.moment(running.since))
 
     @staticmethod
     def _report_running(running: Iterable[object]) -> None:

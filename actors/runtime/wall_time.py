@@ -1,0 +1,91 @@
+"""Turns the cluster's times into those of the wall clock, where they are shown.
+
+The cluster's clock stands still while the machine sleeps, and ignores a wall clock that is set.
+That is right for deadlines and for a replay, but a person compares what is shown with a watch.
+"""
+
+import threading
+import time
+from datetime import UTC, datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.driver.events import ClusterEvent
+from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
+from cluster_reconciler.actors.system.clock import Clock
+
+STEP_S = 1.0
+"""A smaller difference is ignored, so that one moment is shown the same each time."""
+STEPS_MAX = 1_000
+
+_EVER = datetime.min.replace(tzinfo=UTC)
+_NO_STEPS = ((_EVER, timedelta(0)),)
+
+
+class WallTime:
+    """Notices steps of the wall clock when something is shown.  Safe for threads."""
+
+    def __init__(self, clock: Clock) -> None:
+        """`clock` agrees with the wall clock now, and advances with the monotonic one."""
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._first_lead = self._lead = _exact_lead()
+        self._steps: tuple[tuple[datetime, timedelta], ...] = _NO_STEPS
+        """From which of the cluster's times on how much is added, newest first."""
+
+    def event(self, event: ClusterEvent) -> ClusterEvent:
+        """An event that has just happened, as it is shown."""
+        return replace(event, at=self._moved(event.at)) if self._differs(event.at) else event
+
+    def moment(self, at: datetime) -> datetime:
+        """Any of the cluster's times, as it is shown."""
+        return self._moved(at) if self._differs(self._clock.now()) else at
+
+    def status(self, status: ClusterStatus) -> ClusterStatus:
+        """A status that was just taken, as it is shown."""
+        if not self._differs(status.at):
+            return status
+        return replace(
+            status,
+            at=self._moved(status.at),
+            requeue_at=status.requeue_at and self._moved(status.requeue_at),
+            nodes=tuple(map(self._node, status.nodes)),
+        )
+
+    def _node(self, node: NodeStatus) -> NodeStatus:
+        note = node.last_failure
+        return replace(
+            node,
+            until=node.until and self._moved(node.until),
+            started_at=node.started_at and self._moved(node.started_at),
+            last_failure=None if note is None else replace(note, at=self._moved(note.at)),
+        )
+
+    def _differs(self, now: datetime) -> bool:
+        """Whether the wall clock has ever made a step.  A new step counts from `now` on."""
+        if abs(time.time() - time.monotonic() - self._lead) >= STEP_S:
+            with self._lock:
+                self._note(now, _exact_lead())
+        return self._steps is not _NO_STEPS
+
+    def _note(self, now: datetime, lead: float) -> None:
+        if abs(lead - self._lead) < STEP_S:
+            return
+        added = timedelta(seconds=lead - self._first_lead)
+        # What was before a sleep keeps its time.  A clock that is set back takes the past with it:
+        # otherwise a node would have started in the future.
+        earlier = [(since, min(span, added)) for since, span in self._steps]
+        del earlier[STEPS_MAX:-1]
+        self._steps, self._lead = ((now, added), *earlier), lead
+
+    def _moved(self, at: datetime) -> datetime:
+        try:
+            return at + next(span for since, span in self._steps if since <= at)
+        except OverflowError:  # A deadline that never comes.
+            return at
+
+
+def _exact_lead() -> float:
+    """How far the wall clock is ahead of the monotonic one.  A thread that is held up between the
+    two readings finds too little, so the best of three counts."""
+    return max(time.time() - time.monotonic() for _ in range(3))
