@@ -25,6 +25,8 @@ BOUNDS = {
 }
 """The least and the greatest value of these keys."""
 
+CONTAINMENTS = ("namespace", "subreaper")
+
 SHORT_KEYS = {
     "command": "start_swactor_command",
     "args": "args",
@@ -78,6 +80,8 @@ class ProviderEntry(Struct, frozen=True):
     """None: the name is the kind."""
     state_dir: str | None = None
     """None: under the user's state directory."""
+    containment: str | None = None
+    """One of `CONTAINMENTS`.  None: the best that this machine allows."""
 
 
 class ShapeFile(Struct, frozen=True):
@@ -95,6 +99,7 @@ class ShapeFile(Struct, frozen=True):
 
 
 MISPLACED = {
+    "containment": "move it to [providers.process]",
     **dict.fromkeys(messages.DesiredNodeShape.__struct_fields__, "move it to [groups.NAME.shape]"),
     **dict.fromkeys(messages.BootSpec.__struct_fields__, "move it to [groups.NAME.boot]"),
     **dict.fromkeys(Group.__struct_fields__, "move it to [groups.NAME]"),

@@ -54,6 +54,10 @@ def _judge_names(document: Document, checked: keys.Checked) -> None:
                 wanted = f"a known provider ({', '.join(sorted(known))})"
                 than = [] if path[0] == "providers" else ["providers"]
                 document.fault(path, wanted, quoted(name), than=than, nearest=nearest(name, known))
+    for path, name in texts["containment"].items():
+        if name not in keys.CONTAINMENTS:
+            wanted = " or ".join(map(quoted, keys.CONTAINMENTS))
+            document.fault(path, wanted, quoted(name), nearest=nearest(name, keys.CONTAINMENTS))
     names = texts["group_id"] | {("providers", name): name for name in file.providers}
     for path, name in names.items():
         if not (_PLAIN_NAME.fullmatch(name) and name.isprintable()):

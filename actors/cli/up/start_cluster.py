@@ -5,10 +5,11 @@ from contextlib import ExitStack, closing
 from datetime import timedelta
 from pathlib import Path
 
+from cluster_reconciler.actors.cli.files.keys import ProviderEntry
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.swarm.listener import SwarmListener
-from cluster_reconciler.executors.providers.process import ProcessProvider
+from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 from cluster_reconciler.executors.providers.process.provider import default_state_dir
 
 
@@ -22,7 +23,7 @@ def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timede
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [
-            opened.enter_context(closing(_provider(name, given.state_dir)))
+            opened.enter_context(closing(_provider(name, given)))
             for name, given in loaded.providers.items()
         ]
         cluster = Cluster.start(
@@ -41,10 +42,11 @@ def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timede
     return cluster
 
 
-def _provider(name: str, state_dir: str | None) -> ProcessProvider:
+def _provider(name: str, given: ProviderEntry) -> ProcessProvider:
     """Create a provider.  `process` is the only kind that a file may use."""
-    folder = Path(state_dir) if state_dir else None
+    folder = Path(given.state_dir) if given.state_dir else None
     if folder is None and name != "process":
         # Two providers in one directory would both manage all machines in it.
         folder = default_state_dir() / "providers" / name
-    return ProcessProvider(folder, kind=name)
+    containment = Containment(given.containment) if given.containment else None
+    return ProcessProvider(folder, kind=name, containment=containment)
