@@ -9,6 +9,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.allowances import join_progress, stop_allowance
 from cluster_reconciler.decider.plan import (
     BeginDelete,
     Dispatch,
@@ -25,18 +26,18 @@ from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
     FIRST_SEQUENCE,
-    JOIN,
     LEASE_REQUESTED,
     ClusterState,
     ManagedNode,
     PendingOperation,
-    ProgressDeadline,
     RetryState,
     is_lost,
 )
 from cluster_reconciler.decider.steps import holds_nothing
 from cluster_reconciler.messages import (
+    CancelBootstrap,
     CreateLease,
+    DestroyLease,
     LogicalNodeSpec,
     NodeAttemptId,
     NodeRecord,
@@ -154,7 +155,7 @@ def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
         retry=replace(node.retry, next_effect_at=kept_wait),
         progress=None,
         deleting_since=now,
-        cancel_deadline=later(now, retry.cancel_timeout),
+        cancel_deadline=later(later(now, retry.cancel_timeout), stop_allowance(node)),
         under_repair=is_lost(node),
     )
 
@@ -192,10 +193,10 @@ def _record_pending(
         record = replace(record, stage=LEASE_REQUESTED)
     if node.intent is ACTIVE and type(command) is StartBootstrap:
         # The first start sets the deadline; trying again does not move it.
-        progress = progress or ProgressDeadline(
-            JOIN, deadline_after(now, retry.join_timeout, retry)
-        )
+        progress = progress or join_progress(node, now, retry)
     deadline = deadline_after(now, retry.operation_timeout, retry)
+    if type(command) is CancelBootstrap or type(command) is DestroyLease:
+        deadline = later(deadline, stop_allowance(node))
     pending = PendingOperation(effect.operation, kind_of(command), deadline, is_adopt_only(command))
     return replace(
         node,

@@ -6,6 +6,9 @@ from datetime import timedelta
 
 EXPECTED = 'a duration such as "500ms", "10s", "2m" or "1h", or a number of seconds'
 
+DRAIN_TIMEOUT = timedelta(minutes=2)
+"""The default limit of a drain.  This very object means that none was given, so it may grow."""
+
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h)\s*", re.ASCII)
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 

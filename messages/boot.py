@@ -6,6 +6,9 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 DEFAULT_STOP_TIME = timedelta(seconds=10)
+KILL_TIME = timedelta(seconds=4)
+"""What a provider may need after `stop_time`, to kill a node and to see that it is gone."""
+NO_TIME = timedelta(0)
 
 
 class ProviderMount(Struct, frozen=True, gc=False):
@@ -71,6 +74,16 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
             mine == others or (field in _IN_ANY_ORDER and _has_same_items(mine, others))
             for field, mine, others in both
         )
+
+
+def time_to_verify(boot: BootSpec) -> timedelta:
+    """What the spec grants all its verify commands together."""
+    return NO_TIME if boot.verify_time is None else boot.verify_time * len(boot.verify_commands)
+
+
+def time_to_get_ready(boot: BootSpec) -> timedelta:
+    """What the spec grants its command to become ready."""
+    return NO_TIME if boot.ready is None else boot.ready.timeout
 
 
 _IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})

@@ -8,7 +8,7 @@ from typing import Any
 
 from cluster_reconciler.actors.cli.bench.arguments import add_bench
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
-from cluster_reconciler.executors.durations import parse_text
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, parse_text
 
 FIRST_FILE = "cluster.toml"
 ONCE_TIMEOUT = timedelta(minutes=10)
@@ -109,9 +109,10 @@ def _add_up(parser: Parser) -> None:
     _add_file(parser, "file", default=FIRST_FILE)
     add("--once", action="store_true", help="start all nodes, show them, stop them, and end")
     add("--watch", action="store_true", help="follow the file: what is saved is applied")
-    start, stop = "time to start all nodes; with --once: 10m", "time to stop them; default: 2m"
+    start = "time to start all nodes; --once: 10m plus checks"
+    stop = "time to stop them; default: 2m, or by stop_time"
     add("--timeout", type=duration, metavar="TIME", help=start)
-    add("--drain-timeout", type=duration, metavar="TIME", default=timedelta(minutes=2), help=stop)
+    add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)
     add("--trace", type=Path, metavar="LOG", help="write every step to this file, for `trace`")
     add("--log", dest="log_file", metavar="FILE", help="write the log to this file, too")
     add = parser.add_mutually_exclusive_group().add_argument

@@ -12,6 +12,9 @@ from cluster_reconciler.executors.durations import format_duration
 
 COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")
 
+NAMED_MAX = 5
+"""How many nodes a line names.  The others are counted."""
+
 STYLES = {"running": "green", "failed": "red", "stopped": "dim"}
 """Colours of the states.  All other states are yellow."""
 
@@ -39,6 +42,22 @@ def summary(status: ClusterStatus) -> str:
     if status.counts.wanted or not parts:
         parts.insert(0, f"{status.counts.ready} of {status.counts.wanted} nodes are running")
     return ", ".join(parts)
+
+
+def drain_waits(status: ClusterStatus, left: timedelta) -> str:
+    """Return a line for each thing that nodes wait for, in a drain that has this time left."""
+    alike: dict[str, list[NodeStatus]] = {}
+    for node in status.nodes:
+        alike.setdefault(events.waits_for(node) or "its turn", []).append(node)
+    lines = []
+    for what, nodes in alike.items():
+        names = ", ".join(node.node for node in nodes[:NAMED_MAX])
+        more = f" and {len(nodes) - NAMED_MAX} more" if len(nodes) > NAMED_MAX else ""
+        longest = max(node.until - status.at if node.until else left for node in nodes)
+        # A turn depends on other nodes, so it has no limit of its own.
+        limit = "" if what.startswith("its turn") else f", at most {_seconds(min(longest, left))}"
+        lines.append(one_line(f"waiting for {names}{more}: {what}{limit}"))
+    return "\n".join(lines)
 
 
 def node_lines(

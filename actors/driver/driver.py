@@ -214,6 +214,7 @@ class Driver:
             restarts=self.restarts,
             requeue_at=self._wake,
             warnings=warnings + self.planning.warnings,
+            retry=self._retry,
         )
 
     def _answer(self, question: object) -> object:

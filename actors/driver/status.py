@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.own_waits import end_of_stop_time, wait_to_start
 from cluster_reconciler.actors.system.describe import one_line
 from cluster_reconciler.decider import (
     ClusterState,
@@ -33,7 +34,6 @@ from cluster_reconciler.executors.provider import DescribesNodes, Provider
 from cluster_reconciler.executors.wrong_values import kind_of
 from cluster_reconciler.messages import (
     AttemptIdentity,
-    BootstrapStage,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
@@ -42,6 +42,7 @@ from cluster_reconciler.messages import (
     NodeStage,
     OperationKind,
     ProviderKind,
+    RetryPolicy,
     RunId,
 )
 
@@ -155,6 +156,7 @@ def cluster_status(
     restarts: Mapping[LogicalNodeId, int] | None = None,
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
+    retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
 ) -> ClusterStatus:
     """A snapshot.
 
@@ -176,7 +178,7 @@ def cluster_status(
         elif node_id in held:
             wait = "its turn under its provider's limit", requeue_at
         else:
-            wait = _wait(node, spec, now, exhausted)
+            wait = _wait(node, spec, now, exhausted, retry)
         return _node_status(node_id, node, spec, wait, note, restarted.get(node_id, 0))
 
     ids = sorted(state.nodes.keys() | desired.nodes.keys(), key=_natural)
@@ -252,7 +254,13 @@ def _node_status(
     )
 
 
-def _wait(node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime, exhausted: bool) -> _Wait:
+def _wait(
+    node: ManagedNode,
+    spec: LogicalNodeSpec | None,
+    now: datetime,
+    exhausted: bool,
+    retry: RetryPolicy,
+) -> _Wait:
     if spec is not None and is_steady(node, spec):
         return None, None  # The table below says the same, but takes longer.
     record, row = node.record, row_of(node, spec, now)
@@ -263,6 +271,8 @@ def _wait(node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime, exhaus
             what = _OPERATIONS[node.pending.kind]
             if node.missing is not None and node.pending.kind is OperationKind.LOOKUP_ENDPOINT:
                 what = _LOOK_FOR_MISSING
+            if killed_at := end_of_stop_time(node, now, retry):
+                what, until = _OPERATIONS[OperationKind.CANCEL_BOOTSTRAP], killed_at
             return f"{what}, {node.pending.id}" + (" (adopt only)" * node.pending.adopt_only), until
         case "restart" if exhausted:
             return _NO_ATTEMPT_ID
@@ -271,9 +281,8 @@ def _wait(node: ManagedNode, spec: LogicalNodeSpec | None, now: datetime, exhaus
         case "cleanup backoff":
             return "the next try of its cleanup", until
         case "await join":
-            stage = record.bootstrap.last_stage if record.bootstrap is not None else None
-            checks = stage is BootstrapStage.BOOT_CHECKING
-            return "its boot checks" if checks else "the node to join the swarm", until
+            what, own_limit = wait_to_start(node, now, retry)
+            return what, own_limit or until
         case "backoff":
             if is_in_doubt(node):
                 return f"the next try of {_LOOK_FOR_MISSING}", until

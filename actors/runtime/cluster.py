@@ -28,6 +28,7 @@ from cluster_reconciler.actors.runtime.arguments import (
     refuse_wrong_parts,
 )
 from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT, Assembly, Settings
+from cluster_reconciler.actors.runtime.drain_time import default_limit, why_too_short
 from cluster_reconciler.actors.runtime.errors import (
     ClusterClosed,
     ClusterError,
@@ -41,18 +42,18 @@ from cluster_reconciler.actors.runtime.errors import (
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ListedLease, Provider
 from cluster_reconciler.messages import (
     ClusterShape,
     Drain,
     LogicalNodeId,
+    LogicalNodeSpec,
     ShapeError,
     UpdateDesired,
 )
 
-DRAIN_TIMEOUT = timedelta(minutes=2)
 SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
 ASK_TIMEOUT = timedelta(seconds=30)
@@ -92,6 +93,7 @@ class Cluster:
         self._news = assembly.host.news
         self._providers = tuple(providers)
         self._drain_timeout = drain_timeout
+        self._has_warned_of_drain = False
         self._seed = seed
         self._lock = threading.Lock()
         self._asked: set[Future[object]] = set()
@@ -124,7 +126,8 @@ class Cluster:
             providers: those that the groups of this shape and of later ones name.
             swarm: reports which nodes have joined and left; None: a listener on 127.0.0.1.
             trace: a file for all messages of the driver, which `replay` reads.
-            drain_timeout: how long `close` waits until all nodes are deleted.
+            drain_timeout: how long `close` waits until all nodes are deleted.  The default grows
+                with their `stop_time`.
             safety_tick: how often the state is compared with the shape when nothing happens.
             lease_check: how often providers are asked whether the leases still exist.
             reclaim_leftovers: end leases of an earlier process also when they are still in use.
@@ -171,6 +174,8 @@ class Cluster:
                 lock.close()
             raise
         logger.info("run {}: started; seed of its random waits: {}", shape.run_id, policy.seed)
+        if drain_timeout is not DRAIN_TIMEOUT:  # At the drain it is too late to change it.
+            cluster._warn_if_short(drain_timeout)
         return cluster
 
     def __enter__(self) -> Self:
@@ -240,13 +245,33 @@ class Cluster:
         own = possibly_left(self._assembly.state(), self._assembly.host.sent())
         return (*own, *map(left_unknown, self._assembly.unknown_leases()))
 
+    def drain_timeout(self) -> timedelta:
+        """How long a drain would wait now: the `drain_timeout` of `start` if one was given, or else
+        long enough for the `stop_time` of all nodes, and at least two minutes."""
+        if self._drain_timeout is not DRAIN_TIMEOUT:
+            return self._drain_timeout
+        return default_limit(self._specs(), self._driver.desired.shape.limits)
+
+    def _specs(self) -> list[LogicalNodeSpec]:
+        """A node stops by the spec that it was started with, which may be of an earlier shape."""
+        present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
+        return list({**self._driver.desired.nodes, **present}.values())
+
+    def _warn_if_short(self, limit: timedelta) -> None:
+        if self._has_warned_of_drain:
+            return  # A program may drain in short steps.
+        if why := why_too_short(limit, self._specs(), self._driver.desired.shape.limits):
+            self._has_warned_of_drain = True
+            logger.warning("{}", why)
+
     def drain(self, timeout: timedelta | float | None = None) -> None:
         """Delete all nodes, and refuse later shapes.  `timeout`: as for `wait_converged`, but None
-        is the `drain_timeout` of `start`.  Raises DrainIncomplete, which names every lease that
+        is what `drain_timeout()` says.  Raises DrainIncomplete, which names every lease that
         exists or may exist, DriverDied, or ValueError, and then nothing has changed."""
-        limit = self._drain_timeout
-        if timeout is not None:
-            limit = duration("timeout", timeout, least=None)
+        limit = (
+            self.drain_timeout() if timeout is None else duration("timeout", timeout, least=None)
+        )
+        self._warn_if_short(limit)
         generation = self._ask(Drain())
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         deadline = monotonic() + limit.total_seconds()

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.allowances import start_allowance
 from cluster_reconciler.decider.retry import (
     backoff,
     deadline_after,
@@ -16,7 +17,6 @@ from cluster_reconciler.decider.retry import (
 )
 from cluster_reconciler.decider.state import (
     FAILED,
-    JOIN,
     ManagedNode,
     ProgressDeadline,
     ProgressWait,
@@ -138,15 +138,12 @@ def _wait_over(node: ManagedNode, retry: RetryPolicy) -> str:
     span = retry.join_timeout.total_seconds()
     facts = node.record.bootstrap
     stage = f", its bootstrap is at {facts.last_stage}" if facts is not None else ""
+    more = start_allowance(node).total_seconds()
+    beyond = f" after the {more:g} s for its checks" if more else ""
     return (
         "the node has not joined the swarm and been handed over for join_timeout "
-        f"({span:g} s){stage}"
+        f"({span:g} s){beyond}{stage}"
     )
-
-
-def join_progress(now: datetime, retry: RetryPolicy) -> ProgressDeadline:
-    """A new deadline for the join."""
-    return ProgressDeadline(JOIN, deadline_after(now, retry.join_timeout, retry))
 
 
 def endpoint_progress(now: datetime, retry: RetryPolicy) -> ProgressDeadline:

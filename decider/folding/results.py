@@ -9,12 +9,12 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.allowances import join_progress
 from cluster_reconciler.decider.folding.failures import (
     count_failure,
     endpoint_progress,
     fail_attempt,
     fail_progress,
-    join_progress,
     look_later,
     probe_later,
     progress_is_due,
@@ -191,7 +191,7 @@ def _bootstrap_started(
     facts = BootstrapFacts(session_id, last_observed_at=now)
     stage, progress = node.record.stage, node.progress
     if is_live(node):
-        stage, progress = BOOTSTRAP_RUNNING, join_progress(now, retry)
+        stage, progress = BOOTSTRAP_RUNNING, join_progress(node, now, retry)
     record = replace(node.record, bootstrap=facts, stage=stage)
     node = replace(
         _unambiguous(node), record=record, active_bootstrap=session_id, progress=progress

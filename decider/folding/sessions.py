@@ -9,7 +9,8 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.folding.failures import fail_attempt, join_progress
+from cluster_reconciler.decider.allowances import join_progress
+from cluster_reconciler.decider.folding.failures import fail_attempt
 from cluster_reconciler.decider.state import (
     DORMANT,
     SWACTOR_JOINED,
@@ -145,11 +146,8 @@ def _join(
         return node  # Of several kept joins the first counts.
     if not is_live(node):
         return replace(node, record=replace(node.record, swactor=swactor))
-    return replace(
-        node,
-        record=replace(node.record, swactor=swactor, stage=SWACTOR_JOINED),
-        progress=join_progress(now, retry),
-    )
+    node = replace(node, record=replace(node.record, swactor=swactor, stage=SWACTOR_JOINED))
+    return replace(node, progress=join_progress(node, now, retry))
 
 
 def _close(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
@@ -175,7 +173,7 @@ def _fold_stage(
         return fail_attempt(node, reason, now, retry)
     if is_later_stage and is_live(node):
         # A later stage renews the deadline; output alone does not.
-        return replace(node, progress=join_progress(now, retry))
+        return replace(node, progress=join_progress(node, now, retry))
     return node
 
 

@@ -73,6 +73,9 @@ class Fake:
             if behaviour.get("chatters"):
                 yield ClusterEvent(at, EventKind.STAGE, "w-0", 1, "on and on")
 
+    def drain_timeout(self):
+        return timedelta(minutes=2)
+
     def drain(self, timeout=None):
         if behaviour.get("dies") or behaviour.get("dies_later"):
             raise DriverDied("a bug", LEFT)

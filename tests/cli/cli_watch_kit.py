@@ -86,6 +86,9 @@ class FakeCluster:
         self.ended.wait()
         yield from ()
 
+    def drain_timeout(self):
+        return timedelta(minutes=2)
+
     def drain(self, timeout=None):
         self.drained = True
 

@@ -26,7 +26,7 @@ needs_tmux = pytest.mark.skipif(shutil.which("tmux") is None, reason="there is n
 PROGRAM = (
     f"""
 import json, sys, threading, time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from msgspec.structs import replace
 sys.path.append({str(Path(__file__).parents[2])!r})
 """
@@ -79,6 +79,9 @@ class Fake:
                 told += 1
                 at = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
                 yield ClusterEvent(at, EventKind(kind), node, 1, text)
+
+    def drain_timeout(self):
+        return timedelta(minutes=2)
 
     def drain(self, timeout=None):
         while scene().get("holds"):

@@ -34,7 +34,7 @@ def run(tmp_path, capsys):
 
     def run(provider, *flags):
         def start(loaded, trace, drain_timeout):
-            return Cluster.start(loaded.shape, providers=[provider])
+            return Cluster.start(loaded.shape, drain_timeout=drain_timeout, providers=[provider])
 
         (tmp_path / "shape.yaml").write_text(SHAPE)
         words = ["up", str(tmp_path / "shape.yaml"), "--once", "--json", "-q", *flags]

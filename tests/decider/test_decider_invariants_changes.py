@@ -14,7 +14,7 @@ from cluster_reconciler.decider import (
     check_change,
     check_step,
 )
-from cluster_reconciler.decider.folding.failures import join_progress
+from cluster_reconciler.decider.allowances import join_progress
 from cluster_reconciler.decider.state import Missing
 from tests.decider import decider_words as w
 from tests.decider.decider_words import answered, at, but, deleting, dispatched, fold, new, ready
@@ -95,7 +95,10 @@ RECORDED = [
     (
         "recording changed more: progress",
         w.unsure_start(),
-        but(dispatched(w.unsure_start(), at(9)), progress=join_progress(at(9), w.POLICY)),
+        but(
+            dispatched(w.unsure_start(), at(9)),
+            progress=join_progress(w.unsure_start(), at(9), w.POLICY),
+        ),
     ),
     ("a start without a join deadline", w.reachable(), but(w.starting(), progress=None)),
     (

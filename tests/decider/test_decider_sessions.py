@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import observe, refusal
-from cluster_reconciler.decider.folding.failures import join_progress
+from cluster_reconciler.decider.allowances import join_progress
 from cluster_reconciler.messages import (
     BootstrapFacts,
     BootstrapFailed,
@@ -56,7 +56,7 @@ def refused(node, news):
 
 def test_a_join_is_stored_and_a_deleting_node_keeps_its_stage():
     facts = SwactorFacts("swactor-1", at(3))
-    progress = join_progress(at(3), w.POLICY)
+    progress = join_progress(w.unsure_start(), at(3), w.POLICY)
 
     for before, moved in (
         (bootstrapping(), {"stage": NodeStage.SWACTOR_JOINED, "progress": progress}),
@@ -184,7 +184,7 @@ def test_a_later_stage_renews_the_join_deadline_and_an_earlier_one_is_ignored(ea
     after = fold(before, seen(later), at(2))
 
     assert after.record.bootstrap.last_stage is later
-    assert after.progress == join_progress(at(2), w.POLICY)
+    assert after.progress == join_progress(w.unsure_start(), at(2), w.POLICY)
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 

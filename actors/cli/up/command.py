@@ -12,9 +12,12 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from threading import Event
+from time import monotonic
 from typing import Any
 
 from msgspec.structs import replace
@@ -35,6 +38,8 @@ from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 
 TRIES_MAX = 5
 """`--once` gives up when a node has failed this many times in the same way."""
@@ -51,6 +56,13 @@ def up(options: Options, output: Output, start: Callable[..., Cluster] = start_c
             return session.run()
         finally:
             restore_log()
+
+
+def once_timeout(shape: ClusterShape) -> timedelta:
+    """The default limit of `--once`: the slowest group gets the time of its checks on top."""
+    boots = (group.boot for group in shape.groups if group.count)
+    checks = (time_to_verify(boot) + time_to_get_ready(boot) for boot in boots)
+    return ONCE_TIMEOUT + max(checks, default=timedelta(0))
 
 
 class UpSession:
@@ -72,7 +84,7 @@ class UpSession:
         self._converging: Future[ClusterStatus] | None = None
         """The wait for the present shape."""
         self._gives_up = options.once and options.timeout is None
-        self._limit = ONCE_TIMEOUT if self._gives_up else options.timeout
+        self._limit = options.timeout
         self._failures: Counter[tuple[str, str]] = Counter()
         """How often each node has failed for each cause."""
         self._signal: signal.Signals | None = None
@@ -119,6 +131,8 @@ class UpSession:
             self._report = replace(self._report, faults=loading.faults, error=error)
             sys.exit(exit_codes.INVALID)
         shape = loaded.shape
+        if self._gives_up:
+            self._limit = once_timeout(shape)
         self._report = replace(self._report, run_id=shape.run_id, generation=shape.generation)
         run = printable(loaded.name) or shape.run_id
         nodes = words.counted(sum(group.count for group in shape.groups), "node")
@@ -136,18 +150,22 @@ class UpSession:
 
     def _drain(self, cluster: Cluster, code: int) -> int:
         """Return the exit code."""
-        limit = self._options.drain_timeout
+        limit = cluster.drain_timeout()
         self._following.ended.set()
         self._screen.say(f"stopping all nodes, for at most {format_duration(limit)}")
         if self._report.counts is None:
             with suppress(Exception):  # The drain meets the same error, and reports it.
                 self._observe(self._threads.submit(cluster.status).result(4.0))
+        drained = Event()
+        with suppress(RuntimeError):  # No thread can be started: the drain matters more.
+            self._threads.submit(self._tell_waits, cluster, drained, limit)
         try:
             with suppress(errors.DrainIncomplete):  # The last may end during the close.
                 cluster.drain(limit)
         except Exception as error:  # noqa: BLE001  # what may be left must still be reported
             code = exit_codes.LEFT_OR_DIED
             self._failed(self._line_of(error))
+        drained.set()
         cluster.close(drain=False)
         if self._events is not None:
             wait([self._events])
@@ -155,6 +173,16 @@ class UpSession:
             code = exit_codes.LEFT_OR_DIED
             self._failed(errors.why_left(left))
         return code
+
+    def _tell_waits(self, cluster: Cluster, drained: Event, limit: timedelta) -> None:
+        """Say which nodes a slow drain waits for, ever more rarely."""
+        began, pause = monotonic(), 2.0
+        while not drained.wait(pause):
+            status = cluster.status(details=False)
+            if status.nodes and not drained.is_set():
+                left = limit - timedelta(seconds=monotonic() - began)
+                self._screen.say(words.drain_waits(status, left))
+            pause = min(pause * 4, 60.0)
 
     def _left(self) -> tuple[errors.LeftLease, ...] | None:
         """What is or may be left.  None: not known, because there is no cluster yet."""

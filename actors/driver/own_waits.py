@@ -1,0 +1,62 @@
+"""For the status: the waits that a node's own settings limit, and when they end.
+
+The state holds only the decider's deadlines, which are later.  When a wait began is counted back
+from them.
+"""
+
+from datetime import datetime, timedelta
+
+from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.allowances import start_allowance, stop_allowance
+from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.messages import BootstrapStage, OperationKind, ReadyCheck, RetryPolicy
+from cluster_reconciler.messages.boot import time_to_verify
+
+_STOPS = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.DESTROY_LEASE})
+
+
+def wait_to_start(
+    node: ManagedNode, now: datetime, retry: RetryPolicy
+) -> tuple[str, datetime | None]:
+    """What a node that has not joined waits for.  No time: only the decider's deadline is left."""
+    boot, facts = node.record.desired.boot, node.record.bootstrap
+    stage = facts.last_stage if facts is not None else None
+    if stage is BootstrapStage.BOOT_CHECKING:
+        what, limit = "its boot checks", time_to_verify(boot)
+    elif stage is BootstrapStage.SWACTOR_STARTING and boot.ready is not None:
+        what, limit = _sign_of(boot.ready), boot.ready.timeout
+    else:
+        return "the node to join the swarm", None
+    if not limit or node.progress is None:
+        return what, None
+    return what, _end(node.progress.deadline, retry.join_timeout, start_allowance(node), limit, now)
+
+
+def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
+    """When the node's command is killed.  None: none is being stopped, or its time is over."""
+    boot, facts, pending = node.record.desired.boot, node.record.bootstrap, node.pending
+    if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
+        return None
+    if facts is None or facts.last_stage is BootstrapStage.CANCELLED:
+        return None
+    more = stop_allowance(node)
+    return _end(pending.deadline, retry.operation_timeout, more, boot.stop_time, now)
+
+
+def _end(
+    deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
+) -> datetime | None:
+    """The end of `limit`, in a wait whose deadline is `timeout + more` after its beginning."""
+    try:
+        end = min(deadline - timeout - more, now) + limit
+    except OverflowError:  # The policy waits for ever.
+        return None
+    return end if now < end <= deadline else None
+
+
+def _sign_of(ready: ReadyCheck) -> str:
+    if ready.port is not None:
+        return f"port {ready.port} to accept connections"
+    if ready.command:
+        return "its ready command to succeed"
+    return f"the output {without_secrets(ready.output)!r}"

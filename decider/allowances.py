@@ -1,0 +1,43 @@
+"""The time that a node's own settings add to the deadlines of the retry policy.
+
+The provider enforces these settings, and gives the better reason.  So a deadline must not come
+before them.  Defaults add nothing: older traces hold the deadlines.
+"""
+
+from datetime import datetime, timedelta
+
+from cluster_reconciler.decider.retry import deadline_after, later
+from cluster_reconciler.decider.state import JOIN, ManagedNode, ProgressDeadline
+from cluster_reconciler.messages import BootstrapStage, RetryPolicy
+from cluster_reconciler.messages.boot import (
+    DEFAULT_STOP_TIME,
+    KILL_TIME,
+    NO_TIME,
+    time_to_get_ready,
+    time_to_verify,
+)
+
+_VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_FOR_SWACTOR_JOIN})
+
+
+def start_allowance(node: ManagedNode) -> timedelta:
+    """The time for all steps that are not known to be done: a provider need not report stages."""
+    record = node.record
+    boot = record.desired.boot
+    if (boot.ready is None and boot.verify_time is None) or record.swactor is not None:
+        return NO_TIME
+    if record.bootstrap is not None and record.bootstrap.furthest_stage in _VERIFIED:
+        return time_to_get_ready(boot)
+    return time_to_verify(boot) + time_to_get_ready(boot)
+
+
+def stop_allowance(node: ManagedNode) -> timedelta:
+    """How much longer a cancel or a destroy may take."""
+    stop_time = node.record.desired.boot.stop_time
+    return NO_TIME if stop_time == DEFAULT_STOP_TIME else stop_time + KILL_TIME
+
+
+def join_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
+    """A new deadline for the join."""
+    deadline, more = deadline_after(now, retry.join_timeout, retry), start_allowance(node)
+    return ProgressDeadline(JOIN, later(deadline, more) if more else deadline)

@@ -1,0 +1,109 @@
+"""No deadline cuts a node's own times short, and the status shows the limit that counts."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import BootSpec, ReadyCheck, RetryPolicy
+from cluster_reconciler.actors.testing import words
+from cluster_reconciler.actors.testing.words import SESSION, at, node, seen
+from cluster_reconciler.messages import BootstrapCancelled, BootstrapObserved, BootstrapStage, Drain
+
+HOUR = timedelta(hours=1)
+VERIFY = {"verify_commands": ("fetch", "unpack"), "verify_time": HOUR}
+READY = {"ready": ReadyCheck(port=8000, timeout=HOUR)}
+CHECKING = BootstrapObserved(SESSION, BootstrapStage.BOOT_CHECKING)
+STARTING = BootstrapObserved(SESSION, BootstrapStage.SWACTOR_STARTING)
+
+
+def cluster_of(step=words.bootstrapping, retry=words.NO_JITTER, **boot):
+    group = replace(words.group(), boot=BootSpec(start_swactor_command="serve", **boot))
+    cluster = words.cluster(words.shape(group), retry=retry)
+    step(cluster)
+    return cluster
+
+
+def wait_of(cluster):
+    [status] = cluster.status().nodes
+    return status.waits_for.partition(", op(")[0], status.until
+
+
+@pytest.mark.parametrize(
+    ("boot", "report", "hours"),
+    [
+        ({"verify_commands": ("fetch",)}, CHECKING, 0),
+        (VERIFY, CHECKING, 2),
+        (VERIFY, STARTING, 0),
+        (VERIFY | READY, CHECKING, 3),
+        (VERIFY | READY, STARTING, 1),
+        (VERIFY | READY, words.JOINED, 0),
+    ],
+)
+def test_the_join_deadline_allows_for_the_steps_that_are_left(boot, report, hours):
+    cluster = cluster_of(**boot)
+
+    seen(cluster, report)
+
+    assert node(cluster).progress.deadline == at(600) + hours * HOUR
+
+
+def test_a_silent_node_fails_after_all_its_time_and_the_reason_names_it():
+    cluster = cluster_of(**READY)
+
+    assert cluster.advance(4199) == []
+    cluster.advance(1)
+
+    assert "(600 s) after the 3600 s for its checks" in node(cluster).record.failed_reason
+
+
+@pytest.mark.parametrize(
+    ("boot", "report", "what", "until"),
+    [
+        (VERIFY | READY, CHECKING, "its boot checks", 7200),
+        (VERIFY | READY, STARTING, "port 8000 to accept connections", 3600),
+        ({"ready": ReadyCheck(command="true")}, STARTING, "its ready command to succeed", 300),
+        ({"ready": ReadyCheck(output="listening")}, STARTING, "the output 'listening'", 300),
+        ({}, STARTING, "the node to join the swarm", 600),
+    ],
+)
+def test_the_status_says_what_a_start_waits_for_and_how_long(boot, report, what, until):
+    cluster = cluster_of(**boot)
+    cluster.advance(7)
+
+    seen(cluster, report)
+    cluster.advance(20)
+
+    assert wait_of(cluster) == (what, at(7 + until))
+
+
+def test_a_policy_that_waits_for_ever_does_not_overflow():
+    cluster = cluster_of(retry=RetryPolicy(join_timeout=timedelta.max), **READY)
+
+    seen(cluster, STARTING)
+
+    assert wait_of(cluster)[0] == "port 8000 to accept connections"
+
+
+@pytest.mark.parametrize("step", [words.bootstrapping, words.ready], ids=["cancel", "destroy"])
+@pytest.mark.parametrize(("stop_s", "more"), [(10, 0), (20, 24), (3600, 3604)])
+def test_a_stop_gets_its_time_and_the_status_shows_it(step, stop_s, more):
+    cluster = cluster_of(step, stop_time=timedelta(seconds=stop_s))
+
+    cluster.tell(Drain())
+    cluster.drive()
+
+    assert node(cluster).cancel_deadline == at(60 + more)
+    assert wait_of(cluster) == ("the end of its command", at(stop_s))
+    cluster.advance(stop_s)
+    assert wait_of(cluster)[1] == node(cluster).pending.deadline == at(120 + more)
+
+
+def test_a_command_that_was_cancelled_is_not_waited_for_again():
+    cluster = cluster_of()
+    cluster.tell(Drain())
+    [cancel] = cluster.drive()
+
+    words.answer(cluster, cancel, BootstrapCancelled())
+
+    assert wait_of(cluster) == ("the end of its machine", at(120))
