@@ -1,6 +1,5 @@
 """Starts the cluster of a loaded shape file, with its providers and its swarm listener."""
 
-import resource
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from pathlib import Path
@@ -10,20 +9,17 @@ from cluster_reconciler.actors.cli.files.shape_file import LoadedShape
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
+from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.provider import default_state_dir
 
 
 def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timedelta) -> Cluster:
     """Start what the file describes.  Raises what `Cluster.start` does, and SwarmListenError."""
-    # A local node needs three open files, and the usual limit is 1 024.  Negative: no limit.
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < 65_536:
-        wanted = 65_536 if hard < 0 else min(65_536, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    OPEN_FILES.raise_limit()
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [
-            opened.enter_context(closing(_provider(name, given)))
+            opened.enter_context(closing(_provider(name, given, loaded.name)))
             for name, given in loaded.providers.items()
         ]
         cluster = Cluster.start(
@@ -42,11 +38,11 @@ def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timede
     return cluster
 
 
-def _provider(name: str, given: ProviderEntry) -> ProcessProvider:
+def _provider(name: str, given: ProviderEntry, run_name: str) -> ProcessProvider:
     """Create a provider.  `process` is the only kind that a file may use."""
     folder = Path(given.state_dir) if given.state_dir else None
     if folder is None and name != "process":
         # Two providers in one directory would both manage all machines in it.
         folder = default_state_dir() / "providers" / name
     containment = Containment(given.containment) if given.containment else None
-    return ProcessProvider(folder, kind=name, containment=containment)
+    return ProcessProvider(folder, kind=name, containment=containment, run_name=run_name)
