@@ -35,8 +35,9 @@ def main() -> NoReturn:
         _refuse(f"the node of {spec['folder']} runs already")
     except OSError as error:
         _refuse(f"the node's folder cannot be written: {error}")
-    with suppress(PermissionError):  # It has a session of its own already.
-        os.setsid()
+    if spec["orphan_after"] > 0:  # The end of a login must not reach it.
+        with suppress(PermissionError):  # It has a session of its own already.
+            os.setsid()
     if spec["open_files"] is not None:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))

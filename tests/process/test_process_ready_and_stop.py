@@ -1,5 +1,7 @@
 """When a node counts as ready, and how it is stopped."""
 
+import os
+import signal
 import socket
 import sys
 from datetime import timedelta
@@ -131,3 +133,12 @@ def test_a_failure_is_reported_at_once_while_the_rest_has_its_time_to_stop(groun
     wait_until(lambda: len(node.processes()) >= 3, "keeper and child live on")
     ground.provider.close()
     assert node.processes() == []
+
+
+@pytest.mark.parametrize("paused", ["keeper", "command"])
+def test_a_paused_node_goes_on_to_save(ground, paused):
+    node = ground.start(f"exec {WORKER}", stop_time=LONG)
+    node.wait_said("up")
+    os.kill(node.pids()[paused], signal.SIGSTOP)
+    assert ground.destroy(node)
+    assert node.said == ["up", "saved"]
