@@ -70,9 +70,10 @@ class WrongReport(MemoryProvider):
 
 def test_a_node_that_is_given_the_machine_of_another_fails_and_leaves_it_alone():
     provider = OneHost()
-    with start(provider, count=2) as cluster:
+    with started(provider) as cluster:
+        cluster.update_desired(nodes(2, generation=2))
         wait_until(lambda: SHARED in str(cluster.status()), "the reason")
-        cluster.update_desired(nodes(1, generation=2))
+        cluster.update_desired(nodes(1, generation=3))
         [kept] = cluster.wait_converged(timeout=10).nodes
         assert (kept.node, kept.attempt, kept.ready) == ("g-0", 1, True)
         assert identity("g-0", 1) in provider.world.live
