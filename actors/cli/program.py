@@ -12,6 +12,9 @@ if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
 
 def run() -> int:
     """Run `main` and return its exit code, or end by SIGINT."""
+    from cluster_reconciler.actors.cli.process_one import leave_process_one  # noqa: PLC0415
+
+    leave_process_one()  # Before the slow imports: until then, process 1 hears no signal.
     from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 
