@@ -3,9 +3,13 @@
 Tracebacks do not show the values of variables, because these could be secrets.
 """
 
+import os
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TextIO
 
 from loguru import logger
 
@@ -54,10 +58,14 @@ def restore_log() -> None:
 
 
 def _log_file(path: str, say: Callable[[str], None]) -> Writer:
-    """Return a sink that appends to the file.  The first failed write is the last one."""
-    file = open(path, "a", encoding="utf-8")  # noqa: SIM115  # closed below
+    """Return a sink that appends to the file of this name, also after logrotate has renamed it.
+    The first failed write is the last one."""
+    file: TextIO = open(path, "a", encoding="utf-8")  # noqa: SIM115  # closed below
 
     def append(text: str, is_last: bool) -> None:
+        nonlocal file
+        if text:
+            file = _reopened(path, file)
         write_all(file, text)
         if is_last:
             file.close()
@@ -67,3 +75,17 @@ def _log_file(path: str, say: Callable[[str], None]) -> Writer:
         say(f"--log: {path!r} cannot be written: {error.strerror}")
 
     return Writer(append, lost)
+
+
+def _reopened(path: str, file: TextIO) -> TextIO:
+    """Return the file that has this name now.  While there can be none, the old one serves."""
+    with suppress(OSError):
+        if os.path.samestat(os.fstat(file.fileno()), Path(path).stat()):
+            return file
+    try:
+        mode = os.fstat(file.fileno()).st_mode & 0o777  # A private log stays private.
+        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, mode)
+    except OSError:
+        return file
+    file.close()
+    return open(descriptor, "a", encoding="utf-8")

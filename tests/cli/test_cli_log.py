@@ -11,6 +11,7 @@ from loguru import logger
 from cluster_reconciler.actors.cli.log import configure_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.system.log import traceback_text
+from tests.cli.process_kit import until
 
 
 @pytest.fixture(autouse=True)
@@ -83,3 +84,37 @@ def test_a_traceback_is_one_line_on_stderr_and_whole_in_the_file(tmp_path, capsy
     else:
         assert len(told) > 20
     assert log.read_text().count("Traceback (most recent call last):") == 5
+
+
+@pytest.mark.parametrize("way", ["renamed", "renamed and created", "removed", "truncated"])
+def test_a_rotated_log_goes_on_under_its_name(tmp_path, way):
+    log = tmp_path / "log"
+    log.touch(0o600)
+    configure(log)
+    logger.info("before")
+    until(lambda: "before" in log.read_text())
+
+    if way == "truncated":
+        log.write_text("")
+    elif way == "removed":
+        log.unlink()
+    else:
+        log.rename(tmp_path / "log.1")
+    if way.endswith("created"):
+        log.touch(0o600)
+    logger.info("after")
+    restore_log()
+
+    assert [line.split()[-1] for line in log.read_text().splitlines()] == ["after"]
+    assert log.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_log_whose_folder_is_renamed_goes_on_in_the_old_file(tmp_path):
+    (tmp_path / "logs").mkdir()
+    configure(tmp_path / "logs/log")
+
+    (tmp_path / "logs").rename(tmp_path / "old")
+    logger.info("after")
+    restore_log()
+
+    assert "after" in (tmp_path / "old/log").read_text()
