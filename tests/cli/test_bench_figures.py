@@ -21,6 +21,7 @@ from cluster_reconciler.actors.cli.bench.repairs import RepairCost
 from cluster_reconciler.actors.cli.bench.run import Wanted, measure
 from cluster_reconciler.actors.cli.bench.tracing import TraceCost
 
+USUAL = Wanted().measures
 COSTS = {
     "pass_cost": PassCost(3000.0, 1500.0, 5.0),
     "event_cost": EventCost(median=7.0, slowest_percent=9.0, repair=40.0),
@@ -62,7 +63,7 @@ def fixed_costs(monkeypatch):
         monkeypatch.setattr(run, name, lambda *_given, _cost=cost, **_options: _cost)
 
 
-def measured(*nodes, measures=frozenset(Measure), **options):
+def measured(*nodes, measures=USUAL, **options):
     """All that is found, and the lines of progress."""
     said = []
     return list(
@@ -74,7 +75,7 @@ def test_every_figure_is_made_of_its_own_cost():
     found, _ = measured(20)
     assert {value.figure: value.value for value in found} == pytest.approx(FOUND)
     # `plan_growth` compares with a thousand nodes.
-    assert {figure.name for figure in FIGURES} == {*FOUND, "plan_growth"}
+    assert {figure.name for figure in FIGURES if figure.measure in USUAL} == {*FOUND, "plan_growth"}
 
 
 def test_only_what_is_asked_for_is_measured_and_tracing_once():
@@ -105,6 +106,7 @@ def test_one_event_is_profiled_with_the_most_nodes():
 
 def test_the_aims():
     assert {figure.name: figure.aim.bound for figure in FIGURES if figure.aim is not None} == {
+        "flood_memory": 20,
         "full_pass": 0.25, "full_pass_to_walk": 2.5,
         "plan": 10, "full_pass_to_plan": 300, "plan_growth": 4,
         "converge_single": 1, "message_batches": 12, "message_single": 12, "actors_to_loop": 2.2,

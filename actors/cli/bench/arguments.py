@@ -5,6 +5,8 @@ import argparse
 NODES = (1_000, 10_000, 100_000)
 NODES_MAX = 1_000_000
 MEASURES = ("pass", "plan", "event", "converge", "actors", "repairs", "memory", "trace")
+NAMED_ONLY = ("local",)
+"""They start real processes."""
 
 
 class BenchOptions(argparse.Namespace):
@@ -33,8 +35,9 @@ def add_bench(parser: argparse.ArgumentParser) -> None:
         help="for clusters of so many nodes; default: 1000 10000 100000",
     )  # fmt: skip
     add(
-        "--only", choices=MEASURES, metavar="MEASURE", nargs="+", default=list(MEASURES),
-        help=f"only these measures: {', '.join(MEASURES)}",
+        "--only", choices=MEASURES + NAMED_ONLY, metavar="MEASURE", nargs="+",
+        default=list(MEASURES),
+        help=f"only these measures: {', '.join(MEASURES)}; or local, which starts 100 real nodes",
     )  # fmt: skip
     add("--quick", action="store_true", help="fewer repeats: seconds, and rough figures")
     add(

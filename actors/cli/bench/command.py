@@ -19,15 +19,17 @@ from cluster_reconciler.actors.cli.bench.profile import ProfileLine
 from cluster_reconciler.actors.cli.bench.report import BenchReport
 from cluster_reconciler.actors.cli.bench.run import Progress, Wanted, measure
 from cluster_reconciler.actors.cli.bench.tables import show_report
-from cluster_reconciler.actors.cli.exit_codes import after_signal
+from cluster_reconciler.actors.cli.exit_codes import INVALID, after_signal
 from cluster_reconciler.actors.cli.log import restore_log
 from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.runtime.errors import ClusterError
+from cluster_reconciler.executors.provider import ProviderError
 
 Found: TypeAlias = Value | ProfileLine | Compared | Missing
 
 
 def bench(options: BenchOptions, output: Output) -> int:
-    """Measure and print the report; return 0, or the exit code for Ctrl-C."""
+    """Measure and print the report; return 0, 2 if real nodes fail, or the exit code for Ctrl-C."""
     logger.remove()  # Writing a log would add to the measured times.
     machine, found, interrupted = this_machine(), list[Found](), False
     try:
@@ -35,6 +37,11 @@ def bench(options: BenchOptions, output: Output) -> int:
             found.append(one)
     except KeyboardInterrupt:
         interrupted = True
+    except (ProviderError, ClusterError, ChildProcessError, TimeoutError) as error:
+        if Measure.LOCAL not in options.only:
+            raise
+        output.say(f"local cannot be measured: {error}; leave it out of --only")
+        return INVALID
     finally:
         if not interrupted:  # After Ctrl-C, threads may still run and log errors.
             restore_log()

@@ -20,6 +20,7 @@ class Measure(StrEnum):
     REPAIRS = auto()
     MEMORY = auto()
     TRACE = auto()
+    LOCAL = auto()
 
 
 class Aim(Struct, frozen=True):
@@ -120,6 +121,16 @@ FIGURES = (
     Figure("trace_bytes", Measure.TRACE, "a message in the trace", "B"),
     Figure("replayed", Measure.TRACE, "messages replayed in a second", "/s"),
     Figure("read", Measure.TRACE, "messages read by `trace` in a second", "/s"),
+    Figure("local_ready", Measure.LOCAL, "real nodes from nothing to ready", "s"),
+    Figure("local_cpu", Measure.LOCAL, "their start, CPU of the reconciler", "s"),
+    Figure("local_cpu_nodes", Measure.LOCAL, "their start, CPU of the nodes", "s"),
+    Figure("local_memory", Measure.LOCAL, "a real node, PSS of all its processes", "MB"),
+    Figure("flood_seconds", Measure.LOCAL, "a node prints 20 MB", "s"),
+    Figure("flood_messages", Measure.LOCAL, "that flood, messages of the driver", ""),
+    Figure("flood_cpu_driver", Measure.LOCAL, "that flood, CPU of the driver's thread", "s"),
+    Figure("flood_cpu", Measure.LOCAL, "that flood, CPU of the reconciler", "s"),
+    Figure("flood_cpu_keeper", Measure.LOCAL, "that flood, CPU of the keeper", "s"),
+    Figure("flood_memory", Measure.LOCAL, "that flood, peak RSS of the keeper", "MB", Aim(20)),
 )  # fmt: skip
 
 

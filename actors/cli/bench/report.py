@@ -19,7 +19,7 @@ class BenchReport(Struct, frozen=True, tag_field="type", tag="bench"):
     quick: bool
     """True if measured with few repeats (`--quick`)."""
     values: tuple[Value, ...]
-    """Sorted by number of nodes, smallest first; the figures of tracing come last."""
+    """Sorted by number of nodes, smallest first; the figures of tracing and `local` come last."""
     peers: tuple[Compared, ...] = ()
     """Empty without `--peers`."""
     missing_peers: tuple[Missing, ...] = ()

@@ -5,6 +5,7 @@ from functools import cached_property
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.cli.bench import local
 from cluster_reconciler.actors.cli.bench.converging import converge_with_actors
 from cluster_reconciler.actors.cli.bench.events import event_cost
 from cluster_reconciler.actors.cli.bench.figures import Measure, Value, value_of
@@ -33,7 +34,7 @@ class Wanted(Struct, frozen=True):
     """The requested measurements."""
 
     nodes: tuple[int, ...] = NODES
-    measures: frozenset[Measure] = frozenset(Measure)
+    measures: frozenset[Measure] = frozenset(Measure) - {Measure.LOCAL}
     quick: bool = False
     """Use fewer repeats, for rough figures."""
     profile: bool = False
@@ -43,7 +44,7 @@ class Wanted(Struct, frozen=True):
 def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]:
     """Yield each result as soon as it is measured.
 
-    Figures come first, smallest cluster first, then the profile, and the figures of tracing last.
+    Figures come first, smallest cluster first, then the profile, tracing, and real nodes last.
     """
     sizes = sorted(set(wanted.nodes))
     plan_with_few: float | None = None
@@ -62,6 +63,16 @@ def measure(wanted: Wanted, progress: Progress) -> Iterator[Value | ProfileLine]
         progress(f"{nodes} nodes: a message with and without a trace")
         for name, found in _traced(nodes, wanted.quick):
             yield value_of(name, nodes, found)
+    if Measure.LOCAL in wanted.measures:
+        yield from _local(local.NODES // 10 if wanted.quick else local.NODES, progress)
+
+
+def _local(nodes: int, progress: Progress) -> Iterator[Value]:
+    """`--nodes` does not count here: its usual numbers would bring the machine down."""
+    progress(f"{nodes} nodes: real ones, from nothing to ready")
+    yield from (value_of(name, nodes, found) for name, found in local.start_cost(nodes).items())
+    progress("1 node: prints as fast as it can")
+    yield from (value_of(name, 1, found) for name, found in local.flood_cost().items())
 
 
 def _traced(nodes: int, quick: bool) -> Figures:

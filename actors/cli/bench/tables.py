@@ -11,7 +11,7 @@ from cluster_reconciler.actors.cli.bench.machine import Machine
 from cluster_reconciler.actors.cli.bench.profile import ProfileLine
 from cluster_reconciler.actors.cli.bench.report import BenchReport
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.words import aligned, one_line
+from cluster_reconciler.actors.cli.words import aligned, counted, one_line
 
 DIGITS = 3
 """Number of significant digits to show.  More digits would differ from run to run."""
@@ -36,7 +36,11 @@ def show_report(report: BenchReport, json: bool, output: Output) -> None:
     shown = [figure for figure in FIGURES if any((figure.name, n) in found for n in sizes)]
     rows = [_row(figure, [found.get((figure.name, nodes)) for nodes in sizes]) for figure in shown]
     if rows:
-        output.data(aligned(("FIGURE", "UNIT", *(f"{n} NODES" for n in sizes), "AIM", "MET"), rows))
+        output.data(
+            aligned(
+                ("FIGURE", "UNIT", *(counted(n, "node").upper() for n in sizes), "AIM", "MET"), rows
+            )
+        )
     if report.peers:
         output.data(aligned(PEER_COLUMNS, [_peer_row(peer) for peer in report.peers]))
     for missing in report.missing_peers:
