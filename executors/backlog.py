@@ -37,7 +37,8 @@ class Backlog(Generic[Item]):
     def reset(self) -> None:
         """Forget everything, also the thread: for a process that was forked and hasn't got it."""
         self._items: list[Item] = []
-        self._size = 0
+        self._sizes = [0, 0]
+        """Of the usual items, and of the bulk."""
         self._dropped = 0
         self._is_settling = False
         self._thread: Thread | None = None
@@ -46,16 +47,17 @@ class Backlog(Generic[Item]):
         self._change = Condition()
         """Guards all of them.  Its thread may enter it again, as a signal's handler does."""
 
-    def put(self, item: Item, size: int = 1) -> bool:
+    def put(self, item: Item, size: int = 1, *, is_bulk: bool = False) -> bool:
         """Have the item handled soon.  False: there is no room, and it is dropped and counted.
-        There is always room for a size of 0."""
+        There is always room for a size of 0.  Bulk has as much room again, and takes no other."""
         with self._change:
-            if size and self._size and self._size + size > self._room:
+            taken = self._sizes[is_bulk]
+            if size and taken and taken + size > self._room:
                 self._dropped += 1
                 return False
             self._note_dropped()
             self._items.append(item)
-            self._size += size
+            self._sizes[is_bulk] += size
             if self._thread is None:
                 self.start()
             elif self._is_idle:
@@ -99,7 +101,7 @@ class Backlog(Generic[Item]):
                     self._change.wait(self._tick_s or IDLE_S)
                     self._is_idle = False
                 self._note_dropped()
-                items, self._items, self._size = self._items, [], 0
+                items, self._items, self._sizes = self._items, [], [0, 0]
                 if not items and (self._is_settling or self._tick_s is None):
                     self._is_settling, self._thread = False, None
                     return

@@ -31,6 +31,7 @@ class Options(argparse.Namespace):
     drain_timeout: timedelta
     trace: Path | None
     log_file: str | None
+    logs: bool
     quiet: bool
     verbose: int
 
@@ -115,6 +116,7 @@ def _add_up(parser: Parser) -> None:
     add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)
     add("--trace", type=Path, metavar="LOG", help="write every step to this file, for `trace`")
     add("--log", dest="log_file", metavar="FILE", help="write the log to this file, too")
+    add("--logs", action="store_true", help="show the nodes' output, each line behind its name")
     add = parser.add_mutually_exclusive_group().add_argument
     add("-q", "--quiet", action="store_true", help="only faults and failures")
     more = "also the nodes' output and the log; -vv, -vvv: more"

@@ -27,12 +27,17 @@ class Output:
     @property
     def stdout_is_terminal(self) -> bool:
         """Whether stdout is a terminal that can show more than plain lines."""
-        return sys.stdout.isatty() and os.environ.get("TERM", "") not in {"", "dumb", "unknown"}
+        return _is_terminal(sys.stdout)
 
     @property
     def colours_data(self) -> bool:
         """Whether text on stdout may be coloured."""
         return self.colour and self.stdout_is_terminal
+
+    @property
+    def colours_messages(self) -> bool:
+        """Whether text on stderr may be coloured."""
+        return self.colour and _is_terminal(sys.stderr)
 
     def data(self, text: str, end: str = "\n") -> None:
         """Print one or more lines on stdout."""
@@ -44,19 +49,26 @@ class Output:
                 if not isinstance(error, BrokenPipeError):  # `| head` is no error.
                     self.say(f"stdout takes no more data: {error.strerror}")
 
-    def say(self, text: str, end: str = "\n") -> None:
+    def say(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
         """Print a message on stderr.  If that fails, the message is lost without an error."""
         with suppress(OSError, ValueError):
-            write_all(sys.stderr, fitted(text, sys.stderr) + end)
+            write_all(sys.stderr, (fitted(text, sys.stderr) if fit else text) + end)
 
     def look_for_reader(self) -> None:
         """Check whether the other end of a pipe, socket or terminal is closed, for times when
         nothing is written."""
+        if not hasattr(select, "poll"):  # Some builds for macOS.  The next write finds it out.
+            return
         watch = select.poll()
         with suppress(OSError, ValueError):  # The stream has no descriptor.
             watch.register(sys.stdout.fileno(), 0)  # POLLERR and POLLHUP are always reported.
-            if watch.poll(0):
+            # macOS answers POLLNVAL for a terminal that is in order.
+            if any(found & (select.POLLERR | select.POLLHUP) for _, found in watch.poll(0)):
                 self.failure = BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+
+
+def _is_terminal(stream: TextIO) -> bool:
+    return stream.isatty() and os.environ.get("TERM", "") not in {"", "dumb", "unknown"}
 
 
 def fitted(text: str, stream: TextIO) -> str:

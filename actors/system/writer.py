@@ -35,10 +35,11 @@ class Writer:
         )
         self._lines.start()
 
-    def write(self, line: str) -> None:
-        """Write the line soon.  It is dropped, and counted, if too many wait already."""
+    def write(self, line: str, *, is_bulk: bool = False) -> None:
+        """Write the line soon.  It is dropped, and counted, if too many wait already.  Bulk, such
+        as the nodes' output, takes no room from other lines."""
         if not self._has_ended:
-            self._lines.put(line.removesuffix("\n"))
+            self._lines.put(line.removesuffix("\n"), is_bulk=is_bulk)
 
     def end(self, seconds: float = 1.0, *last: str) -> bool:
         """Write these lines, and nothing after them.  Returns whether everything is written within

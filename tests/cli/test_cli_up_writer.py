@@ -32,7 +32,7 @@ class Recorded(Output):
         assert self.flows.wait(SECONDS_MAX)
         self.out += text + end
 
-    def say(self, text, end="\n"):
+    def say(self, text, end="\n", fit=True):
         self.errors += text.splitlines()
 
 
@@ -85,3 +85,17 @@ def test_the_report_is_the_last_line_and_nothing_follows_it(stalled, flags, last
     screen.warn("late")
     assert output.out.splitlines()[1:] == last
     assert output.errors == ["drained: nothing is left"]
+
+
+@pytest.mark.parametrize("flags", [["--logs"], ["--logs", "--json"], ["-v"]])
+def test_a_flood_of_output_leaves_room_for_a_failure(stalled, monkeypatch, flags):
+    monkeypatch.setattr(writer, "LINES_MAX", 3)
+    screen, output = stalled(*flags)
+
+    for kind in [EventKind.OUTPUT] * 10 + [EventKind.FAILED]:
+        screen.event(ClusterEvent(T0, kind, "w-0", 1, f"it has {kind}"))
+    output.flows.set()
+
+    assert screen.end(REPORT)
+    assert output.out.count("it has output") == 3
+    assert output.out.index("7 lines not shown") < output.out.index("it has failed")

@@ -15,9 +15,11 @@ from cluster_reconciler.actors.cli.faults import Caution, Fault, told
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted
 from cluster_reconciler.actors.cli.plan.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.up.live_view import LiveView
+from cluster_reconciler.actors.cli.up.node_output import NodeOutput
 from cluster_reconciler.actors.cli.words import counted, event_line, node_lines, one_line
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
+from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.system.writer import Writer, missing
 
 TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
@@ -39,10 +41,15 @@ class UpScreen:
         if options.json:
             told = set(EventKind) - (set() if options.verbose else DETAILS)
         self._told = TROUBLE if options.quiet else told
+        self._logs: NodeOutput | None = None
+        if options.logs:
+            self._told = {*self._told, EventKind.OUTPUT}
+            is_coloured = output.colours_messages if options.once else output.colours_data
+            self._logs = NodeOutput(is_coloured=is_coloured)
         self._output = output
         self._view: LiveView | None = None
         self._data = Writer(self._write_data, lost, _missing_event if options.json else missing)
-        self._prose = Writer(lambda text, _: output.say(text, end=""), lost)
+        self._prose = Writer(lambda text, _: output.say(text, end="", fit=False), lost)
 
     def follow(self, status: Callable[[], ClusterStatus]) -> None:
         """Start the live view if stdout is a terminal.  Call this once, on the main thread."""
@@ -57,14 +64,19 @@ class UpScreen:
 
     def event(self, event: ClusterEvent) -> None:
         """Print an event, if its kind is to be shown."""
-        options = self._options
-        if event.kind not in self._told:
+        options, logs, is_bulk = self._options, self._logs, is_about_output(event)
+        if logs is not None and event.node is not None:
+            logs.meet(event.node)  # All nodes are inserted before one prints, so lines align.
+        if (EventKind.OUTPUT if is_bulk else event.kind) not in self._told:
             return
-        text = event_line(event, verbose=options.verbose > 0)
-        if options.once:
-            self.warn(text)
+        writer, stream = (self._prose, sys.stderr) if options.once else (self._data, sys.stdout)
+        if options.json and not options.once:
+            text = as_json(EventLine(event))
+        elif logs is not None and event.kind is EventKind.OUTPUT:
+            text = logs.line(event)  # Not broken between words: people copy it.
         else:
-            self._data.write(as_json(EventLine(event)) if options.json else text)
+            text = fitted(event_line(event, verbose=options.verbose > 0), stream)
+        writer.write(text, is_bulk=is_bulk)
 
     def line(self, said: Struct) -> None:
         """With --json, print a line that is not an event."""
@@ -75,7 +87,8 @@ class UpScreen:
         """With --once, print the table of nodes.  --quiet hides it if the cluster has converged."""
         options = self._options
         if options.once and not options.json and not (options.quiet and status.converged):
-            self._data.write("\n".join(line for line, _ in node_lines(status.nodes, status.at)))
+            table = "\n".join(line for line, _ in node_lines(status.nodes, status.at))
+            self._data.write(fitted(table, sys.stdout))
 
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
         """Print the faults and warnings of the shape file."""
@@ -89,7 +102,7 @@ class UpScreen:
 
     def warn(self, text: str) -> None:
         """Print a message, also with --quiet."""
-        self._prose.write(text)
+        self._prose.write(fitted(text, sys.stderr))
 
     def end(self, report: UpReport) -> bool:
         """Print the final report, and nothing after it.  Returns whether the reader of stdout has
@@ -111,7 +124,6 @@ class UpScreen:
     def _write_data(self, text: str, is_last: bool) -> None:
         """Called by the thread that writes to stdout."""
         output = self._output
-        text = text if self._options.json else fitted(text, sys.stdout)
         if self._view is not None:
             self._view.draw(text, is_last=is_last)
         else:
