@@ -4,8 +4,7 @@ They start no process and call no provider.
 """
 
 from collections.abc import Callable
-from threading import get_ident
-from time import perf_counter_ns
+from time import perf_counter_ns, thread_time
 
 from cluster_reconciler.actors.cli.bench.replies import replies_to
 from cluster_reconciler.actors.system.actor import ContainedActor
@@ -71,15 +70,17 @@ class TimedReplies(InstantReplies):
         """Nanoseconds from each loss to its destroy."""
         self.handed_over = 0
         """Number of attempts that were handed over."""
-        self.thread = 0
-        """Id of the driver's thread, which calls `submit`."""
+        self.driver_seconds = 0.0
+        """CPU time of the driver's thread at the latest hand-over.  Read in `submit`, because on
+        macOS no other thread can read it."""
 
     def submit(self, effect: PlannedEffect) -> None:
         """Record the time, then send the replies."""
         if isinstance(effect.command, DestroyLease):
             self.waited.append(perf_counter_ns() - self.lost_at.pop(effect.node))
-            self.thread = get_ident()
-        self.handed_over += isinstance(effect.command, BootstrapConvergenceObserved)
+        elif isinstance(effect.command, BootstrapConvergenceObserved):
+            self.driver_seconds = thread_time()
+            self.handed_over += 1
         super().submit(effect)
 
 

@@ -27,7 +27,8 @@ def this_machine() -> Machine:
     except OSError:
         load = None
     python = f"{platform.python_implementation()} {platform.python_version()}"
-    return Machine(_processor(), len(os.sched_getaffinity(0)), python, load)
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return Machine(_processor(), cores or 1, python, load)
 
 
 def _processor() -> str:

@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from itertools import count, cycle
 from math import gcd
-from time import clock_gettime, perf_counter, perf_counter_ns, process_time, sleep
-from time import pthread_getcpuclockid as cpu_clock_of
+from time import perf_counter, perf_counter_ns, process_time, sleep
 from typing import TypeVar
 
 from msgspec import Struct
@@ -55,13 +54,13 @@ def repair_cost(ready: Ready, *, rate: int = RATE, seconds: float) -> RepairCost
     production.actor.start_contained()
     production.actor.tell(SafetyTick())
     order = cycle(far_apart(sorted(ready.state.nodes)))
-    # The first repair is not measured: it finds the driver's thread, whose CPU clock is read below.
+    # The first repair is not measured: it takes the first reading of the driver's CPU time.
     _lose(production, executors, next(order))
     production.wait_converged(lambda: executors.handed_over == 1)
     executors.waited.clear()
 
-    cpu_clock, total = cpu_clock_of(executors.thread), int(rate * seconds)
-    cpu, process = clock_gettime(cpu_clock), process_time()
+    total = int(rate * seconds)
+    cpu, process = executors.driver_seconds, process_time()
     sequence, begun = production.system.next_sequence(), perf_counter()
     for number in range(total):
         wait = begun + number / rate - perf_counter()
@@ -70,7 +69,7 @@ def repair_cost(ready: Ready, *, rate: int = RATE, seconds: float) -> RepairCost
         _lose(production, executors, next(order))
     production.wait_converged(lambda: executors.handed_over == 1 + total)
     wall = perf_counter() - begun
-    cpu, process = clock_gettime(cpu_clock) - cpu, process_time() - process
+    cpu, process = executors.driver_seconds - cpu, process_time() - process
     messages = production.system.next_sequence() - sequence - 1
     production.close()
     waited = [nanoseconds / 1000 for nanoseconds in executors.waited]
