@@ -15,14 +15,15 @@ _without_secrets = lru_cache(maxsize=64)(line_without_secrets)
 _KEY_ALONE = re.compile(r"""^(?:- )?["']?([\w-]+)["']?:$""")
 
 ODD_SPACE = re.compile(
-    "[\0-\x08\x0e-\x1f\x7f\xa0\xad\u1680\u2000-\u200b\u2028-\u202f\u205f-\u2064\u3000\ufeff]"
+    "[\0-\x08\x0e-\x1f\x7f\x85\xa0\xad\u1680\u2000-\u200b\u2028-\u202f\u205f-\u2064\u3000\ufeff]"
 )
 """Characters that are invisible or look like a space, but do not count as one."""
 
 
 def name_of(character: str) -> str:
     """Return the name of a character, such as `no-break space (U+00A0)`."""
-    return f"{unicodedata.name(character, 'character').lower()} (U+{ord(character):04X})"
+    unnamed = "next-line character" if character == "\x85" else "character"
+    return f"{unicodedata.name(character, unnamed).lower()} (U+{ord(character):04X})"
 
 
 class Document(Struct, dict=True):
@@ -81,6 +82,11 @@ class Document(Struct, dict=True):
         _, where, line, column = self._place(path)
         if line not in self.unread:
             self.cautions.append(Caution(self.file, text, where, line, column))
+
+    def caution_at(self, at: int, text: str) -> None:
+        """Add a warning at this position of the text."""
+        line = bisect_right(self.starts, at)
+        self.cautions.append(Caution(self.file, text, "", line, at - self.starts[line - 1] + 1))
 
     def line_of(self, path: Path) -> int | None:
         """Return the line of the path, or of its nearest parent with a known position."""

@@ -4,9 +4,11 @@ import json
 import os
 import re
 import tomllib
+from itertools import islice
 
 from cluster_reconciler.actors.cli.faults import quoted
 from cluster_reconciler.actors.cli.files.document import Broken, Document
+from cluster_reconciler.actors.cli.files.newer_toml import newer_forms
 from cluster_reconciler.actors.cli.files.places import Places
 
 SIZE_MAX = 1024 * 1024
@@ -39,6 +41,9 @@ def read_document(file: str) -> Document:
             from cluster_reconciler.actors.cli.files.syntax import parse_all  # noqa: PLC0415
 
             parse_all(document, read, sign)
+        elif suffix == ".toml" and _reads_newer_toml():
+            for at, warning in islice(newer_forms(document.text), 100):
+                document.caution_at(at, warning)
     except RecursionError:
         document.fault((), "a shape", "a text that is nested, or expands, without end")
     document.tree = None if document.tree == {} else document.tree
@@ -91,6 +96,14 @@ def _read_toml(document: Document, text: str) -> Broken | None:
         return reason, at
     document.places = Places(text, _toml_string).found
     return None
+
+
+def _reads_newer_toml() -> bool:
+    try:
+        tomllib.loads("table = { key = 1, }")
+    except ValueError:
+        return False
+    return True
 
 
 def _toml_string(written: str) -> str:

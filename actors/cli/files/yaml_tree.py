@@ -10,7 +10,7 @@ import yaml
 from msgspec import Struct
 
 from cluster_reconciler.actors.cli.faults import Path
-from cluster_reconciler.actors.cli.files.document import Broken, Document
+from cluster_reconciler.actors.cli.files.document import Broken, Document, name_of
 
 _PLACES_MAX = 200_000
 """The most positions in a file.  Nested aliases in a few lines could otherwise fill the memory."""
@@ -27,10 +27,29 @@ _INTEGER = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]+")
 _FLOAT = re.compile(r"[-+]?(?:(?:0|[1-9][0-9]*)\.[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _KEY = re.compile(r"(?:^ *(?:- +)*[\w-]+((?::[^ \n]| *=| +\w).*)\n)?^ *([\w-]+)\Z", re.MULTILINE)
 """A key, and a key above it that has no colon and space: YAML takes both for one text."""
+_ODD_BREAK = re.compile("[\x85\u2028\u2029](?![ \t]*$)", re.MULTILINE)
+"""Editors show these within a line, but for the parser the line ends there."""
 
 
 def read_yaml(document: Document, text: str) -> Broken | None:
     """Parse the text.  Raises RecursionError if its aliases expand too far."""
+    broken = _read(document, text)
+    if broken is None or not _ODD_BREAK.search(text):
+        return broken
+    # The parser may stumble lines later.  They are the cause if it gets further without them.
+    without = _read(document, _ODD_BREAK.sub(" ", text))
+    if without is None or without[1] > broken[1]:
+        places = document.places
+        for odd in _ODD_BREAK.finditer(text):
+            document.places = {(): odd.start()}
+            found, hint = f"a {name_of(odd[0])}", "YAML ends the line there, so replace it"
+            document.fault((), "a space or a plain line break", found, hint=hint)
+        document.places = places
+        return without
+    return broken
+
+
+def _read(document: Document, text: str) -> Broken | None:
     document.places = {}
     try:
         # `compose` returns syntax nodes and creates no objects.
