@@ -1,14 +1,20 @@
 """What runs on a node, when it counts as ready, and how long it may take to stop."""
 
+from collections.abc import Iterator
 from datetime import timedelta
 
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import asdict, astuple
 
 DEFAULT_STOP_TIME = timedelta(seconds=10)
 KILL_TIME = timedelta(seconds=4)
 """What a provider may need after `stop_time`, to kill a node and to see that it is gone."""
 NO_TIME = timedelta(0)
+TIME_MAX = timedelta(days=7)
+"""A longer time is probably a mistake in the unit."""
+TIMES = frozenset({"stop_time", "verify_time", "timeout", "every", "check_time"})
+"""The fields that are durations."""
+PORT_MAX = 65_535
 
 
 class ProviderMount(Struct, frozen=True, gc=False):
@@ -44,6 +50,8 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     Commands are shell command lines, and `args` are appended to the start command.  An `env` value
     may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts.  `*_sources`
     are files on the node whose lines are shown as output.
+
+    In a shape, the durations here and in `ready` may also be numbers of seconds.
 
     Two specs are equal if they differ only in the order of their mounts or sources: a file that was
     sorted anew must replace no node.
@@ -84,6 +92,46 @@ def time_to_verify(boot: BootSpec) -> timedelta:
 def time_to_get_ready(boot: BootSpec) -> timedelta:
     """What the spec grants its command to become ready."""
     return NO_TIME if boot.ready is None else boot.ready.timeout
+
+
+def signs_of(ready: ReadyCheck) -> list[str]:
+    """Which of `port`, `command` and `output` are given."""
+    given = {"port": ready.port is not None, "command": ready.command, "output": ready.output}
+    return [name for name, value in given.items() if value]
+
+
+def expected_time(field: str, value: timedelta) -> str | None:
+    """What one of `TIMES` should be, if this value is not allowed."""
+    if field == "stop_time":
+        return None if NO_TIME <= value <= TIME_MAX else "a duration from 0 to 7 days"
+    return None if NO_TIME < value <= TIME_MAX else "a duration above 0 and of at most 7 days"
+
+
+def faults_of(boot: BootSpec) -> Iterator[str]:
+    """Why a spec whose values have the right types cannot be used."""
+    ready = boot.ready
+    for prefix, values in ("", asdict(boot)), ("ready.", asdict(ready) if ready else {}):
+        for field, value in values.items():
+            if isinstance(value, timedelta) and (expected := expected_time(field, value)):
+                yield f"{prefix}{field} must be {expected}, found {value.total_seconds():g} s"
+    if ready is None:
+        return
+    if len(signs := signs_of(ready)) != 1:
+        found = " and ".join(signs) or "none"
+        yield f"ready needs exactly one of port, command and output, found {found}"
+    if ready.port is not None and not 1 <= ready.port <= PORT_MAX:
+        yield f"ready.port must be from 1 to {PORT_MAX}, found {ready.port}"
+    if ready.command.isspace():
+        yield "ready.command is blank, so it would always succeed; give a command"
+    if ready.failures < 1:
+        yield f"ready.failures must be at least 1, found {ready.failures}"
+    if ready.output and ready.every is not None:
+        yield "ready.every cannot repeat a check of the output; use port or command"
+    if "\n" in ready.output or "\r" in ready.output:
+        yield "ready.output has a line break, so no line can contain it; give a part of one line"
+    for field in ("command", "output"):
+        if "\0" in getattr(ready, field):
+            yield f"ready.{field} has a NUL character; remove it"
 
 
 _IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})

@@ -5,12 +5,14 @@ afterwards.
 """
 
 import math
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.messages.boot import TIMES, faults_of
 from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
 from cluster_reconciler.messages.ids import (
@@ -31,6 +33,8 @@ OF_ITS_SHAPE = RunId(-1)
 """The run of a group that names none."""
 
 _COUNT_MISSING = -(2**64)  # No written shape can have it: that is beyond 64 bits.
+
+_SECONDS_MAX = -timedelta.min.total_seconds()
 
 NEXT_GENERATION = -1
 """The default: the cluster counts generations by itself, from 1 on, one for each change."""
@@ -225,7 +229,7 @@ def _plain(value: object) -> object:
     """Structs as dicts and tuples as lists.  `msgspec.to_builtins` would also turn bytes and dates
     into text, and give a set some order.  Raises TypeError for a set."""
     if isinstance(value, Struct):
-        return {field: _plain(getattr(value, field)) for field in value.__struct_fields__}
+        return {field: _field(field, getattr(value, field)) for field in value.__struct_fields__}
     if isinstance(value, dict):
         return {key: _plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -233,6 +237,15 @@ def _plain(value: object) -> object:
     if isinstance(value, set | frozenset):
         raise TypeError(f"expected a list, found a set, which has no order: {value!r}")
     return value
+
+
+def _field(name: str, value: object) -> object:
+    """`_plain`, with seconds as a duration.  Raises TypeError."""
+    if name not in TIMES or value is None or isinstance(value, timedelta):
+        return _plain(value)
+    if isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < _SECONDS_MAX:
+        return timedelta(seconds=value)
+    raise TypeError(f"{name}: expected a timedelta or a number of seconds, found {value!r}")
 
 
 def expand_node_group(group: RunNodeGroupSpec) -> tuple[LogicalNodeSpec, ...]:
@@ -287,6 +300,8 @@ def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:
         raise ShapeError(f"{named}: provider must not be empty; name one of the cluster's")
     if not 0 <= group.repair_share <= 1:
         raise ShapeError(f"{named}: repair_share must be from 0 to 1, found {group.repair_share}")
+    if fault := next(faults_of(group.boot), None):
+        raise ShapeError(f"{named}: {fault}")
     for rate in ("min_down_mbps", "min_up_mbps", "min_reliability"):
         value: float | None = getattr(group.shape, rate)
         if value is not None and not math.isfinite(value):

@@ -9,7 +9,7 @@ import msgspec
 
 from cluster_reconciler.actors.cli.arguments import FIRST_FILE, Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
-from cluster_reconciler.actors.cli.files.keys import BOUNDS, OWN_KEY, ShapeFile
+from cluster_reconciler.actors.cli.files.keys import BOUNDS, CONTAINMENTS, OWN_KEY, ShapeFile
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM
 
@@ -27,8 +27,24 @@ command = {command}
 env = {{ GREETING = "hello" }}
 # Beside PATH, HOME and the like, a node gets only the variables that are named here.  To pass on
 # one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
+# ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
+# stop_time = "10s"              # how long it may take to end after TERM, before it is killed
 """
 _DURATION = {"type": ["string", "number"], "examples": ["500ms", "10s", "1h30m", 2.5]}
+_DESCRIPTIONS = {
+    "ready": "When a node counts as running: exactly one of port, command and output.",
+    "stop_time": "How long a node may take to end after TERM.  Default: 10s.",
+    "verify_time": "The limit of each verify command.  Default: 30m.",
+    "port": "Ready when this port of localhost accepts connections.",
+    "command": "Ready when this shell command line exits with 0.",
+    "output": "Ready when a line of output contains this plain text.",
+    "timeout": "A node that is not ready after so long is restarted.  Default: 5m.",
+    "every": "How often a ready node is checked again.  Default: never.  Not with output.",
+    "failures": "With every: so many failed checks in a row restart the node.  Default: 3.",
+    "check_time": "The limit of one run of the command.  Default: 30s.",
+    "containment": "How all processes of a node are found.  Default: namespace where allowed.",
+}
+"""For the keys whose types have no description."""
 
 
 def init(options: Options, output: Output) -> int:
@@ -57,10 +73,14 @@ def schema(_options: object, output: Output) -> int:
             value.pop("default", None)
             # Side by side, because for `anyOf` an editor does not name the key with the fault.
             if kinds := value.pop("anyOf", ()):
-                value.update(ChainMap(*kinds), type=[kind["type"] for kind in kinds])
+                value.update(ChainMap(*kinds), type=[kind.get("type", "object") for kind in kinds])
             value.update(zip(("minimum", "maximum"), BOUNDS.get(key, ()), strict=False))
             if value.get("format") == "duration":
-                table["properties"][key] = _DURATION
+                table["properties"][key] = dict(_DURATION)
+            if key in _DESCRIPTIONS:
+                table["properties"][key].setdefault("description", _DESCRIPTIONS[key])
+    tables["ProviderEntry"]["properties"]["containment"]["enum"] = [*CONTAINMENTS, None]
+    tables["ReadyCheck"]["type"] = ["object", "null"]  # In YAML, null undoes a merged check.
     tables["ShapeFile"]["patternProperties"] = {OWN_KEY.pattern: {}}
     document = {"$schema": "https://json-schema.org/draft/2020-12/schema", **top, "$defs": tables}
     output.data(json.dumps(document, indent=2))

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.files.keys import ProviderEntry, SwarmSettings
 from cluster_reconciler.actors.cli.files.shape_file import (
@@ -115,6 +116,7 @@ def test_a_shape_means_the_same_in_every_format():
     # a file in JSON may begin with a byte order mark
     for suffix, text in (("toml", TOML), ("YML", YAML), ("json", f"\ufeff{as_json}")):
         found = loaded(text, suffix)
+        group = replace(group, boot=replace(group.boot, verify_time=timedelta(minutes=30)))
         assert found.shape == ClusterShape(7, 3, (group,), {"big": ProviderLimits(8)})
         assert found.retry == retry
         seconds = [timedelta(seconds=number) for number in (2, 7.5)]

@@ -17,13 +17,18 @@ from cluster_reconciler import messages
 from cluster_reconciler.actors.cli.faults import Path, described, nearest, quoted
 from cluster_reconciler.actors.cli.files.document import Document
 from cluster_reconciler.executors.durations import parse_duration
+from cluster_reconciler.messages.boot import PORT_MAX, TIMES, expected_time
 
 BOUNDS = {
     "count": (0, messages.NODES_MAX),
-    "in_flight": (1, 1_000_000),
+    **dict.fromkeys(("in_flight", "failures"), (1, 1_000_000)),
+    "port": (1, PORT_MAX),
     **dict.fromkeys(("jitter", "min_reliability", "repair_share"), (0, 1)),
 }
 """The least and the greatest value of these keys."""
+
+VERIFY_TIME = timedelta(minutes=30)
+"""The default of files: enough to download a model."""
 
 CONTAINMENTS = ("namespace", "subreaper")
 
@@ -32,15 +37,25 @@ SHORT_KEYS = {
     "args": "args",
     "env": "env",
     "verify": "verify_commands",
+    "ready": "ready",
+    "stop_time": "stop_time",
+    "verify_time": "verify_time",
 }
 """Short forms: keys of a group, and the keys of its `boot` that they set."""
 
 WORDS_ELSEWHERE = {
-    **dict.fromkeys(("cmd", "run", "start", "entrypoint"), "command"),
+    **dict.fromkeys(("cmd", "run", "start", "entrypoint", "test", "exec"), "command"),
     **dict.fromkeys(("replicas", "instances", "nodes", "size"), "count"),
     **dict.fromkeys(("environment", "variables"), "env"),
     **dict.fromkeys(("name", "id"), "group_id"),
     "volumes": "mounts",
+    **dict.fromkeys(("healthcheck", "health_check", "readinessProbe", "readiness_probe"), "ready"),
+    **dict.fromkeys(("stop_grace_period", "terminationGracePeriodSeconds"), "stop_time"),
+    **dict.fromkeys(("stopwaitsecs", "kill_timeout", "TimeoutStopSec"), "stop_time"),
+    **dict.fromkeys(("interval", "periodSeconds"), "every"),
+    **dict.fromkeys(("retries", "failureThreshold"), "failures"),
+    "start_period": "timeout",
+    "timeoutSeconds": "check_time",
 }
 """Words of other tools, and the keys that mean the same."""
 
@@ -60,6 +75,14 @@ class Group(messages.RunNodeGroupSpec, frozen=True):
         Meta(description='Variables of the command.  "env:NAME" and "file:PATH" name a secret.'),
     ] = field(default_factory=dict)
     verify: Annotated[tuple[str, ...], Meta(description="Commands that must succeed first.")] = ()
+    ready: messages.ReadyCheck | None = None
+    stop_time: timedelta | None = None
+    verify_time: timedelta | None = None
+
+    def short_forms(self) -> dict[str, Any]:
+        """The short keys that are set, with their values.  A time of 0 is set."""
+        values = {name: getattr(self, name) for name in SHORT_KEYS}
+        return {name: value for name, value in values.items() if value or value == timedelta(0)}
 
 
 class SwarmSettings(Struct, frozen=True):
@@ -107,6 +130,8 @@ MISPLACED = {
 }
 """What to do about a known key that is in the wrong table."""
 
+READY_HINT = 'such as ready = { port = 8000 }, { command = "..." } or { output = "listening" }'
+
 _KINDS: dict[type, tuple[set[type], str]] = {
     bool: ({bool}, "true or false"),
     int: ({int}, "an integer"),
@@ -127,6 +152,8 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
     "write false": {"no": False, "off": False}.get,
 }
 """What to do about a wrong value, and what it becomes then."""
+
+_ONLY_IN_READY = {*messages.ReadyCheck.__struct_fields__} - {"command"}
 
 _NAMED = {Group: "group_id", ProviderEntry: "kind"}
 """A key that is the name of its table if it is not given."""
@@ -165,6 +192,7 @@ class Checked:
             plain = _plain(kind, value, key)
         except ValueError as error:
             hint = _repair(kind, value, key) or (None if key else MISPLACED.get(str(path[-1])))
+            hint = READY_HINT if key == "ready" else hint
             # 3.10 is read as 3.1, which would be another version.
             found = "a number" if kind is str and type(value) is float else described(value)
             self._document.fault(path, str(error), found, hint=hint)
@@ -200,6 +228,9 @@ class Checked:
             ):
                 # TOML reads a [groups.NAME] below a [[groups]] as a part of that group.
                 groups[place] = value
+            elif "ready" in fields and name in _ONLY_IN_READY:
+                advice = "if it says when a node is ready, move it to [groups.NAME.ready]"
+                self._document.fault(place, "a known key", quoted(name), hint=advice)
             elif key := self._unknown(place, name, [key for key in fields if key not in table]):
                 # A misspelt table may have other faults.
                 is_table = isinstance(value, dict | list)
@@ -239,6 +270,8 @@ def _plain(kind: type, value: Any, key: str) -> Any:  # noqa: ANN401
         duration = parse_duration(value)
         if not duration and key in {"heartbeat", "least_delay"}:
             raise ValueError("a duration greater than 0")
+        if key in TIMES and (allowed := expected_time(key, duration)):
+            raise ValueError(allowed)
         return duration
     accepted, expected = _KINDS.get(kind, ({dict}, "a table"))
     least, greatest = BOUNDS.get(key, (0, 2**63 - 1))  # For all wire formats.

@@ -8,6 +8,7 @@ from datetime import timedelta
 from cluster_reconciler.actors.cli.faults import Path, nearest, quoted
 from cluster_reconciler.actors.cli.files import keys
 from cluster_reconciler.actors.cli.files.document import ODD_SPACE, Document, name_of
+from cluster_reconciler.actors.cli.files.readiness import judge_readiness
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
@@ -26,18 +27,22 @@ def judge(document: Document, checked: keys.Checked) -> None:
     """Add all faults and warnings to the document."""
     file, texts = checked.file, checked.texts
     _judge_names(document, checked)
-    for key in ("", "command", "start_swactor_command", "join_token_ref"):
+    for key in ("", "command", "output", "start_swactor_command", "join_token_ref"):
         _judge_texts(document, texts[key])
     for path, group in checked.groups.items():
         if group.run_id not in {OF_ITS_SHAPE, file.run_id}:
             expected, found = "the run_id of the file, or none", str(group.run_id)
             document.fault((*path, "run_id"), expected, found, than=["run_id"])
-        for short, key in keys.SHORT_KEYS.items():
-            if getattr(group, short) and getattr(group.boot, key):
+        for short in group.short_forms():
+            key = keys.SHORT_KEYS[short]
+            is_written = (*path, "boot", key) in document.places
+            # Only `stop_time` has a default that is not empty.
+            if is_written if key == "stop_time" else getattr(group.boot, key):
                 document.fault((*path, short), f"it here or as boot.{key}", "both")
         if isinstance(path[-1], int) and {*group.env} & {"command", "count"}:
             document.caution((*path, "env"), _ENV)
         _judge_wishes(document, path, group)
+    judge_readiness(document, checked.groups)
     total = sum(group.count for group in checked.groups.values())
     if total > NODES_MAX:
         document.fault(("groups",), f"at most {NODES_MAX} nodes together", str(total))
@@ -85,13 +90,13 @@ def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
             _judge_reference(document, path, text)
         elif value_without_secrets(texts, path) != text:
             document.caution(path, _WRITTEN_OUT)
-        elif "boot" in path or keys.SHORT_KEYS.keys().isdisjoint(path):
+        elif ("boot" in path and above[-1] != "ready") or keys.SHORT_KEYS.keys().isdisjoint(path):
             continue  # Released files, which may have passed `--strict`, get no new warnings.
         elif odd := ODD_SPACE.search(text):
             at = document.places.get(path, 0)
             document.places[path] = max(at, document.text.find(odd[0], at))
             document.caution(path, f"there is a {name_of(odd[0])} in it")
-        elif name != "command" and keys.HOME.match(text):
+        elif name not in {"command", "output"} and keys.HOME.match(text):
             document.caution(path, "~ and $HOME stay as they are here; write the full path")
 
 

@@ -83,7 +83,7 @@ def _loaded(document: Document, checked: keys.Checked, *, starts: bool) -> Loade
         file=document.file,
         shape=shape,
         run_id_line=document.line_of(("run_id",)) or document.line_of(("name",)),
-        is_short=any(getattr(group, name) for group in groups for name in keys.SHORT_KEYS),
+        is_short=any(group.short_forms() for group in groups),
     )
 
 
@@ -116,8 +116,11 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
 
 def _whole(file: str, group: keys.Group) -> keys.Group:
     """Return the group with full paths, its defaults, and its short forms as a part of `boot`."""
-    short = {key: getattr(group, name) for name, key in keys.SHORT_KEYS.items()}
-    boot = replace(group.boot, **{key: value for key, value in short.items() if value})
+    short = {keys.SHORT_KEYS[name]: value for name, value in group.short_forms().items()}
+    boot = replace(group.boot, **short)
+    # Without verify lines the limit means nothing, so writing it must replace no node.
+    verify_time = (boot.verify_time or keys.VERIFY_TIME) if boot.verify_commands else None
+    boot = replace(boot, verify_time=verify_time)
     boot = replace(boot, env={name: full_reference(file, boot.env[name]) for name in boot.env})
     join = group.swarm_join
     join = replace(join, join_token_ref=full_reference(file, join.join_token_ref))

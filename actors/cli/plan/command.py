@@ -20,7 +20,7 @@ from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plan import reports
 from cluster_reconciler.executors.durations import format_duration, parse_duration
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
-from cluster_reconciler.messages import ClusterShape, ProviderLimits
+from cluster_reconciler.messages import ClusterShape, ProviderLimits, ReadyCheck
 
 _SHORT: dict[Path, Path] = {("boot", key): (name,) for name, key in SHORT_KEYS.items()}
 """How a file can write these paths."""
@@ -80,9 +80,13 @@ def node_lines(report: reports.PlanReport) -> Iterator[str]:
 
 def change_words(change: reports.ValueChange) -> str:
     """Return the path, the old value and the new value as text."""
+    values = change.old, change.new
+    rounded = [
+        float(f"{value:.3g}") if type(value) is float and value < 1 else value for value in values
+    ]
     old, new = (
         "nothing" if value is None else printable(json.dumps(value, ensure_ascii=False))
-        for value in (change.old, change.new)
+        for value in (values if rounded[0] == rounded[1] else rounded)
     )
     return f"{printable(change.path)}: {old} -> {new}"
 
@@ -189,6 +193,11 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[reports.ValueChange, 
 def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[reports.ValueChange, ...]:
     """Return the values that differ in two tables or Structs, with secrets hidden."""
     before, after = dict(_values(old)), dict(_values(new))
+    for place, default in _READY_DEFAULTS.items():
+        # Of a check that comes or goes, only the keys that were written are news.
+        for one, other in (before, after), (after, before):
+            if place in one and one[place] == default and (place not in other or default == ""):
+                del one[place]
     return tuple(
         reports.ValueChange(
             format_path((*short.get(place[:2], place[:2]), *place[2:])),
@@ -213,3 +222,6 @@ def _values(table: object, place: Path = ()) -> Iterator[tuple[Path, Any]]:
         return
     for part, item in value.items() if isinstance(value, dict) else enumerate(value):
         yield from _values(item, (*place, part))
+
+
+_READY_DEFAULTS = dict(_values(ReadyCheck(), ("boot", "ready")))

@@ -15,7 +15,7 @@ from cluster_reconciler.messages import NodeIntent, NodeStage, OperationKind
 from tests.proofs.common import stays_silent
 from tests.proofs.simulation.machines import FATE_SPAN
 from tests.proofs.simulation.provider import PAUSES, RETRY_AFTER
-from tests.proofs.simulation.schedule import LONGEST_ABSENCE
+from tests.proofs.simulation.schedule import LONGEST_ABSENCE, OWN_TIME
 from tests.proofs.simulation.world import LATE
 
 DAY, HOUR = 24 * 3600.0, 3600.0
@@ -36,6 +36,9 @@ class Found(Struct, frozen=True):
     claim: str = ""
     after: float | None = None
     bound: float | None = None
+
+
+_ALLOWANCE = 2 * OWN_TIME.total_seconds()
 
 
 def show(world):
@@ -90,8 +93,8 @@ def _bound(world):
     probe = max(longest("endpoint_probe_interval"), longest("least_delay"))
     settle = max(provider.settle_time for provider in life.providers)
     endpoint = max(provider.endpoint_delay for provider in life.providers)
-    ends = max(longest("endpoint_timeout"), longest("join_timeout")) + wait
-    cleanup = settle + 2 * probe + longest("cancel_timeout") + 3 * wait
+    ends = max(longest("endpoint_timeout"), longest("join_timeout") + _ALLOWANCE) + wait
+    cleanup = settle + 2 * probe + longest("cancel_timeout") + _ALLOWANCE + 3 * wait
     again = ends + cleanup + wait + endpoint + 2 * probe + wait
     return _quiet_after(world) + wait + 2 * again + (life.safety_tick if world.wake_lost else 0.0)
 
@@ -101,7 +104,7 @@ def _quiet_after(world):
     noticed: by the swarm, or by two listings after the settle time, one of which may be lost."""
     life = world.life
     timeout = max(_longest(world, "operation_timeout"), _longest(world, "least_delay"))
-    under_way = max(*PAUSES, *LATE, FATE_SPAN, timeout, LONGEST_ABSENCE)
+    under_way = max(*PAUSES, *LATE, FATE_SPAN, timeout + _ALLOWANCE, LONGEST_ABSENCE)
     settle = max(provider.settle_time for provider in life.providers)
     return under_way + life.grace + settle + 4 * life.lease_check
 

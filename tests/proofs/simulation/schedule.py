@@ -8,7 +8,13 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.system.clock import END_OF_TIME
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
-from cluster_reconciler.messages import BootSpec, ClusterShape, ProviderLimits, RunNodeGroupSpec
+from cluster_reconciler.messages import (
+    BootSpec,
+    ClusterShape,
+    ProviderLimits,
+    ReadyCheck,
+    RunNodeGroupSpec,
+)
 from tests.proofs.simulation.faults import MISREAD, Chance
 from tests.proofs.simulation.offers import INVALID, INVALID_RETRIES, NONSENSE, RUN
 
@@ -153,6 +159,16 @@ def _retry(chance, key):
     )
 
 
+OWN_TIME = timedelta(seconds=5)
+OWN_TIMES = {
+    "ready": ReadyCheck(port=8000, timeout=OWN_TIME),
+    "verify_commands": ("check",),
+    "verify_time": OWN_TIME,
+    "stop_time": OWN_TIME,
+}
+"""They add at most twice `OWN_TIME` to a deadline."""
+
+
 def _shape(chance, key, providers, nodes):
     groups, left = [], nodes
     for name in "abc"[: chance.pick(f"{key}/groups", (1, 2, 3))]:
@@ -161,6 +177,8 @@ def _shape(chance, key, providers, nodes):
             count = left // 2 + 1 if left > 1 else left
             left -= count
         boot = BootSpec(start_swactor_command=f"serve v{chance.below(f'{key}/{name}/version', 3)}")
+        if chance.below(f"{key}/{name}/version", 3) == 2:
+            boot = replace(boot, **OWN_TIMES)
         provider = f"p{chance.below(f'{key}/{name}/provider', providers)}"
         groups.append(RunNodeGroupSpec(RUN, name, "worker", count, provider, boot=boot))
     if left:

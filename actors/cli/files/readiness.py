@@ -1,0 +1,58 @@
+"""Checks how the keys of `ready` go together, and warns about probable mistakes."""
+
+from collections.abc import Mapping
+
+from cluster_reconciler.actors.cli.faults import Path, format_path, quoted
+from cluster_reconciler.actors.cli.files.document import Document
+from cluster_reconciler.actors.cli.files.keys import READY_HINT, Group
+from cluster_reconciler.messages.boot import ReadyCheck, signs_of
+
+_ONE = "exactly one of port, command and output"
+_OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER_RECONCILER_INDEX"
+
+
+def judge_readiness(document: Document, groups: Mapping[Path, Group]) -> None:
+    """Add the faults and warnings to the document."""
+    ports: dict[int, Group] = {}
+    for path, group in groups.items():
+        ready = group.ready or group.boot.ready
+        place = (*path, "ready") if group.ready else (*path, "boot", "ready")
+        if ready is None or place not in document.places:  # A misspelt table has its fault.
+            continue
+        _judge_keys(document, place, ready)
+        if "join_after" in group.shape.options:
+            text = "this has no effect beside ready; remove it"
+            document.caution((*path, "shape", "options", "join_after"), text)
+        if ready.port is None or not group.count:
+            continue
+        # All providers of a file run their nodes on this machine.
+        first = ports.setdefault(ready.port, group)
+        if group.count > 1:
+            text = f"{group.count} nodes on this machine cannot all have port {ready.port}"
+            document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
+        elif first is not group:
+            text = f"group {quoted(first.group_id)} has port {ready.port} on this machine too"
+            document.caution((*place, "port"), f"{text}; choose another one")
+
+
+def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:
+    # A key with a fault looks as if it were left out.
+    inside = f"{format_path(place)}."
+    is_whole = not any(fault.path.startswith(inside) for fault in document.faults)
+    signs = signs_of(ready)
+    if len(signs) > 1:
+        document.fault(place, _ONE, " and ".join(signs), hint="a command can check several things")
+    elif not signs and is_whole:
+        document.fault(place, _ONE, "none", hint=READY_HINT)
+    if ready.command.isspace():
+        document.fault((*place, "command"), "a command", "a blank text")
+    if "\n" in ready.output or "\r" in ready.output:
+        document.fault((*place, "output"), "a part of one line", "a text with a line break")
+    if signs == ["output"] and ready.every is not None:
+        hint = "the output is awaited only once, so remove every"
+        document.fault((*place, "every"), "port or command beside it", "output", hint=hint)
+    if not is_whole:
+        return
+    if ready.every is None and (*place, "failures") in document.places:
+        advice = "remove it" if ready.output else 'add every = "10s" to go on checking a ready node'
+        document.caution((*place, "failures"), f"this has no effect without every; {advice}")
