@@ -100,6 +100,8 @@ class Cluster:
         """Messages that the driver has not answered yet."""
         self._ending = threading.Lock()
         """Held while the parts are stopped, so that a second `close` waits for the first."""
+        if drain_timeout is not DRAIN_TIMEOUT:  # At the drain it is too late to change it.
+            self._warn_if_short(drain_timeout)
 
     # -- start and end of a `with` ----------------------------------------------------------------
 
@@ -126,8 +128,7 @@ class Cluster:
             providers: those that the groups of this shape and of later ones name.
             swarm: reports which nodes have joined and left; None: a listener on 127.0.0.1.
             trace: a file for all messages of the driver, which `replay` reads.
-            drain_timeout: how long `close` waits until all nodes are deleted.  The default grows
-                with their `stop_time`.
+            drain_timeout: how long `close` waits for the nodes; the default grows with `stop_time`.
             safety_tick: how often the state is compared with the shape when nothing happens.
             lease_check: how often providers are asked whether the leases still exist.
             reclaim_leftovers: end leases of an earlier process also when they are still in use.
@@ -174,8 +175,6 @@ class Cluster:
                 lock.close()
             raise
         logger.info("run {}: started; seed of its random waits: {}", shape.run_id, policy.seed)
-        if drain_timeout is not DRAIN_TIMEOUT:  # At the drain it is too late to change it.
-            cluster._warn_if_short(drain_timeout)
         return cluster
 
     def __enter__(self) -> Self:
