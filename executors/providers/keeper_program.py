@@ -46,5 +46,6 @@ def keeper_program(*, compiled: bool) -> bytes:
         name = f"{PACKAGE}.{module}"
         source = files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8")
         modules.append((name, compile(source, name, "exec", optimize=2) if compiled else source))
-    data = marshal.dumps(modules, 4)  # Every Python since 3.4 reads texts of this version.
+    # Every Python since 3.4 reads texts in version 4.  Compiled code may need a later one.
+    data = marshal.dumps(modules, marshal.version if compiled else 4)
     return f"{_LOADER.format(size=len(data))!r}\n".encode() + data
