@@ -60,7 +60,7 @@ def init(options: Options, output: Output) -> int:
     except FileExistsError:
         output.say(f"{FIRST_FILE} is there already: edit it, or move it away and try again")
         return INVALID
-    output.data(f"{FIRST_FILE} is written; `{PROGRAM} up -v` runs it and shows its output")
+    output.data(f"{FIRST_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
     return DONE
 
 

@@ -34,11 +34,11 @@ time.sleep(1000)
 """
 
 
-@pytest.fixture
-def reconciler(tmp_path, containment, repository):
+@pytest.fixture(params=["", "import os; vars(os).pop('pidfd_open', None)"], ids=["pidfd", "none"])
+def reconciler(request, tmp_path, containment, repository):
     """A process that starts three nodes, each with a grandchild that ignores TERM, and forks."""
     process = subprocess.Popen(
-        [sys.executable, "-c", RECONCILER, tmp_path, containment, STUBBORN],
+        [sys.executable, "-c", request.param + RECONCILER, tmp_path, containment, STUBBORN],
         stdin=subprocess.PIPE,  # Its fork lives until this is closed.
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -14,6 +14,7 @@ import threading
 from contextlib import ExitStack, suppress
 from enum import StrEnum, auto
 from functools import cache
+from weakref import WeakSet
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
@@ -57,6 +58,18 @@ def unshare_command(*, own_proc: bool = True) -> tuple[str, ...] | None:
             if done.stdout == b"1\n":
                 return command
     return None
+
+
+_connections: WeakSet[socket.socket] = WeakSet()
+
+
+def _close_in_a_fork() -> None:
+    """Without a pidfd, a keeper would live for as long as a fork has its connection."""
+    for connection in tuple(_connections):
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_in_a_fork)
 
 
 class KeeperProcess:
@@ -133,7 +146,7 @@ class Launcher:
                 self._prefix = _prefix_for(self._containment)
                 logger.info("nodes on this machine run {}", _described(self._prefix))
             ours, theirs = socket.socketpair()
-            on_failure.enter_context(ours)
+            _connections.add(on_failure.enter_context(ours))
             handed_down.enter_context(theirs).setblocking(True)
             if (owner := _pidfd(os.getpid())) is not None:
                 handed_down.callback(os.close, owner)
