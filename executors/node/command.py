@@ -11,8 +11,11 @@ from typing import NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.loop import Loop
-from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.machine import descendants, how_it_ended
 from cluster_reconciler.executors.node.streams import Lines, Mask, Pipe, as_terminal_shows
+
+DETAILS = "; its command: "
+"""Stands between a cause and its details."""
 
 LAST_LINES = 5
 """The reason for a node's end quotes so many lines of output."""
@@ -84,7 +87,11 @@ class Command:
             pipe.drain()
 
     def discard(self) -> None:
-        """Kill its process group, and read no more."""
+        """Kill what is left of it, and read no more.  `timeout` makes a group of its own."""
+        for pid in () if self.has_ended() else descendants(self.pid):
+            with suppress(ProcessLookupError, PermissionError):
+                if os.getsid(pid) == self.pid:
+                    os.kill(pid, signal.SIGKILL)
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
         for pipe in self._pipes:
@@ -114,7 +121,7 @@ class Command:
         self.drain()
         output = " | ".join(_cut(as_terminal_shows(text)) for text in self._last)
         said = f"its last output: {output}" if output else "it printed nothing"
-        return f"{cause}; its command: {_cut(self._line)!r}; {said}"
+        return f"{cause}{DETAILS}{_cut(self._line)!r}; {said}"
 
 
 def _become(shell: Shell, line: str, out: int, err: int) -> NoReturn:
@@ -127,6 +134,8 @@ def _become(shell: Shell, line: str, out: int, err: int) -> NoReturn:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
         os.dup2(out, 1)
         os.dup2(err, 2)
+        with suppress(OSError):  # An earlier command may have removed it.
+            os.mkdir(shell.directory, 0o700)
         os.chdir(shell.directory)
         os.execve("/bin/sh", ["/bin/sh", "-c", line], shell.env)  # noqa: S606 - the user's command
     except BaseException as error:  # noqa: BLE001 - printed as an error of the node

@@ -11,7 +11,7 @@ import signal
 import time
 from typing import TYPE_CHECKING, Callable, NoReturn
 
-from cluster_reconciler.executors.node.command import Command, Shell
+from cluster_reconciler.executors.node.command import DETAILS, Command, Shell
 from cluster_reconciler.executors.node.connections import Attachment
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.logs import STREAMS, Logs, encoded, replace_file
@@ -88,10 +88,8 @@ class Keeper:
         for stream, names in self._spec["sources"].items():
             for name in names:
                 path = os.path.join(self._shell.directory, name)
-                tail = Tail(self._loop, path, lines := self._logs.source(stream))
-                tail.catch_up()  # What an earlier life has written does not make this one ready.
-                self._awaited(lines)
-                self._outputs.append(tail)
+                self._outputs.append(Tail(self._loop, path, lines := self._logs.source(stream)))
+                self._awaited(lines)  # Only now: an earlier life's text makes no node ready.
         if line := self._spec["command"]:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
         self._enter("running")
@@ -99,7 +97,7 @@ class Keeper:
     def _await_readiness(self) -> None:
         if self._readiness is None:
             self._wait(lambda: False, self._spec["ready_after"])
-        elif late := self._readiness.until_ready():
+        elif late := self._readiness.until_ready(self._logs.note, self._warn):
             self._fail(late)
         self._enter("ready")
         if self._spec["swarm"] is not None:
@@ -130,6 +128,8 @@ class Keeper:
         self._clean = processes.kill()
         for output in self._outputs:
             output.drain()
+        if self._reason is not None:
+            self._logs.note_in_file(self._reason.partition(DETAILS)[0])
         self._enter("ended")
         self.attachment.flush(FLUSH_S)
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Output
 
 STREAMS = ("stdout", "stderr")
+KEEPER_LOG = "keeper.log"
+"""The keeper's own standard error."""
 LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""
 MEMORY_BYTES_MAX = 1024 * 1024
@@ -64,6 +66,10 @@ class Logs:
     def note(self, text: str) -> None:
         """A line of the keeper's own, on standard error."""
         self.source("stderr").feed(f"[keeper] {text}\n".encode("utf-8", "replace"))
+
+    def note_in_file(self, text: str) -> None:
+        """The same for what readers have been told in another way."""
+        self._files["stderr"].write(f"[keeper] {text}\n".encode("utf-8", "replace"))
 
     def since(self, position: int) -> list[Piece]:
         """The pieces that are still in memory and end behind this position."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.keeper import Keeper
-from cluster_reconciler.executors.node.logs import encoded
+from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded
 from cluster_reconciler.executors.node.loop import STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import exit_code
 
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 def main() -> NoReturn:
     """Keep the node whose spec comes on standard input."""
     spec, rest = _read_spec()
+    _close_inherited(spec["owner_pidfd"])
     try:
         _claim(spec["folder"])
     except BlockingIOError:
@@ -41,7 +42,7 @@ def main() -> NoReturn:
     if spec["open_files"] is not None:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))
-    processes, parent = Processes(spec["folder"]), None
+    processes, first, parent = Processes(spec["folder"]), os.getpid(), None
     if processes.adopts and not processes.has_namespace:
         parent = _fork_and_guard(processes)
         processes = Processes(spec["folder"])
@@ -50,6 +51,8 @@ def main() -> NoReturn:
     except BaseException:
         processes.kill()
         raise
+    if os.getppid() == first:
+        os.kill(first, signal.SIGCONT)  # It has to end too, even if somebody has paused it.
     os._exit(0)
 
 
@@ -60,6 +63,14 @@ def _read_spec() -> tuple[Spec, bytes]:
         data += os.read(0, 65536) or sys.exit("the input ended before the spec and the hello")
     line, _, rest = data.partition(b"\n")
     return json.loads(line), rest
+
+
+def _close_inherited(but: int | None) -> None:
+    """Somebody may wait for the end of a pipe or socket that this process has inherited."""
+    with suppress(OSError):
+        for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, but}:
+            with suppress(OSError):  # That of the listing is closed already.
+                os.close(descriptor)
 
 
 def _refuse(reason: str) -> NoReturn:
@@ -80,6 +91,7 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
     keeper = Keeper(spec, loop, processes)
     if spec["orphan_after"] > 0:  # Otherwise the node ends with its first connection.
         keeper.attachment.listen()
+    _wake_on_input()
     first = keeper.attachment.connect(os.dup(0), os.dup(1))
     _release_stdio()
     first.send(b"\n")  # A login script may have left its line unfinished.
@@ -98,11 +110,22 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
     keeper.live()
 
 
+def _wake_on_input() -> None:
+    """Have the kernel send CONT when input comes or ends: a keeper that somebody has paused must
+    still end its node."""
+    with suppress(AttributeError, OSError):  # Only Linux can.
+        fcntl.fcntl(0, fcntl.F_SETSIG, signal.SIGCONT)
+        fcntl.fcntl(0, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(0, fcntl.F_SETFL, fcntl.fcntl(0, fcntl.F_GETFL) | os.O_ASYNC)
+
+
 def _release_stdio() -> None:
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    os.dup2(nowhere, 0)
-    os.dup2(nowhere, 1)
-    os.close(nowhere)
+    """An SSH channel stays open for as long as any of the three is."""
+    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK
+    for number, path in enumerate((os.devnull, os.devnull, KEEPER_LOG)):
+        opened = os.open(path, flags, 0o600)
+        os.dup2(opened, number)
+        os.close(opened)
 
 
 def _fork_and_guard(processes: Processes) -> int:

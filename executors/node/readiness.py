@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Callable
 
 from cluster_reconciler.executors.node.command import Command, Shell
-from cluster_reconciler.executors.node.streams import Lines
+from cluster_reconciler.executors.node.streams import ESCAPE, Lines
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Ready
 
 CONNECT_S = 0.2
 """On loopback a port answers at once, unless too many connections wait for it."""
+COLOURS_BYTES = 256
+"""Room for colours inside the awaited text, where a read ends in it."""
+TELL_AFTER_S = 10.0
+NOT_RUN = (126, 127)
+"""The shell's exit codes for a program that it cannot run or find."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.05, 2.0
 """Until a node is ready, the pause between two checks is a tenth of the time since its start."""
 
@@ -39,6 +45,8 @@ class Readiness:
         """`wait` is like `Loop.run_until`, and raises when the node ends."""
         self._ready, self._shell, self._wait = ready, shell, wait
         self._printed = False
+        self._code: int | None = None
+        """The exit code of the latest check."""
 
     def obstacle(self) -> str | None:
         """Why the command must not start: another program would pass its check."""
@@ -53,23 +61,28 @@ class Readiness:
 
         def look(data: bytes) -> None:
             nonlocal before
-            self._printed = self._printed or wanted in before + data
-            before = (before + data)[-len(wanted) :]
+            if not self._printed:
+                text, before = before + data, (before + data)[-len(wanted) - COLOURS_BYTES :]
+                self._printed = wanted in text or wanted in re.sub(ESCAPE.encode(), b"", text)
 
         if wanted:
             lines.raw.append(look)
 
-    def until_ready(self) -> str | None:
-        """Wait until the check passes, or return why it did not in time."""
+    def until_ready(self, note: Callable[[str], None], warn: Callable[[str], None]) -> str | None:
+        """Wait until the check passes, or return why it did not in time.  Meanwhile it says once
+        what is wrong; as a warning if the check seems to be mistyped."""
         timeout, begun = self._ready["timeout"], time.monotonic()
-        fault = None
+        fault, told = None, False
         while (left := begun + timeout - time.monotonic()) > 0 or fault is None:
             latest = self._check(max(left, 0.0))
             if latest is None:
                 return None
             # A check that the time limit has cut short says less than the one before.
             fault = latest if time.monotonic() < begun + timeout else fault or latest
-            age = time.monotonic() - begun
+            age, mistyped = time.monotonic() - begun, self._code in NOT_RUN
+            if not told and (mistyped or age >= TELL_AFTER_S):
+                (warn if mistyped else note)(f"not ready yet: {fault}")
+                told = True
             self._wait(lambda: False, min(max(age / 10, PAUSE_MIN_S), PAUSE_MAX_S, timeout - age))
         return f"was not ready within {timeout:g} s: {fault}"
 
@@ -94,7 +107,7 @@ class Readiness:
             return self._run(min(seconds, self._ready["check_time"]))
         if self._wait(lambda: self._printed, seconds):
             return None
-        return f"it did not print {output!r}; if it is Python, set PYTHONUNBUFFERED=1"
+        return f"it did not print {output!r}, or has not flushed its output"
 
     def _run(self, seconds: float) -> str | None:
         shell = self._shell
@@ -105,6 +118,7 @@ class Readiness:
         try:
             if not self._wait(check.has_ended, seconds):
                 return f"`ready.command` did not end within {round(seconds, 1):g} s"
+            self._code = check.code
             return None if check.code == 0 else f"`ready.command` {check.cause()}"
         finally:
             check.discard()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 import time
 from contextlib import suppress
 from typing import Callable
@@ -20,16 +21,25 @@ READS_MAX = 64
 UNFINISHED_S = 1.0
 """A line without an end is shown after this time, and again when it has changed."""
 TAIL_EVERY_S = 0.25
+MARK_BYTES = 64
+"""A file counts as written anew when the last so many bytes that were read are no longer there."""
 
-_ESCAPE = r"\x1b\[[0-?]*[ -/]*[@-~]"
+ESCAPE = r"\x1b\[[0-?]*[ -/]*[@-~]"
 
 
 def as_terminal_shows(line: str) -> str:
-    """The line without colours.  After a carriage return, text replaces what was there."""
-    shown = ""
-    for part in line.split("\r"):
-        text = re.sub(_ESCAPE, "", part)
-        shown = text if re.search(r"\x1b\[[02]?K", part) else text + shown[len(text) :]
+    """The line without colours.  Text behind a carriage return or backspace overwrites."""
+    shown, column = "", 0
+    for part in re.split(f"(\r|\b+|{ESCAPE})", line):
+        if part == "\r":
+            column = 0
+        elif part.startswith("\b"):
+            column = max(0, column - len(part))
+        elif not part.startswith("\x1b["):
+            shown = shown[:column] + part + shown[column + len(part) :]
+            column += len(part)
+        elif part.endswith("K"):  # Erase the line, or its rest.
+            shown = "" if part == "\x1b[2K" else shown[:column]
     return shown
 
 
@@ -93,9 +103,14 @@ class Lines:
     def tick(self, now: float) -> float:
         """Show an unfinished line when its time has come."""
         if now >= self._show_at:
-            self._show_at, self._shown = NEVER, self._unfinished
-            self._tell(self._unfinished)
+            self.show_unfinished()
         return self._show_at - now
+
+    def show_unfinished(self) -> None:
+        """Show the unfinished line now, unless it was shown as it is."""
+        if self._unfinished != self._shown:
+            self._tell(self._unfinished)
+        self._show_at, self._shown = NEVER, self._unfinished
 
     def _take(self, masked: bytes) -> None:
         for call in self.masked:
@@ -116,8 +131,12 @@ class Lines:
 
     def _tell(self, lines: bytes) -> None:
         text = lines.replace(b"\r\n", b"\n").rstrip(b"\r").decode("utf-8", "replace")
-        if "\r" in text:
-            text = "\n".join(map(as_terminal_shows, text.split("\n")))
+        overwrites = "\r" in text or "\b" in text
+        if overwrites or "\x1b" in text:
+            # A colour inside a secret, as `grep` prints it, has hidden that secret from the mask.
+            plain = "\n".join(map(as_terminal_shows, text.split("\n")))
+            masked = self._mask.text(plain)
+            text = masked if overwrites or masked != plain else text
         for call in self.whole:
             call(text)
 
@@ -152,7 +171,7 @@ class Pipe:
         for _ in range(READS_MAX):
             if not self._read():
                 break
-        self._lines.end()
+        self._lines.show_unfinished()
 
     def close(self) -> None:
         """Close the pipe.  May be called again."""
@@ -168,38 +187,62 @@ class Tail:
     """Reads a file that grows.  The file may be missing at first, cut or replaced."""
 
     def __init__(self, loop: Loop, path: str, lines: Lines) -> None:
+        """Reads what the file has already."""
         self._path = path
         self._lines = lines
         self._descriptor: int | None = None
+        self._position, self._mark = 0, b""
+        self._older_ns: int | None = None
+        """When the file was changed, as long as it has only what it had at the start."""
         loop.ticks += [lines.tick, self._tick]
-
-    def catch_up(self) -> None:
-        """Read all that the file has now, but of a long one only the first MiB."""
         self.drain()
-        if self._descriptor is not None:
-            with suppress(OSError):
-                os.lseek(self._descriptor, 0, os.SEEK_END)
+        with suppress(OSError):
+            self._older_ns = os.stat(path).st_mtime_ns
 
     def drain(self) -> None:
-        """Read what is there now, with a last line that has no end."""
-        self._tick(0.0)
-        self._lines.end()
+        """Read what is there now; of more than a MiB only the end, which says why a node failed."""
+        with suppress(OSError):
+            descriptor = self._follow()
+            begin = os.fstat(descriptor).st_size - READS_MAX * READ_BYTES
+            if begin > self._position:
+                begin += os.pread(descriptor, READ_BYTES, begin).find(b"\n") + 1
+                self._lines.feed(b"\n[keeper] %d bytes are left out\n" % (begin - self._position))
+                self._position, self._mark = os.lseek(descriptor, begin, os.SEEK_SET), b""
+            for _ in range(READS_MAX):
+                if not self._read(descriptor):
+                    break
+        self._lines.show_unfinished()
 
     def _tick(self, _now: float) -> float:
+        """One read at a time, so that a file that grows fast delays no heartbeat."""
         with suppress(OSError):  # Missing or not readable now; the next tick tries again.
-            self._read_on()
-            found, old = os.stat(self._path), self._descriptor
-            if old is None or not os.path.samestat(found, os.fstat(old)):
-                self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
-                if old is not None:
-                    os.close(old)
-            elif found.st_size < os.lseek(old, 0, os.SEEK_CUR):
-                os.lseek(old, 0, os.SEEK_SET)
-            self._read_on()
+            if self._read(self._follow()):
+                return 0.0
         return TAIL_EVERY_S
 
-    def _read_on(self) -> None:
-        for _ in range(READS_MAX):
-            if self._descriptor is None or not (data := os.read(self._descriptor, READ_BYTES)):
-                return
+    def _follow(self) -> int:
+        """The descriptor to read next.  A file that was replaced is first read to its end."""
+        if (old := self._descriptor) is not None:
+            known = os.fstat(old)
+            if stat.S_ISREG(known.st_mode) and self._is_written_anew(old, known):
+                self._position, self._mark = os.lseek(old, 0, os.SEEK_SET), b""
+            if self._position < known.st_size or os.path.samestat(known, os.stat(self._path)):
+                return old
+        self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
+        self._position, self._mark = 0, b""
+        if old is not None:
+            os.close(old)
+        return self._descriptor
+
+    def _is_written_anew(self, descriptor: int, known: os.stat_result) -> bool:
+        """A node's next life may write the very same text again."""
+        if known.st_size == self._position and self._older_ns not in (None, known.st_mtime_ns):
+            return True
+        return os.pread(descriptor, len(self._mark), self._position - len(self._mark)) != self._mark
+
+    def _read(self, descriptor: int) -> bool:
+        if data := os.read(descriptor, READ_BYTES):
+            self._position += len(data)
+            self._mark, self._older_ns = (self._mark + data)[-MARK_BYTES:], None
             self._lines.feed(data)
+        return bool(data)

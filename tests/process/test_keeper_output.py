@@ -1,14 +1,16 @@
 """What the keeper makes of output: lines, masks, log files."""
 
+import os
 import time
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster_reconciler.executors.node.logs import LogFile
-from cluster_reconciler.executors.node.streams import Lines, Mask, as_terminal_shows
+from cluster_reconciler.executors.node.streams import Lines, Mask, Tail, as_terminal_shows
 
 SECRETS = ["abab", "ababcd", "dxyz"]
 
@@ -50,6 +52,27 @@ def test_an_unfinished_line_shows_no_beginning_of_a_secret():
     assert shown == ["key: ", "key: ***"]
 
 
+def test_a_colour_inside_a_secret_does_not_show_it():
+    lines, shown = lines_of("s3cr3t")
+    lines.feed(b"s3\x1b[31m\x1b[Kcr\x1b[m3t\n")
+    lines.feed(b"\x1b[1mbold\n")
+    assert shown == ["***", "\x1b[1mbold"]
+
+
+@pytest.mark.parametrize("again", ["up 1\n", "up\n", "up 2\nand more\n"])
+def test_a_source_that_is_written_anew_is_read_from_its_beginning(tmp_path, again):
+    file, (lines, shown) = tmp_path / "app.log", lines_of()
+    file.write_text("up 1\n")
+    os.utime(file, (0, 0))
+    tail = Tail(SimpleNamespace(ticks=[]), str(file), lines)
+
+    file.write_text(again)
+    tail.drain()
+
+    os.close(tail._descriptor)
+    assert shown == ["up 1", *again.splitlines()]
+
+
 @given(st.lists(st.sampled_from([*SECRETS, "ab", "ü", "\n"])), st.sets(st.integers(0, 60)))
 def test_where_the_reads_end_changes_nothing(words, cuts):
     data = " ".join([*words, "end"]).encode()
@@ -64,7 +87,13 @@ def test_where_the_reads_end_changes_nothing(words, cuts):
 
 
 @pytest.mark.parametrize(
-    ("line", "shown"), [("10%\r99%", "99%"), ("1 of 9\r2", "2 of 9"), ("long\r\x1b[2Kno", "no")]
+    ("line", "shown"),
+    [
+        ("at 10\b\b99", "at 99"),
+        ("10%\r99%", "99%"),
+        ("1 of 9\r2", "2 of 9"),
+        ("long\r\x1b[2Kno", "no"),
+    ],
 )
 def test_a_line_as_a_terminal_shows_it(line, shown):
     assert as_terminal_shows(line) == shown

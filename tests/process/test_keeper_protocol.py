@@ -5,6 +5,7 @@ KEEPER_PYTHONS names further Pythons to try, separated by colons.
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -21,6 +22,8 @@ from tests.process.process_kit import DEADLINE_S, SLEEP, STUBBORN, wait_until
 PYTHONS = [sys.executable, *filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":"))]
 HELLO = {"t": "hello", "owner": "me", "epoch": 1, "position": 0, "silence": None}
 STOP = encoded({"t": "stop"})
+READY = {"port": None, "command": "test -e up", "output": "", "timeout": 20, "every": None}
+READY |= {"failures": 1, "check_time": 10}
 SPEC = {
     "verify": [], "verify_time": 10, "env": {"PATH": os.defpath}, "secrets": [], "sources": {},
     "ready": None, "ready_after": 0, "stop_time": 0.2, "orphan_after": 0, "open_files": None,
@@ -88,10 +91,8 @@ def host(request, tmp_path):
 
 
 def test_a_whole_life(host):
-    ready = {"port": None, "command": "test -e up", "output": "", "timeout": 20, "every": None}
-    ready |= {"failures": 1, "check_time": 10}
     command = f"echo ü $KEY; touch up; {SLEEP}"
-    node = host.start(command, verify=["true"], ready=ready, env={"KEY": "k3y!"}, secrets=["k3y!"])
+    node = host.start(command, verify=["true"], ready=READY, env={"KEY": "k3y!"}, secrets=["k3y!"])
     node.until(stage="ready")
 
     node.send(STOP)
@@ -173,3 +174,20 @@ def test_a_reader_that_stops_holds_nothing_up_and_is_told_what_it_missed(host):
     missed = sum(r["lines"] for r in node.reports if r["t"] == "gap")
     assert (shown + missed, shown < 100_000) == (3_000_000, True)
     assert (host.folder / "stdout.log").read_text().endswith("\n3000000\n")
+
+
+def test_a_paused_keeper_still_ends_its_node_with_the_connection(host):
+    node = host.start()
+    for pid in (node.until(stage="ready")["pids"]["keeper"], host.process.pid):
+        os.kill(pid, signal.SIGSTOP)
+    node.writes.close()
+    assert host.last_state()["clean"]
+
+
+def test_a_mistyped_check_is_told_at_once(host):
+    warning = host.start(ready=READY | {"command": "crul x"}).until(t="warning")["text"]
+    assert warning.startswith("not ready yet: `ready.command` exited with code 127: ")
+
+
+def test_a_node_gets_no_descriptor_that_its_keeper_has_inherited(host):
+    host.start("test -e /dev/fd/77; echo $?", "import os; os.dup2(1, 77);").until(text="1")

@@ -20,6 +20,7 @@ from tests.process.process_kit import SLEEP, STUBBORN, Ground
     ("command", "said"),
     [
         ("echo # it's a comment # or two", "a #b"),
+        ("echo x; # y", "x a #b"),
         ("echo x # one\n# two\n", "x a #b"),
         ("# first\necho '# x' y#z", "# x y#z a #b"),
         ('echo "$(echo " #")" $# # last', " # 0 a #b"),
@@ -97,10 +98,11 @@ def test_a_host_that_ignores_sigchld_learns_how_a_node_ended(ground, sigchld_ign
     assert (ground.destroy(node), node.processes()) == (True, [])
 
 
-def test_term_to_the_keeper_stops_the_node_with_a_reason(ground):
+@pytest.mark.parametrize("part", ["keeper", "shim"])
+def test_term_to_the_keeper_or_its_parent_stops_the_node_with_a_reason(ground, part):
     node = ground.start()
     node.wait_joined()
-    os.kill(node.pids()["shim"], signal.SIGTERM)
+    os.kill(node.pids()[part], signal.SIGTERM)
     assert node.wait_lost() == "its keeper was ended by SIGTERM"
 
 

@@ -37,7 +37,7 @@ def test_a_node_joins_only_when_its_check_passes(ground, kind, port, tmp_path):
     ready, then = {
         "port": (ReadyCheck(port=port), serve(port)),
         "command": (ReadyCheck(command="test -e up"), "touch up"),
-        "output": (ReadyCheck(output="listening"), "echo now listening >&2"),
+        "output": (ReadyCheck(output="listening"), r"printf 'now \033[1mlisten\033[0ming\n' >&2"),
         "unfinished output": (
             ReadyCheck(output="listening"),
             "printf list; sleep 0.1; printf ening",
@@ -142,3 +142,27 @@ def test_a_paused_node_goes_on_to_save(ground, paused):
     os.kill(node.pids()[paused], signal.SIGSTOP)
     assert ground.destroy(node)
     assert node.said == ["up", "saved"]
+
+
+def test_a_check_that_is_ended_leaves_no_process(ground):
+    check = "timeout 100 sh -c 'echo $$ >pid; exec sleep 99'; false"
+    gone = f"if [ -s pid ]; then ! kill -0 $(cat pid); else {check}; fi"
+    ground.start(ready=ReadyCheck(command=gone, check_time=SHORT)).wait_joined()
+
+
+def test_the_kept_logs_have_the_end_of_a_long_source_and_the_cause(ground):
+    node = ground.start("seq 3000000 >f; echo last >>f; echo no >&2; exit 3", stdout_sources=("f",))
+    node.wait_lost()
+    ground.destroy(node)
+    [kept] = ground.kept()
+    assert (kept / "stdout.log").read_text().endswith("\n3000000\nlast\n")
+    assert (kept / "stderr.log").read_text() == "no\n[keeper] exited with code 3: no\n"
+
+
+def test_a_secret_stays_hidden_when_the_node_fails_between_its_halves(ground):
+    command = "trap '' TERM; printf s3c; (until [ -e go ]; do sleep 0.01; done; echo r3t) & exit 1"
+    node = ground.start(command, resolved={"KEY": "s3cr3t"}, env={"KEY": "env:K"}, stop_time=LONG)
+    node.wait_lost()
+    node.touch("go")
+    ground.destroy(node)
+    assert node.said == ["***"]

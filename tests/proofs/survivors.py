@@ -1,7 +1,7 @@
 """Ends `up` at random moments by TERM, KILL or a closed terminal, and counts what outlives it.
 
 Its nodes fork, daemonise, clear their environment, ignore TERM, and come and go all the time. This
-process adopts all orphans, so it sees every survivor without the product's help.
+process adopts all orphans, so whatever still lives two seconds after `up` is its descendant.
 """
 
 import os

@@ -9,8 +9,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from cluster_reconciler.executors.node.logs import KEEPER_LOG
 from cluster_reconciler.executors.providers.process.files import has_content, remove_tree
-from cluster_reconciler.executors.providers.process.spawning import KEEPER_LOG
 
 LIVES_MAX = 5
 BYTES_MAX = 32 * 1024 * 1024

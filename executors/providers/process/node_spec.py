@@ -1,6 +1,7 @@
 """Makes what a keeper is told about its node.  It contains secrets."""
 
 import os
+import re
 import shlex
 import subprocess
 from contextlib import suppress
@@ -35,6 +36,8 @@ def node_spec(
     """Raises OSError, or UnicodeError for text that no environment or command line can contain."""
     boot, identity, ticket = session.boot, context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
+    # Into a pipe Python prints in blocks: logs would be late, and lost at a KILL.
+    inherited["PYTHONUNBUFFERED"] = "1"
     env = {**inherited, **_own_variables(identity, run_name), **context.env}
     for text in (
         boot.start_swactor_command,
@@ -105,7 +108,8 @@ def _command_line(boot: BootSpec) -> str:
     if not command or not boot.args:
         return command
     while _ends_in_comment(command):
-        command = command.rpartition("#")[0].rstrip()
+        # Behind a semicolon the arguments would be a command of their own.
+        command = re.sub(r"(?<!\\);$", "", command.rpartition("#")[0].rstrip())
     return f"{command or ':'} {shlex.join(boot.args)}"
 
 

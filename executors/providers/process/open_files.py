@@ -47,7 +47,8 @@ class OpenFiles:
             fit = max(1, (limit - self._others - SPARE) // FILES_A_NODE)
             if limit >= 0 and len(self._nodes) >= fit and (provider, node) not in self._nodes:
                 raise ProviderError(
-                    f"the limit of {limit} open files has room for {fit} nodes; raise `ulimit -n`"
+                    f"the limit of {limit} open files has room for {fit} node{'s' * (fit > 1)}; "
+                    "raise `ulimit -n`"
                 )
             self._nodes.add((provider, node))
 

@@ -13,13 +13,13 @@ import msgspec
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper import STATE_FILE
-from cluster_reconciler.executors.node.logs import encoded, replace_file
+from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded, replace_file
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
 from cluster_reconciler.executors.providers.process.files import read_regular_file
 from cluster_reconciler.executors.providers.process.processes import PROCESSES_FILE, parts_of
-from cluster_reconciler.executors.providers.process.spawning import KEEPER_LOG, KeeperProcess
+from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
 from cluster_reconciler.messages import BootstrapFailed, BootstrapObserved, BootstrapStage
 
 LINE_BYTES_MAX = 1024 * 1024
@@ -62,9 +62,6 @@ class Session:
         """TERM to its processes, and KILL after the stop time.  Its end is not reported."""
         self._asked_to_end = True
         self.keeper.write(encoded({"t": "stop"}))
-        if self.keeper.process.returncode is None:
-            with suppress(OSError):  # Somebody may have stopped the keeper.
-                os.killpg(self.keeper.process.pid, signal.SIGCONT)
 
     def end_now(self) -> None:
         """Ask the keeper to kill the node."""

@@ -17,13 +17,11 @@ from functools import cache
 from weakref import WeakSet
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.logs import KEEPER_LOG
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.keeper_program import ARGUMENTS, keeper_program
 from cluster_reconciler.executors.providers.process.files import open_log
-
-KEEPER_LOG = "keeper.log"
-"""The keeper's standard error."""
 
 PROBE_SECONDS = 10
 WRITE_SECONDS = 30.0
