@@ -18,7 +18,7 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 `create_lease` or `start_bootstrap` the reconciler assumes that something may exist, and looks for
 it.  An answer of a wrong type counts as such an exception.
 
-Two methods are optional.  `describe_node` is described at `DescribesNodes`.  `lock_run(run_id)`
+Three methods are optional.  For two, see `DescribesNodes` and `LimitsStopTime`.  `lock_run(run_id)`
 keeps a second process from driving the same run: return an object whose `close()` releases the
 lock, or raise an exception that names the holder.
 """
@@ -232,6 +232,19 @@ class DescribesNodes(Protocol):
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """Names and places, shown in the status.  Answer at once, and nothing secret."""
+
+
+@runtime_checkable
+class LimitsStopTime(Protocol):
+    """Optional: a provider that shortens the default `stop_time` to fit into a timeout."""
+
+    def limit_stop_time(self, limit: timedelta, setting: str) -> None:
+        """Kill nodes with the default `stop_time` at most `limit` after TERM, or from now if they
+        are stopping already.  Never shorten another `stop_time`.
+
+        `setting` names the timeout, for a warning.  Keep the latest limit of each; the shortest
+        counts.  Return at once: this may run beside any other call.
+        """
 
 
 class Mailbox(Protocol):

@@ -54,7 +54,10 @@ def restore_log() -> None:
     `sys.stderr` may be redirected for this command alone, and closed after it."""
     ours.complete()
     logger.remove()
-    logger.add(sys.__stderr__ or sys.stderr, diagnose=False)
+    # A call that outlasts the command may still log its details.
+    logger.add(
+        sys.__stderr__ or sys.stderr, diagnose=False, filter={"cluster_reconciler": "WARNING"}
+    )
 
 
 def _log_file(path: str, say: Callable[[str], None]) -> Writer:

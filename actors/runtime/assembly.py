@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
 from cluster_reconciler.actors.runtime.host import RuntimeHost
@@ -25,7 +26,7 @@ from cluster_reconciler.actors.runtime.takeover import Takeover
 from cluster_reconciler.actors.runtime.wall_time import WallTime
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.clock import SystemClock
-from cluster_reconciler.actors.system.describe import one_line
+from cluster_reconciler.actors.system.describe import OPERATIONS, one_line
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
 from cluster_reconciler.actors.system.timers import ThreadTimers
@@ -143,6 +144,7 @@ class Assembly:
 
     def begin(self) -> None:
         """Start everything; the first pass is queued."""
+        fit_stops_to_calls(self._providers, self._settings.retry.operation_timeout)
         self._make_lease_checks()
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
@@ -299,8 +301,8 @@ class Assembly:
         steps: list[Callable[[], object]] = [
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
-            lambda: self._report_running(map(self._shown, self._executors.close(left(0.3)))),
-            lambda: self._report_running(self._system.stop(left(0.5))),
+            lambda: _report_calls(self._executors.close(left(0.3))),
+            lambda: _report_actors(self._system.stop(left(0.5))),
             self.host.news.close,
             lambda: self._over.settle(left(0.2).total_seconds()),
             lambda: self._swarm.close(left(0.5)),
@@ -323,17 +325,22 @@ class Assembly:
         if interrupted is not None:
             raise interrupted
 
-    def _shown(self, running: RunningOperation) -> RunningOperation:
-        return replace(running, since=running.since and self._wall.moment(running.since))
 
-    @staticmethod
-    def _report_running(running: Iterable[object]) -> None:
-        """One warning for all of them."""
-        named = [str(one) for one in running]
-        if not named:
-            return
-        more = f", and {len(named) - RUNNING_NAMED} more" if len(named) > RUNNING_NAMED else ""
-        logger.warning("closed without an answer to {}{}", "; ".join(named[:RUNNING_NAMED]), more)
+def _report_calls(running: Iterable[RunningOperation]) -> None:
+    """One warning for all of them."""
+    named = [f"{one.identity.node} ({OPERATIONS[one.kind]})" for one in running]
+    if not named:
+        return
+    more = f", and {len(named) - RUNNING_NAMED} more" if len(named) > RUNNING_NAMED else ""
+    logger.warning(
+        "the run ends with unfinished work: {}{}", ", ".join(named[:RUNNING_NAMED]), more
+    )
+
+
+def _report_actors(names: Sequence[str]) -> None:
+    """No warning: they wait in the calls that were reported already."""
+    if names:
+        logger.debug("closed before these actors had ended: {}", ", ".join(names))
 
 
 def _close_within(provider: Provider, timeout: timedelta) -> None:

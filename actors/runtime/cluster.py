@@ -28,7 +28,12 @@ from cluster_reconciler.actors.runtime.arguments import (
     refuse_wrong_parts,
 )
 from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT, Assembly, Settings
-from cluster_reconciler.actors.runtime.drain_time import default_limit, why_too_short
+from cluster_reconciler.actors.runtime.drain_time import (
+    default_limit,
+    fit_stops_to_calls,
+    fit_stops_to_drain,
+    why_too_short,
+)
 from cluster_reconciler.actors.runtime.errors import (
     ClusterClosed,
     ClusterError,
@@ -92,7 +97,9 @@ class Cluster:
         self._driver = assembly.driver
         self._news = assembly.host.news
         self._providers = tuple(providers)
-        self._drain_timeout = drain_timeout
+        # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
+        # The default of `start` cannot be None, because its value is part of the released API.
+        self._drain_timeout = None if drain_timeout is DRAIN_TIMEOUT else drain_timeout
         self._has_warned_of_drain = False
         self._seed = seed
         self._lock = threading.Lock()
@@ -100,7 +107,7 @@ class Cluster:
         """Messages that the driver has not answered yet."""
         self._ending = threading.Lock()
         """Held while the parts are stopped, so that a second `close` waits for the first."""
-        if drain_timeout is not DRAIN_TIMEOUT:  # At the drain it is too late to change it.
+        if self._drain_timeout is not None:  # At the drain it is too late to change it.
             self._warn_if_short(drain_timeout)
 
     # -- start and end of a `with` ----------------------------------------------------------------
@@ -202,6 +209,7 @@ class Cluster:
         policy = _seeded(policy, self._seed)
         self._ask(UpdateRetry(policy))
         self._seed = policy.seed
+        fit_stops_to_calls(self._providers, policy.operation_timeout)
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  `timeout`: seconds or a timedelta, where
@@ -247,7 +255,7 @@ class Cluster:
     def drain_timeout(self) -> timedelta:
         """How long a drain would wait now: the `drain_timeout` of `start` if one was given, or else
         long enough for the `stop_time` of all nodes, and at least two minutes."""
-        if self._drain_timeout is not DRAIN_TIMEOUT:
+        if self._drain_timeout is not None:
             return self._drain_timeout
         return default_limit(self._specs(), self._driver.desired.shape.limits)
 
@@ -274,6 +282,7 @@ class Cluster:
         generation = self._ask(Drain())
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         deadline = monotonic() + limit.total_seconds()
+        fit_stops_to_drain(self._providers, limit, self._specs(), self._driver.desired.shape.limits)
         in_time = self._wait_converged(generation, limit.total_seconds())
         self._assembly.list_once_more(deadline - monotonic())
         left = self.possibly_left()

@@ -1,16 +1,22 @@
-"""How long a drain may take, by the stop times of its nodes."""
+"""How long a drain may take, by the stop times of its nodes, and how these fit into timeouts."""
 
-from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from math import ceil
 
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.provider import LimitsStopTime, Provider
 from cluster_reconciler.messages import LogicalNodeSpec, ProviderKind, ProviderLimits
-from cluster_reconciler.messages.boot import KILL_TIME, NO_TIME
+from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
 SPARE_TIME = timedelta(minutes=1)
 """For the rest of a drain: calls that are under way, retries, and the last listing."""
+
+TIME_AFTER_KILL = timedelta(seconds=1)
+"""How long before a timeout a node is killed, so that its end is known in time."""
 
 Limits = Mapping[ProviderKind, ProviderLimits]
 
@@ -31,6 +37,38 @@ def why_too_short(limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: 
         f"{format_duration(needed)} to stop (stop_time{', in rounds of in_flight' * in_rounds}); "
         "raise the timeout or leave it out"
     )
+
+
+def fit_stops_to_calls(providers: Iterable[Provider], operation_timeout: timedelta) -> None:
+    """Let the default stop time end within a call: the decider allows no extra time for it."""
+    for provider in providers:
+        _fit_stops(provider, operation_timeout, "operation_timeout")
+
+
+def fit_stops_to_drain(
+    providers: Iterable[Provider],
+    limit: timedelta,
+    nodes: Iterable[LogicalNodeSpec],
+    limits: Limits,
+) -> None:
+    """Let the default stop time end within a drain.  Each round of `in_flight` gets its share."""
+    counts = Counter(
+        node.provider
+        for node in nodes
+        if node.boot.start_swactor_command and node.boot.stop_time == DEFAULT_STOP_TIME
+    )
+    for provider in providers:
+        kind = ProviderKind(provider.kind)
+        rounds = ceil(counts[kind] / limits.get(kind, ProviderLimits()).in_flight)
+        _fit_stops(provider, limit / max(rounds, 1), "the drain timeout")
+
+
+def _fit_stops(provider: Provider, timeout: timedelta, setting: str) -> None:
+    if isinstance(provider, LimitsStopTime):
+        try:
+            provider.limit_stop_time(max(timeout, TIME_AFTER_KILL) - TIME_AFTER_KILL, setting)
+        except Exception as error:  # noqa: BLE001 - the nodes must be stopped all the same
+            logger.warning("provider {}: limit_stop_time failed: {}", provider.kind, said(error))
 
 
 def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: timedelta) -> timedelta:

@@ -9,7 +9,6 @@ See "The process provider" in docs/design.md.
 
 import os
 import threading
-import time
 import uuid
 from collections.abc import Sequence
 from datetime import timedelta
@@ -47,6 +46,7 @@ from cluster_reconciler.executors.providers.process.spawning import (
     Containment,
     Launcher,
 )
+from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS, Stops
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -64,10 +64,6 @@ from cluster_reconciler.messages import (
     RunId,
     SwactorId,
 )
-
-END_SECONDS = 0.5
-"""For a node that has to end at once.  After that it is killed."""
-KILL_SECONDS = 3.0
 
 _open_instances: set[str] = set()
 """The providers of this process that are not closed."""
@@ -135,6 +131,7 @@ class ProcessProvider:
         self._sessions: dict[AttemptIdentity, Session] = {}
         """The latest session of each lease that exists."""
         self._reader = Reader()
+        self._stops = Stops()
         self._closed = False
 
     @property
@@ -195,7 +192,7 @@ class ProcessProvider:
         path = self._leases.path(identity)
         with self._lock:
             session = self._sessions.get(identity)
-        if session is not None and not self._end(session):
+        if session is not None and not self._stops.end(session):
             return False
         if self._leases.has(path):
             record = self._leases.read(path)
@@ -338,10 +335,14 @@ class ProcessProvider:
             session = self._sessions.get(identity)
         if session is None or session.context.session_id != session_id:
             return
-        if not self._end(session):
+        if not self._stops.end(session):
             raise ProviderError(
                 f"some processes of the node do not end: {processes_of_lease(session.directory)}"
             )
+
+    def limit_stop_time(self, limit: timedelta, setting: str) -> None:
+        """See `LimitsStopTime`.  A node still gets 1.5 s after TERM."""
+        self._stops.limit(limit.total_seconds(), setting)
 
     def close(self) -> None:
         """Release threads and files.  Nodes that still run are ended."""
@@ -349,29 +350,9 @@ class ProcessProvider:
             self._closed = True
             sessions = list(self._sessions.values())
         _open_instances.discard(self._instance)
-        for session in sessions:
-            session.end_now()
-        if not _all_ended(sessions, END_SECONDS):
-            for session in sessions:
-                session.kill()
-            _all_ended(sessions, KILL_SECONDS)
+        self._stops.end_now(sessions)
         self._reader.close(1.0)
         OPEN_FILES.release_all(self._instance)
-
-    def _end(self, session: Session) -> bool:
-        """End the node.  True if no process is left."""
-        for ask, seconds in (
-            (session.ask_to_end, session.stop_time + END_SECONDS),
-            (session.end_now, END_SECONDS),
-            (session.kill, KILL_SECONDS),
-        ):
-            if session.ended.is_set():
-                break
-            ask()
-            session.ended.wait(seconds)
-        if session.ended.is_set() and session.clean:
-            return True
-        return kill_lease(session.directory, KILL_SECONDS)
 
 
 def _is_held(record: LeaseRecord) -> bool:
@@ -381,8 +362,3 @@ def _is_held(record: LeaseRecord) -> bool:
     if record.owner.pid == own_pid() and record.instance not in _open_instances:
         return False
     return is_alive(record.owner)
-
-
-def _all_ended(sessions: Sequence[Session], seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
-    return all(session.ended.wait(max(0.0, deadline - time.monotonic())) for session in sessions)
