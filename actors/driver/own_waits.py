@@ -5,12 +5,13 @@ from them.
 """
 
 from datetime import datetime, timedelta
+from functools import partial
 
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.allowances import start_allowance, stop_allowance
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.messages import BootstrapStage, OperationKind, ReadyCheck, RetryPolicy
-from cluster_reconciler.messages.boot import time_to_verify
+from cluster_reconciler.messages.boot import KILL_TIME, time_to_verify
 
 _STOPS = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.DESTROY_LEASE})
 
@@ -33,14 +34,15 @@ def wait_to_start(
 
 
 def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
-    """When the node's command is killed.  None: none is being stopped, or its time is over."""
+    """When the node's command is killed, and after that, when it should be gone.  None: none is
+    being stopped, or both times are over."""
     boot, facts, pending = node.record.desired.boot, node.record.bootstrap, node.pending
     if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
         return None
     if facts is None or facts.last_stage is BootstrapStage.CANCELLED:
         return None
-    more = stop_allowance(node)
-    return _end(pending.deadline, retry.operation_timeout, more, boot.stop_time, now)
+    end_of = partial(_end, pending.deadline, retry.operation_timeout, stop_allowance(node))
+    return end_of(boot.stop_time, now) or end_of(boot.stop_time + KILL_TIME, now)
 
 
 def _end(

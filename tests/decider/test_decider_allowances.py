@@ -96,6 +96,8 @@ def test_a_stop_gets_its_time_and_the_status_shows_it(step, stop_s, more):
     assert node(cluster).cancel_deadline == at(60 + more)
     assert wait_of(cluster) == ("the end of its command", at(stop_s))
     cluster.advance(stop_s)
+    assert wait_of(cluster) == ("the end of its command", at(stop_s + 4))
+    cluster.advance(4)
     assert wait_of(cluster)[1] == node(cluster).pending.deadline == at(120 + more)
 
 
