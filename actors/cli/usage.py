@@ -13,6 +13,12 @@ from cluster_reconciler.actors.cli.faults import nearest, printable
 PROGRAM = "cluster-reconciler"
 SHELLS = ("bash", "zsh", "fish", "tcsh", "powershell")
 
+VERBS_ELSEWHERE = {
+    **dict.fromkeys(("logs", "log", "tail"), "`up --logs FILE` shows what the nodes print"),
+    **dict.fromkeys(("status", "ps"), "on a terminal, `up FILE` shows a live table of the nodes"),
+}
+"""Verbs of other tools, and what to use here."""
+
 
 class UsageFault(Struct, frozen=True, tag_field="type", tag="usage"):
     """What --json prints for a wrong command line.  Programs rely on the existing fields."""
@@ -57,6 +63,8 @@ class Parser(argparse.ArgumentParser):
         near = nearest(wrong[1], [*self._option_string_actions, *choices]) if wrong else None
         error = f"{printable(message)}{f' (did you mean {near}?)' if near else ''}"
         verb = self.prog.removeprefix(PROGRAM).strip() or None
+        if wrong and verb is None and (hint := VERBS_ELSEWHERE.get(wrong[1])):
+            error, near = f"there is no verb {wrong[1]}: {hint}", None
         raise WrongUsage(UsageFault(error, f"{self.prog} --help", verb, near))
 
     def completion(self, shell: str) -> str:

@@ -38,6 +38,7 @@ from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 
@@ -217,8 +218,12 @@ class UpSession:
 
     def _tell_events(self, cluster: Cluster) -> None:
         """Print the events, on a thread of their own.  At their end, raise the reason."""
+        has_failed = False
         for event in cluster.events(past=True):
             self._screen.event(event)
+            if event.kind is EventKind.FAILED and not has_failed:
+                has_failed = True
+                self._tell_kept_logs(cluster, str(event.node))
             if self._gives_up and event.kind is EventKind.FAILED and not MAY_PASS.match(event.text):
                 cause = event.text.partition(DETAILS_FOLLOW)[0].partition(" (restart ")[0]
                 way = str(event.node), re.sub(r"\d+", "0", cause)
@@ -227,6 +232,18 @@ class UpSession:
                     self._news.put(partial(self._give_up, cluster, str(event.node), cause))
         cluster.status()
         raise errors.ClusterError("the cluster has ended by itself")
+
+    def _tell_kept_logs(self, cluster: Cluster, name: str) -> None:
+        try:
+            status = cluster.status()
+        except errors.ClusterError:
+            return  # The remaining events must still be printed.
+        # In a folder's name, other characters are replaced and long names are cut.
+        is_plain = len(name) <= SLUG_MAX and re.fullmatch(r"\w[\w.-]*", name, re.ASCII)
+        pattern = f"run-{status.run_id}-{f'{name}-' if is_plain else ''}*"
+        for node in status.nodes:
+            if node.node == name and (folder := node.details.get("logs_when_ended")):
+                self._screen.say(printable(f"any output of {name} is kept in {folder}/{pattern}/"))
 
     def _give_up(self, cluster: Cluster, name: str, cause: str) -> None:
         status = cluster.status()
