@@ -132,6 +132,13 @@ MISPLACED = {
 
 READY_HINT = 'such as ready = { port = 8000 }, { command = "..." } or { output = "listening" }'
 
+_HTTP_KEYS = frozenset({"http", "https", "httpGet", "http_get", "url", "path"})
+_CURL_HINT = 'use ready.command, such as "curl -sf http://localhost:8000/"'
+_PORT_HINT = (
+    "for a computed port or a URL use ready.command, such as "
+    '"curl -sf http://localhost:$((8000 + CLUSTER_RECONCILER_INDEX))/"'
+)
+
 _KINDS: dict[type, tuple[set[type], str]] = {
     bool: ({bool}, "true or false"),
     int: ({int}, "an integer"),
@@ -193,6 +200,8 @@ class Checked:
         except ValueError as error:
             hint = _repair(kind, value, key) or (None if key else MISPLACED.get(str(path[-1])))
             hint = READY_HINT if key == "ready" else hint
+            if key == "port" and isinstance(value, str):
+                hint = hint or _PORT_HINT
             # 3.10 is read as 3.1, which would be another version.
             found = "a number" if kind is str and type(value) is float else described(value)
             self._document.fault(path, str(error), found, hint=hint)
@@ -228,8 +237,7 @@ class Checked:
             ):
                 # TOML reads a [groups.NAME] below a [[groups]] as a part of that group.
                 groups[place] = value
-            elif "ready" in fields and name in _ONLY_IN_READY:
-                advice = "if it says when a node is ready, move it to [groups.NAME.ready]"
+            elif advice := _advice(wanted, name, table):
                 self._document.fault(place, "a known key", quoted(name), hint=advice)
             elif key := self._unknown(place, name, [key for key in fields if key not in table]):
                 # A misspelt table may have other faults.
@@ -254,6 +262,19 @@ class Checked:
         expected = "a known key" if near or hint else f"one of the keys {', '.join(missing)}"
         self._document.fault(path, expected, quoted(key), nearest=near, hint=hint)
         return near
+
+
+def _advice(wanted: type[Struct], key: str, given: Collection[str]) -> str | None:
+    """Return what to do about an unknown key for which another name would not help."""
+    fields = wanted.__struct_fields__
+    if "ready" in fields and key in _ONLY_IN_READY:
+        return "if it says when a node is ready, move it to [groups.NAME.ready]"
+    if wanted is messages.ReadyCheck and key in _HTTP_KEYS:
+        return _CURL_HINT
+    word = WORDS_ELSEWHERE.get(key, key)
+    if word in fields and word in given and word != _NAMED.get(wanted):
+        return f"here it is called {word}, which this table has already; keep only that"
+    return None
 
 
 def _meaning(key: str, missing: Collection[str]) -> tuple[str | None, str | None]:

@@ -1,12 +1,14 @@
 """Checks how the keys of `ready` go together, and warns about probable mistakes."""
 
 from collections.abc import Mapping
+from datetime import timedelta
 
 from cluster_reconciler.actors.cli.faults import Path, format_path, quoted
 from cluster_reconciler.actors.cli.files.document import Document
 from cluster_reconciler.actors.cli.files.keys import READY_HINT, Group
 from cluster_reconciler.messages.boot import ReadyCheck, signs_of
 
+_EVERY_LEAST = timedelta(milliseconds=100)
 _ONE = "exactly one of port, command and output"
 _OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER_RECONCILER_INDEX"
 
@@ -56,3 +58,9 @@ def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:
     if ready.every is None and (*place, "failures") in document.places:
         advice = "remove it" if ready.output else 'add every = "10s" to go on checking a ready node'
         document.caution((*place, "failures"), f"this has no effect without every; {advice}")
+    if not ready.command and (*place, "check_time") in document.places:
+        text = "this has no effect without ready.command; remove it, or use timeout"
+        document.caution((*place, "check_time"), text)
+    if ready.every is not None and ready.every < _EVERY_LEAST:
+        text = 'checks less than 100ms apart keep the machine busy; give more, such as "10s"'
+        document.caution((*place, "every"), text)

@@ -14,7 +14,7 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
 from cluster_reconciler.actors.cli.faults import Fault, Path, format_path, printable, told
 from cluster_reconciler.actors.cli.files import shape_file
-from cluster_reconciler.actors.cli.files.keys import SHORT_KEYS
+from cluster_reconciler.actors.cli.files.keys import SHORT_KEYS, VERIFY_TIME
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plan import reports
@@ -193,10 +193,14 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[reports.ValueChange, 
 def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[reports.ValueChange, ...]:
     """Return the values that differ in two tables or Structs, with secrets hidden."""
     before, after = dict(_values(old)), dict(_values(new))
-    for place, default in _READY_DEFAULTS.items():
+    for place, default in _CHECK_DEFAULTS.items():
         # Of a check that comes or goes, only the keys that were written are news.
         for one, other in (before, after), (after, before):
-            if place in one and one[place] == default and (place not in other or default == ""):
+            if (
+                place in one
+                and one[place] == default
+                and (other.get(place) is None or default == "")
+            ):
                 del one[place]
     return tuple(
         reports.ValueChange(
@@ -224,4 +228,4 @@ def _values(table: object, place: Path = ()) -> Iterator[tuple[Path, Any]]:
         yield from _values(item, (*place, part))
 
 
-_READY_DEFAULTS = dict(_values(ReadyCheck(), ("boot", "ready")))
+_CHECK_DEFAULTS = dict(_values({"ready": ReadyCheck(), "verify_time": VERIFY_TIME}, ("boot",)))
