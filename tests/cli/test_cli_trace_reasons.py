@@ -7,7 +7,13 @@ import pytest
 
 from cluster_reconciler.actors.cli.trace.document import TraceSummary
 from cluster_reconciler.actors.testing.words import group, shape
-from cluster_reconciler.messages import BootSpec, SafetyTick, UpdateDesired
+from cluster_reconciler.messages import (
+    BootSpec,
+    BootstrapFailed,
+    NodeObserved,
+    SafetyTick,
+    UpdateDesired,
+)
 from tests.trace.trace_kit import Recording, trace
 
 
@@ -78,3 +84,16 @@ def test_an_operation_that_hangs_is_among_the_slowest(record):
     assert [(one["seconds"], one["operation"], one["result"]) for one in slowest] == [
         (60.0, "op(2,1)", "in flight"), (50.0, "op(1,1)", "ok"), (10.0, "op(1,2)", "in flight"),
     ]  # fmt: skip
+
+
+def test_a_failure_that_is_reported_three_times_shows_its_details_once(record):
+    run = record(group(count=1))
+    [first] = run.begin()
+    run.settle([first])
+    reason = "exited with code 3; its command: 'serve'; its last output: oh no"
+    run.tell(NodeObserved("g-0", 1, BootstrapFailed(1, reason)))
+    run.lose(first, reason)
+    run.lose(first, reason)
+    said = trace(run.close(), "--node", "g-0").out
+    assert (said.count("'serve'"), said.count("oh no"), said.count("[refused")) == (1, 1, 2)
+    assert "its start failed" not in said

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from msgspec import Struct
 
 from cluster_reconciler.actors.cli.words import aligned, counted, one_line
-from cluster_reconciler.actors.driver.events import NOTED, EventKind, cause_of
+from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, NOTED, EventKind, cause_of
 from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES, described
 from cluster_reconciler.actors.system.mailbox import correlate
 from cluster_reconciler.actors.trace.differences import Difference
@@ -82,7 +82,7 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
         if any(change.reason for change in self.changes):
             said = said.partition(": ")[0]  # The change gives the reason.
         if self.refused is not None:
-            said += f" [refused: {self.refused}]"
+            said = _refusal(said, self.refused)
         told = {(self.node, self.attempt): [one_line(said)]} if said else {}
         for change in self.changes:
             if change.what != "stage":  # The text of the message already shows a new stage.
@@ -93,6 +93,16 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
             f"{time} {one_line(node or 'cluster'):<12} {attempt or '':>3} {' -> '.join(texts)}"
             for (node, attempt), texts in told.items()
         )
+
+
+def _refusal(said: str, why: str) -> str:
+    """One failure is reported in several ways.  The report that was accepted shows the details."""
+    said = said.partition(DETAILS_FOLLOW)[0]
+    if said.startswith("its start failed: "):  # A provider says so also of a node that was ready.
+        said = f"a failure is reported: {said.partition(': ')[2]}"
+    if why.startswith("it has failed already: "):
+        why = why.partition(": ")[0]
+    return f"{said} [refused: {why}]"
 
 
 def entry_of(replayed: Replayed) -> Entry:
