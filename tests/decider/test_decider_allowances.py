@@ -109,3 +109,9 @@ def test_a_command_that_was_cancelled_is_not_waited_for_again():
     words.answer(cluster, cancel, BootstrapCancelled())
 
     assert wait_of(cluster) == ("the end of its machine", at(120))
+
+
+def test_the_stop_time_gives_a_create_no_more_time():
+    cluster = cluster_of(lambda cluster: cluster.drive(), stop_time=HOUR)
+
+    assert node(cluster).pending.deadline == at(120)

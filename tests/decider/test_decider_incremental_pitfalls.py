@@ -1,5 +1,6 @@
 """What a cache of decisions easily gets wrong: each test changes one thing and plans again."""
 
+import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import (
@@ -187,3 +188,16 @@ def test_overdue_nodes_are_sorted_and_exist():
     life.remove("g-3")
 
     assert life.incremental.overdue(life.state, at(120)) == sorted(life.nodes)
+
+
+@pytest.mark.parametrize(("changed", "converged"), [(0, False), (1, True)])
+def test_convergence_counts_what_has_changed_since_the_plan(changed, converged):
+    life = Life(
+        named(w.ready(), 0), named(w.creating(), 1), named(w.ready(), 2), count=2, next_attempt=4
+    )
+    life.plan()
+
+    life.remove("g-2")
+    life.put(named(w.ready(), changed))
+
+    assert life.incremental.is_converged(life.state, life.desired) is converged

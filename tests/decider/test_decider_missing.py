@@ -145,3 +145,15 @@ def test_a_listing_that_says_nothing_new_is_refused(node, reason):
 
 def test_what_the_node_itself_says_needs_no_other_witness():
     assert fold(missed(w.ready()), w.GONE).record.failed_reason == "the node is lost: gone"
+
+
+def test_looks_that_prove_nothing_become_rarer_too():
+    unsure = answered(looked_for(w.ready()), m.LeaseAbsent(conclusive=False), at(10))
+
+    assert unsure.retry.next_effect_at == at(20)
+
+
+def test_a_look_that_fails_during_the_cleanup_does_not_delay_it():
+    node = answered(w.deleting(looked_for(w.ready())), w.failed("no answer"), at(10))
+
+    assert node.retry.next_effect_at is None

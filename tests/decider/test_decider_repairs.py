@@ -146,3 +146,28 @@ def test_a_group_is_removed_while_its_lost_nodes_wait():
 
     assert begun(life.plan()) == ["g-1", "g-2"]
     assert life.incremental.groups_that_wait() == set()
+
+
+def test_each_group_has_its_own_share():
+    life = Life(*many(LOST, 3), next_attempt=4)
+    life.desired = expand_shape(w.shape(w.group("large", 9), w.group(count=3), generation=2))
+
+    assert begun(life.plan()) == ["g-0"]
+
+
+def test_a_repair_also_takes_a_place_of_its_provider_and_that_wait_is_not_the_groups():
+    repairing = but(w.creating(), under_repair=True)
+    life = Life(*many(repairing, 2), named(w.new(), 2), in_flight=2, next_attempt=4)
+
+    assert life.plan().held_back == ("g-2",)
+    assert life.incremental.groups_that_wait() == set()
+
+
+def test_a_group_waits_no_more_once_its_last_lost_node_has_a_place():
+    life = of_three(REPAIRED)
+    life.plan()
+
+    life.desired = wanted(life, 3, 1)
+    life.plan()
+
+    assert life.incremental.groups_that_wait() == set()
