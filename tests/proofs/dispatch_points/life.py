@@ -6,12 +6,13 @@ granted, and nothing else.
 
 from collections import defaultdict
 from functools import cache
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.events import EventKind
 from cluster_reconciler.actors.testing.cluster import DEFAULT_START
+from cluster_reconciler.messages import OperationKind
 from tests.driver.planning_counts import Compared, compared_by, planning_of
 from tests.proofs.common import stays_silent
 from tests.proofs.dispatch_points.planting import Fault
@@ -125,7 +126,13 @@ def _allowed(world, base, nth):
     backoff = sum(min(longest, 2.0**failure) for failure in range(failures))
     own = base.times[nth] if nth < len(base.times) else 0.0
     again = granted.attempts * (sum(base.times) + world.waits)
-    return own + again + backoff + granted.seconds
+    allowed = own + again + backoff + granted.seconds
+    # After each "still there", the wait is a quarter of the time that the destroy has taken.
+    for steps in base.course.values():
+        for step, following in pairwise(steps):
+            if step == following and step[1] is OperationKind.DESTROY_LEASE:
+                allowed += min(allowed / 4, longest)
+    return allowed
 
 
 def _costs_no_more(world, base):
