@@ -1,4 +1,4 @@
-"""What a provider must do.  Read this first if you write a provider of your own.
+"""What a provider must do.  For machines that you can log in to, `machines.py` is less work.
 
 A provider makes machines ("leases") and starts nodes on them ("bootstrap sessions").  The
 reconciler decides what is needed and when to try again; a provider only does what one call asks.
@@ -18,9 +18,9 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 `create_lease` or `start_bootstrap` the reconciler assumes that something may exist, and looks for
 it.  An answer of a wrong type counts as such an exception.
 
-Three methods are optional.  For two, see `DescribesNodes` and `LimitsStopTime`.  `lock_run(run_id)`
-keeps a second process from driving the same run: return an object whose `close()` releases the
-lock, or raise an exception that names the holder.
+More methods are optional: see `DescribesNodes`, `LimitsStopTime` and `GivesNotices`.
+`lock_run(run_id)` keeps a second process from driving the same run: return an object whose
+`close()` releases the lock, or raise an exception that names the holder.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -245,6 +245,51 @@ class LimitsStopTime(Protocol):
         `setting` names the timeout, for a warning.  Keep the latest limit of each; the shortest
         counts.  Return at once: this may run beside any other call.
         """
+
+
+class Wait(Struct, frozen=True, gc=False):
+    """What a node waits for, as only its provider knows it."""
+
+    what: str
+    """It follows the words "waits for"."""
+    seconds: float | None = None
+    """How long from now at most.  None: until the reconciler's own limit."""
+    unreachable: bool = False
+    """Its machine does not answer, so nobody knows whether it still runs."""
+
+
+class Notices(Protocol):
+    """Shows a provider's texts to people.  For any thread; never blocks.  It masks no secret."""
+
+    def warn(self, topic: str, text: str | None) -> None:
+        """Show a warning until the topic gets another text, or None."""
+
+    def progress(self, text: str) -> None:
+        """Print one line about slow work, or about the end of a fault."""
+
+    def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
+        """Show this in the node's status until it gets another wait, or None."""
+
+
+class NoNotices:
+    """The `Notices` of a provider that no cluster uses yet."""
+
+    def warn(self, topic: str, text: str | None) -> None:
+        """Does nothing."""
+
+    def progress(self, text: str) -> None:
+        """Does nothing."""
+
+    def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
+        """Does nothing."""
+
+
+@runtime_checkable
+class GivesNotices(Protocol):
+    """Optional: a provider that has something to tell between calls."""
+
+    def send_notices_to(self, notices: Notices) -> None:
+        """Called once, after the first listing.  Repeat the warnings that hold already."""
 
 
 class Mailbox(Protocol):

@@ -121,7 +121,13 @@ class LocalEndpoint(Struct, frozen=True, gc=False, tag=True):
     directory: str
 
 
-Endpoint = SshEndpoint | LocalEndpoint
+class HostEndpoint(Struct, frozen=True, gc=False, tag=True):
+    """A node that its provider reaches in its own way.  Other nodes reach it at `host`."""
+
+    host: str
+
+
+Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint
 
 
 class BootstrapFacts(Struct, frozen=True, gc=False):

@@ -53,6 +53,8 @@ class EventKind(StrEnum):
     WARNING = auto()
     DROPPED = auto()
     """The reader was too slow, and some events are missing here.  The text says how many."""
+    PROGRESS = auto()
+    """A provider tells of slow work, or of the end of a fault."""
 
 
 # Reading a member of an enumeration costs ten times as much as reading a module's name, and these
@@ -153,11 +155,11 @@ def _doubted(reason: str) -> str:
 
 
 def state_word(node: NodeStatus) -> str:
-    """The state of the node: starting, running, restarting, stopping, stopped or failed."""
+    """One of starting, running, unreachable, restarting, stopping, stopped or failed."""
     if not node.desired:
         return "stopped" if node.stage is DESTROYED else "stopping"
     if node.ready and node.intent is ACTIVE:
-        return "running"
+        return "unreachable" if node.unreachable else "running"
     if node.waits_for is not None and node.until is None:
         return "failed"  # It will not continue by itself.
     is_replaced = node.intent is DELETING or node.stage is FAILED

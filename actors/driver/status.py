@@ -95,6 +95,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """What its provider says about it, such as the path of its logs."""
     restarts: int = 0
     """How many attempts of this node came before the present one."""
+    unreachable: bool = False
+    """Its machine does not answer, so `ready` is only the last that was heard of it."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):

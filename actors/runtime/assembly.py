@@ -20,6 +20,7 @@ from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
+from cluster_reconciler.actors.runtime.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Takeover
@@ -38,7 +39,7 @@ from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.operations.ledger import RunningOperation
-from cluster_reconciler.executors.provider import ListedLease, Provider, Stream
+from cluster_reconciler.executors.provider import GivesNotices, ListedLease, Provider, Stream
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -141,11 +142,15 @@ class Assembly:
             for lease in takeover.remaining
         }
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
+        self.notices = ProviderNotices(self.clock, self._warn, self.host.happened)
 
     def begin(self) -> None:
         """Start everything; the first pass is queued."""
         fit_stops_to_calls(self._providers, self._settings.retry.operation_timeout)
         self._make_lease_checks()
+        for provider in self._providers:
+            if isinstance(provider, GivesNotices):
+                provider.send_notices_to(self.notices)
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
@@ -265,6 +270,7 @@ class Assembly:
     def _retire(self, attempts: list[AttemptIdentity]) -> None:
         """Let the swarm refuse these attempts from now on."""
         for identity in attempts:
+            self.notices.waits(identity, None)
             try:
                 self._swarm.retire(identity)
             except Exception as error:  # noqa: BLE001 - it is the program's; the others must go on

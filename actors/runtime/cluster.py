@@ -234,7 +234,7 @@ class Cluster:
         assert isinstance(status, ClusterStatus), f"the driver answered {type(status)}"
         warnings = (*status.warnings, *self._assembly.warnings())
         nodes = described(status, self._providers) if details else status.nodes
-        return replace(status, nodes=nodes, warnings=warnings)
+        return self._assembly.notices.added_to(replace(status, nodes=nodes, warnings=warnings))
 
     def events(self, *, past: bool = False) -> Iterator[ClusterEvent]:
         """The events from this call on, until the cluster is closed; with `past` also earlier ones.

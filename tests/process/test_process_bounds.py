@@ -18,7 +18,7 @@ from cluster_reconciler.executors.node.streams import LINE_BYTES_MAX
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 from cluster_reconciler.executors.providers.process.processes import processes_of_lease
-from cluster_reconciler.executors.providers.process.provider import default_state_dir
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.process.process_kit import Ground, wait_until
 
 

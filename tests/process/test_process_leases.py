@@ -21,7 +21,7 @@ from cluster_reconciler.executors.providers.process import (
 )
 from cluster_reconciler.executors.providers.process import files as process_files
 from cluster_reconciler.executors.providers.process.files import mounts_at, remove_tree
-from cluster_reconciler.executors.providers.process.run_lock import RunHeld
+from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseFacts, LocalEndpoint
 from tests.process.process_kit import KIND, Ground
 

@@ -11,7 +11,7 @@ import pytest
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.process.processes import processes_of_lease
-from cluster_reconciler.executors.providers.process.run_lock import RunHeld
+from cluster_reconciler.executors.providers.run_lock import RunHeld
 from tests.process.process_kit import STUBBORN, wait_until
 
 RECONCILER = """

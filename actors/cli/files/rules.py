@@ -130,7 +130,7 @@ def _judge_wishes(document: Document, path: Path, group: keys.Group) -> None:
     shape, boot = group.shape, group.boot
     if "join_after" in shape.options:
         from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
-        from cluster_reconciler.executors.providers.process import node_spec  # noqa: PLC0415
+        from cluster_reconciler.executors.providers import node_spec  # noqa: PLC0415
 
         try:
             node_spec.join_after_of(shape.options, timedelta(0))

@@ -1,8 +1,5 @@
 """Loads a shape file: reads it, checks it, and makes the values that `up` needs."""
 
-import os
-from contextlib import suppress
-
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
@@ -98,18 +95,13 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
     from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
 
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
-    from cluster_reconciler.executors.providers.process import provider  # noqa: PLC0415
+    from cluster_reconciler.executors.providers.state_dir import user_text  # noqa: PLC0415
 
     try:
-        link = provider.default_state_dir() / "user"
+        user = user_text(create=starts)
+    except ProviderError as error:
         if starts:
-            link.parent.mkdir(parents=True, exist_ok=True)
-            with suppress(FileExistsError):  # It is a link because creating one is atomic.
-                link.symlink_to(os.urandom(16).hex())
-        user = str(link.readlink())
-    except (OSError, ProviderError) as error:
-        if starts:
-            raise ShapeRefused(f"{error}; set XDG_STATE_HOME to another folder") from error
+            raise ShapeRefused(str(error)) from error
         user = ""
     return RunId(int.from_bytes(blake2b(f"{user} {file.name}".encode(), digest_size=6).digest()))
 

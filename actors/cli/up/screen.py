@@ -24,7 +24,7 @@ from cluster_reconciler.actors.system.writer import Writer, missing
 
 TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
 """Events that are printed even with --quiet."""
-NEWS = {*TROUBLE, EventKind.READY, EventKind.REAPED}
+NEWS = {*TROUBLE, EventKind.READY, EventKind.REAPED, EventKind.PROGRESS}
 DETAILS = {EventKind.OUTPUT, EventKind.REFUSED}
 
 

@@ -10,7 +10,7 @@ from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
-from cluster_reconciler.executors.providers.process.provider import default_state_dir
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 
 def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timedelta) -> Cluster:

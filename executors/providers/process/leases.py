@@ -31,7 +31,7 @@ from cluster_reconciler.executors.providers.process.processes import (
     identify,
     machine_name,
 )
-from cluster_reconciler.executors.providers.process.run_lock import RunLock, lock_run
+from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 SLUG_MAX = 60

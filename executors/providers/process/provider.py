@@ -23,15 +23,12 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.node_spec import join_after_of
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
     LeaseRecord,
 )
-from cluster_reconciler.executors.providers.process.node_spec import (
-    HELLO,
-    join_after_of,
-    node_spec,
-)
+from cluster_reconciler.executors.providers.process.node_spec import HELLO, local_spec
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import (
     boot_id,
@@ -40,13 +37,14 @@ from cluster_reconciler.executors.providers.process.processes import (
     processes_of_lease,
 )
 from cluster_reconciler.executors.providers.process.reader import Reader
-from cluster_reconciler.executors.providers.process.run_lock import RunLock
 from cluster_reconciler.executors.providers.process.session import Session
 from cluster_reconciler.executors.providers.process.spawning import (
     Containment,
     Launcher,
 )
 from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS, Stops
+from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.providers.state_dir import default_state_dir, expanded
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -67,26 +65,6 @@ from cluster_reconciler.messages import (
 
 _open_instances: set[str] = set()
 """The providers of this process that are not closed."""
-
-
-def default_state_dir() -> Path:
-    """In the user's state directory.  Raises ProviderError if that is not known."""
-    base = Path(os.environ.get("XDG_STATE_HOME", ""))
-    if not base.is_absolute():
-        # The XDG specification says to ignore a relative path.
-        base = _expanded("~/.local/state")
-    return base / "cluster-reconciler"
-
-
-def _expanded(path: Path | str) -> Path:
-    """With the home directory for `~`.  Raises ProviderError if there is none."""
-    try:
-        return Path(path).expanduser()
-    except RuntimeError:
-        raise ProviderError(
-            f"{path}: this user has no home directory; set HOME or XDG_STATE_HOME to a folder for "
-            "the nodes"
-        ) from None
 
 
 class ProcessProvider:
@@ -112,7 +90,7 @@ class ProcessProvider:
         self._launcher = Launcher(containment)
         join_after = duration("join_after", join_after)
         verify_timeout = duration("verify_timeout", verify_timeout, above=timedelta(0))
-        root = _expanded(state_dir) if state_dir is not None else default_state_dir()
+        root = expanded(state_dir) if state_dir is not None else default_state_dir()
         if not str(root).isprintable():
             # It is part of every lease, which is written to the trace and shown.
             raise ProviderError(
@@ -271,7 +249,7 @@ class ProcessProvider:
             raise ProviderError(f"the node's folder is gone: there is no {path}")
         self._refuse_a_second(context.identity)
         try:
-            spec = node_spec(
+            spec = local_spec(
                 session, context, path, run_name=self._run_name,
                 join_after=join_after_of(record.options, self._join_after),
                 verify_timeout=self._verify_timeout,

@@ -1,0 +1,62 @@
+"""Shows what providers say about their nodes' waits, in the status and as events.
+
+Nothing is decided by it, so it does not pass through the driver.
+"""
+
+import threading
+from collections.abc import Callable
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
+from cluster_reconciler.actors.system.clock import Clock
+from cluster_reconciler.actors.system.describe import one_line
+from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.messages import AttemptIdentity
+
+
+class ProviderNotices:
+    """See `executors.provider.Notices`.  Safe for threads."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        warn: Callable[[str, str | None], None],
+        publish: Callable[[ClusterEvent], None],
+    ) -> None:
+        self._clock, self._warn, self._publish = clock, warn, publish
+        self._lock = threading.Lock()
+        self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
+
+    def warn(self, topic: str, text: str | None) -> None:
+        """See `Notices`."""
+        self._warn(f"a provider's {topic}", text and one_line(text))
+
+    def progress(self, text: str) -> None:
+        """See `Notices`."""
+        self._publish(ClusterEvent(self._clock.now(), EventKind.PROGRESS, None, None, text))
+
+    def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
+        """See `Notices`."""
+        with self._lock:
+            self._waits.pop(identity, None)
+            if wait is not None:
+                self._waits[identity] = wait, self._clock.now()
+
+    def added_to(self, status: ClusterStatus) -> ClusterStatus:
+        """The status with the providers' waits in place of the driver's, which say less."""
+        with self._lock:
+            waits = {(one.node, one.attempt): told for one, told in self._waits.items()}
+        now = self._clock.now()
+
+        def shown(node: NodeStatus) -> NodeStatus:
+            if node.attempt is None or (node.node, node.attempt) not in waits:
+                return node
+            (wait, since), until = waits[node.node, node.attempt], node.until
+            if wait.seconds is not None:
+                until = status.at + timedelta(seconds=wait.seconds) - (now - since)
+            return replace(node, waits_for=wait.what, until=until, unreachable=wait.unreachable)
+
+        return replace(status, nodes=tuple(map(shown, status.nodes))) if waits else status

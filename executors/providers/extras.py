@@ -1,0 +1,19 @@
+"""Says how to install a library that only some providers need."""
+
+import shlex
+import sys
+from importlib.util import find_spec
+
+from cluster_reconciler.executors.provider import ProviderError
+
+_PACKAGES = {"ssh": "asyncssh", "docker": "docker"}
+
+
+def require(extra: str) -> None:
+    """Raises ProviderError if the extra's library is missing.  It is not imported."""
+    package = _PACKAGES[extra]
+    found = find_spec(package)
+    # A folder named `docker` in the user's project is found too, but has no origin.
+    if found is None or found.origin is None:
+        install = shlex.join((sys.executable, "-m", "pip", "install", package))
+        raise ProviderError(f"{package} is not installed (the extra [{extra}]); run: {install}")

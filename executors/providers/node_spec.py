@@ -1,0 +1,123 @@
+"""Makes what a keeper is told about its node.  It contains secrets."""
+
+import os
+import re
+import shlex
+import subprocess
+from contextlib import suppress
+from datetime import timedelta
+from functools import lru_cache
+
+from cluster_reconciler.executors.durations import parse_text
+from cluster_reconciler.executors.node.protocol import Ready, Spec
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
+from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
+from cluster_reconciler.executors.redaction.secret_words import secrets_of
+from cluster_reconciler.messages import AttemptIdentity, BootSpec, BootstrapSessionSpec, ReadyCheck
+
+JOIN_AFTER = timedelta(seconds=1)
+VERIFY_TIMEOUT = timedelta(seconds=60)
+
+
+def node_spec(
+    session: BootstrapSessionSpec,
+    context: BootstrapContext,
+    *,
+    run_name: str,
+    join_after: timedelta,
+    verify_timeout: timedelta = VERIFY_TIMEOUT,
+) -> Spec:
+    """The spec without a folder, a swarm and the variables of the node's machine.
+
+    Raises OSError, or UnicodeError for text that no environment or command line can contain.
+    """
+    boot, identity, ticket = session.boot, context.identity, context.ticket
+    # Into a pipe Python prints in blocks: logs would be late, and lost at a KILL.
+    env = {"PYTHONUNBUFFERED": "1", **_own_variables(identity, run_name), **context.env}
+    for text in (
+        boot.start_swactor_command,
+        *boot.args,
+        *boot.verify_commands,
+        *env,
+        *env.values(),
+    ):
+        os.fsencode(text)
+    # A token that our swarm has made is known to no command.
+    token = (ticket.token,) if session.swarm_join.join_token_ref else ()
+    return {
+        "folder": "",
+        "verify": list(boot.verify_commands),
+        "verify_time": (boot.verify_time or verify_timeout).total_seconds(),
+        "command": _command_line(boot),
+        "env": env,
+        "secrets": sorted(parts_to_hide((*secrets_of(boot, context.env), *token))),
+        "sources": {"stdout": list(boot.stdout_sources), "stderr": list(boot.stderr_sources)},
+        "ready": None if boot.ready is None else _ready(boot.ready),
+        "ready_after": join_after.total_seconds(),
+        "stop_time": boot.stop_time.total_seconds(),
+        "orphan_after": 0,
+        "open_files": None,
+        "owner_pidfd": None,
+        "swarm": None,
+    }
+
+
+def _own_variables(identity: AttemptIdentity, run_name: str) -> dict[str, str]:
+    group, _, index = identity.node.rpartition("-")
+    return {
+        "CLUSTER_RECONCILER_RUN": str(identity.run_id),
+        "CLUSTER_RECONCILER_RUN_NAME": run_name or str(identity.run_id),
+        "CLUSTER_RECONCILER_NODE": identity.node,
+        "CLUSTER_RECONCILER_GROUP": group,
+        "CLUSTER_RECONCILER_INDEX": index,
+        "CLUSTER_RECONCILER_ATTEMPT": str(identity.attempt),
+    }
+
+
+def _ready(check: ReadyCheck) -> Ready:
+    return {
+        "port": check.port,
+        "command": check.command,
+        "output": check.output,
+        "timeout": check.timeout.total_seconds(),
+        "every": None if check.every is None else check.every.total_seconds(),
+        "failures": check.failures,
+        "check_time": check.check_time.total_seconds(),
+    }
+
+
+def _command_line(boot: BootSpec) -> str:
+    """The command with its arguments.  Comments at its end are cut off: they would hide those."""
+    command = boot.start_swactor_command.strip()
+    if not command or not boot.args:
+        return command
+    while _ends_in_comment(command):
+        # Behind a semicolon the arguments would be a command of their own.
+        command = re.sub(r"(?<!\\);$", "", command.rpartition("#")[0].rstrip())
+    return f"{command or ':'} {shlex.join(boot.args)}"
+
+
+@lru_cache(maxsize=256)
+def _ends_in_comment(command: str) -> bool:
+    """Only the shell knows all its ways to quote.  It is given the command with a stray bracket to
+    parse, not to run: it complains unless the bracket is in a comment."""
+    if "#" not in command.rpartition("\n")[2]:
+        return False
+    text = os.fsencode(f"{command} )")
+    return not subprocess.run(
+        ["/bin/sh", "-n"], input=text, capture_output=True, check=False
+    ).stderr
+
+
+def join_after_of(options: dict[str, str], default: timedelta = JOIN_AFTER) -> timedelta:
+    """How long the node's command must have run before the node joins.  Raises ProviderError."""
+    found = options.get("join_after")
+    if found is None:
+        return default
+    with suppress(ValueError):
+        if (span := parse_text(found)) < timedelta(days=1):
+            return span
+    raise ProviderError(
+        'shape.options.join_after must be a time below a day, such as "500ms", "2s" or '
+        f'"1.5" (seconds), found {found!r}'
+    )
