@@ -1,0 +1,1 @@
+"""Runs nodes as containers of a Docker or Podman engine."""
