@@ -11,7 +11,7 @@ import pytest
 
 PURE_IMPORTS = {
     "bisect", "collections", "collections.abc", "datetime", "enum", "hashlib", "heapq", "itertools",
-    "math", "msgspec", "msgspec.structs", "operator", "typing",
+    "math", "msgspec", "msgspec.structs", "operator", "re", "typing",
 }  # fmt: skip
 IMPURE_CALLS = {
     "__import__", "breakpoint", "compile", "eval", "exec", "globals", "hash", "id", "input",

@@ -25,6 +25,7 @@ def local_spec(
     run_name: str,
     join_after: timedelta,
     verify_timeout: timedelta,
+    address: str,
 ) -> Spec:
     """Raises what `node_spec` does."""
     identity, ticket = context.identity, context.ticket
@@ -35,7 +36,7 @@ def local_spec(
     return {
         **spec,
         "folder": str(path),
-        "env": {**inherited, **spec["env"]},
+        "env": {**inherited, "CLUSTER_RECONCILER_ADDRESS": address, **spec["env"]},
         "open_files": OPEN_FILES.callers_limit,
         "swarm": {
             "address": ticket.address,

@@ -62,6 +62,7 @@ from cluster_reconciler.messages import (
     RunId,
     SwactorId,
 )
+from cluster_reconciler.messages.addresses import LOOPBACK, is_host
 
 _open_instances: set[str] = set()
 """The providers of this process that are not closed."""
@@ -79,13 +80,15 @@ class ProcessProvider:
         verify_timeout: timedelta | float = timedelta(seconds=60),
         containment: Containment | None = None,
         run_name: str = "",
+        address: str | None = None,
     ) -> None:
         """Make a provider.  Durations are timedeltas or seconds.
 
         A node without `ready` joins once its command has run for `join_after`;
         `shape.options["join_after"]` replaces it for a group.  `verify_timeout` is for groups
         without `verify_time`.  `containment` is the best that the machine allows if None.  Nodes
-        find `run_name` in their environment.  Raises ProviderError.
+        find `run_name` in their environment.  `address` is the host name or IP address at which
+        other nodes reach this machine; None: 127.0.0.1.  Raises ProviderError.
         """
         self._launcher = Launcher(containment)
         join_after = duration("join_after", join_after)
@@ -97,6 +100,11 @@ class ProcessProvider:
                 f"the state directory must be a name that can be shown, found {str(root)!r}; "
                 "choose another state_dir"
             )
+        if address and not is_host(address):
+            raise ProviderError(
+                f"address must be a host name or an IP address without a port, found {address!r}"
+            )
+        self._address = address
         self._kind = ProviderKind(kind)
         self._instance = uuid.uuid4().hex
         _open_instances.add(self._instance)
@@ -235,7 +243,9 @@ class ProcessProvider:
         return found
 
     def _created(self, path: Path) -> LeaseCreated:
-        lease = LeaseFacts(self._kind, ProviderLeaseId(f"{path.parent.name}/{path.name}"))
+        lease_id = ProviderLeaseId(f"{path.parent.name}/{path.name}")
+        metadata = {"address": self._address} if self._address else {}
+        lease = LeaseFacts(self._kind, lease_id, provider_metadata=metadata)
         return LeaseCreated(lease, LocalEndpoint(str(path)))
 
     # -- sessions ---------------------------------------------------------------------------------
@@ -252,7 +262,7 @@ class ProcessProvider:
             spec = local_spec(
                 session, context, path, run_name=self._run_name,
                 join_after=join_after_of(record.options, self._join_after),
-                verify_timeout=self._verify_timeout,
+                verify_timeout=self._verify_timeout, address=self._address or LOOPBACK,
             )  # fmt: skip
             keeper = self._launcher.start(str(path))
             self._add(Session(keeper, context, str(path), spec["stop_time"]))
