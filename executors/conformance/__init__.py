@@ -1,0 +1,79 @@
+"""The laws of a provider, as tests to run on your own.  See docs/conformance.md.
+
+    class TestMyCloud(ProviderLaws):
+        @pytest.fixture
+        def subject(self):
+            return lambda: MyCloud(region="test")
+
+Without pytest, call `check` for each name in `LAWS`.
+"""
+
+from collections.abc import Callable, Mapping
+from unittest import SkipTest
+
+from cluster_reconciler.executors.conformance import machine_laws, node_laws
+from cluster_reconciler.executors.conformance.cleanup import clean_up
+from cluster_reconciler.executors.conformance.subject import LawBroken, Maker, Subject
+from cluster_reconciler.executors.conformance.trial import Trial
+from cluster_reconciler.executors.machines import Machines
+
+__all__ = ["LAWS", "LawBroken", "ProviderLaws", "Subject", "check"]
+
+LAWS: Mapping[str, Callable[[Trial], None]] = {
+    name.removeprefix("law_"): law
+    for module in (machine_laws, node_laws)
+    for name, law in vars(module).items()
+    if name.startswith("law_")
+}
+"""The docstring of each says why it matters."""
+
+
+def check(law: str, subject: Subject | Maker | Machines) -> None:
+    """Check one law, and destroy the machines that this has made.
+
+    Raises:
+        LawBroken: the law does not hold, or a machine is left.
+        unittest.SkipTest: the law does not apply.  pytest shows that as a skip.
+    """
+    __tracebackhide__ = True
+    if not isinstance(subject, Subject):
+        given = subject
+        subject = Subject(given if callable(given) else lambda: given)
+    if unknown := sorted({law, *subject.skip} - LAWS.keys()):
+        raise ValueError(f"there is no law {unknown[0]!r}; choose from: {', '.join(LAWS)}")
+    if law in subject.skip:
+        raise SkipTest(subject.skip[law])
+    trial = Trial(subject)
+    failure: BaseException | None = None
+    try:
+        LAWS[law](trial)
+    except LawBroken as broken:
+        failure = LawBroken(f"{broken}\nLaw: {law.replace('_', ' ')}.  {LAWS[law].__doc__}")
+        failure.__cause__ = broken.__cause__
+    except BaseException as error:  # noqa: BLE001  also after Ctrl-C no machine may be left
+        failure = error
+    if left := clean_up(trial):
+        if failure is None or isinstance(failure, SkipTest):
+            raise LawBroken(left)
+        failure.add_note(left)
+    if failure is not None:
+        raise failure
+
+
+class ProviderLaws:
+    """Has a test for each law.  Derive a class `Test...` from it, with a fixture `subject`.
+
+    The fixture gives a `Subject`, or only its function `make`.
+    """
+
+
+def _add_test(law: str) -> None:
+    def test(_self: ProviderLaws, subject: Subject | Maker | Machines) -> None:
+        check(law, subject)
+
+    test.__name__, test.__doc__ = f"test_{law}", LAWS[law].__doc__
+    setattr(ProviderLaws, test.__name__, test)
+
+
+for _law in LAWS:
+    _add_test(_law)

@@ -1,0 +1,72 @@
+"""Calls a provider as the reconciler does: on another thread, with a limit and checked answers."""
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from types import NoneType, UnionType
+from typing import Any
+
+from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
+from cluster_reconciler.executors.operations.checked_provider import WrongType, checked, said
+from cluster_reconciler.executors.provider import ListedLease
+from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseCreated
+
+_ANSWERS: dict[str, type | UnionType] = {
+    "create_lease": LeaseCreated,
+    "find_lease": LeaseCreated | None,
+    "lookup_endpoint": EndpointLookup | LeaseAbsent,
+    "start_bootstrap": NoneType,
+    "find_bootstrap": int | None,
+    "accept_convergence": NoneType,
+    "cancel_bootstrap": NoneType,
+    "destroy_lease": bool,
+}
+
+
+class CallRaised(LawBroken):
+    """The provider has raised the exception in `__cause__`."""
+
+
+class Call:
+    """A call that has begun."""
+
+    def __init__(self, subject: Subject, name: str, call: Callable[[], object]) -> None:
+        self._subject, self._name = subject, name
+        self._future: Future[object] = Future()
+        self._deadline = subject.now() + subject.time_limit
+        self.ended_at: float | None = None
+        threading.Thread(target=self._run, args=(call,), name=name, daemon=True).start()
+
+    def _run(self, call: Callable[[], object]) -> None:
+        try:
+            try:
+                answer = call()
+            finally:
+                self.ended_at = self._subject.now()
+            self._future.set_result(answer)
+        except BaseException as error:  # noqa: BLE001  `answer` raises it
+            self._future.set_exception(error)
+
+    def answer(self) -> Any:  # noqa: ANN401  the type depends on the method
+        """Wait for the answer.  Raises LawBroken."""
+        while self.ended_at is None and self._subject.now() <= self._deadline:
+            wait([self._future], 0.1)
+        require(
+            self.ended_at is not None and self.ended_at <= self._deadline,
+            f"{self._name} has not returned within the time_limit, {self._subject.time_limit:g} s",
+        )
+        return self.late_answer()
+
+    def late_answer(self) -> Any:  # noqa: ANN401  as above
+        """The answer of a call that has ended, however long it took.  Raises LawBroken."""
+        if (error := self._future.exception()) is not None:
+            raise CallRaised(f"{self._name} raised {said(error)}") from error
+        answer = self._future.result()
+        try:
+            if self._name == "list_leases":
+                if not isinstance(answer, Sequence):
+                    raise WrongType(f"a sequence: found {type(answer).__name__}")
+                return [checked(one, ListedLease) for one in answer]
+            return checked(answer, _ANSWERS[self._name]) if self._name in _ANSWERS else answer
+        except WrongType as wrong:
+            raise LawBroken(f"{self._name} answered with a wrong value, expected {wrong}") from None

@@ -1,0 +1,87 @@
+"""Destroys what a trial has made.  The provider may be broken, so no failure stops the rest."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.subject import LawBroken
+from cluster_reconciler.executors.conformance.trial import Lease, Trial
+from cluster_reconciler.messages import AttemptIdentity
+
+
+def clean_up(trial: Trial) -> str:
+    """Returns what a person must see to; nothing if all is gone."""
+    trial.provider = trial.open[0]  # The oldest object has the sessions.
+    for node in trial.nodes:
+        with suppress(LawBroken):
+            trial.cancel(node)
+        node.close()
+    trial.nodes.clear()
+    steps = [partial(_undo, trial, *order) for order in trial.orders]
+    faults = []
+    for step in (*steps, partial(_repeat, trial, partial(_sweep, trial))):
+        try:
+            step()
+        except LawBroken as fault:
+            faults.append(str(fault))
+    if faults:
+        runs = " and ".join(sorted({str(identity.run_id) for identity in trial.identities}))
+        faults.append(f"machines of run {runs} may be left: remove them by hand")
+    for provider in trial.open:
+        try:
+            trial.provider = provider
+            trial.call("close")
+        except LawBroken as fault:
+            faults.append(str(fault))
+    return f"The cleanup has failed: {'; '.join(faults)}" if faults else ""
+
+
+def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
+    """A creation that has failed, or answers late, may have made a machine too."""
+    trial.until(lambda: order.ended_at is not None, f"create_lease still runs for {identity}")
+    created = None
+    with suppress(LawBroken):
+        created = order.late_answer()
+    if created is not None and (identity, created.lease.lease_id) in trial.destroyed:
+        trial.destroyed.remove((identity, created.lease.lease_id))  # The id may be used again.
+        return
+    with suppress(LawBroken):
+        unsettled = (order.ended_at or 0) + trial.settle - trial.subject.now()
+        found = trial.until(lambda: trial.call("find_lease", identity), "", unsettled)
+        created = created or found
+    if created is not None:
+        _repeat(trial, partial(trial.destroy, Lease(identity, created.lease)))
+
+
+def _sweep(trial: Trial) -> None:
+    """Raises LawBroken unless the listings were empty."""
+    left = [
+        entry
+        for run in {identity.run_id for identity in trial.identities}
+        for entry in trial.call("list_leases", run)
+        if entry.identity in trial.identities  # A broken listing may show the machines of others.
+    ]
+    for entry in left:
+        with suppress(LawBroken):
+            trial.call("destroy_lease", entry.identity, entry.lease.handle)
+    if left:
+        raise LawBroken(f"still listed: {', '.join(entry.lease.lease_id for entry in left)}")
+
+
+def _repeat(trial: Trial, step: Callable[[], None]) -> None:
+    """Repeat a step until it succeeds.  After the time limit, raise its last failure."""
+    faults: list[LawBroken] = []
+
+    def succeeds() -> bool:
+        try:
+            step()
+        except LawBroken as fault:
+            faults.append(fault)
+            return False
+        return True
+
+    try:
+        trial.until(succeeds, "")
+    except LawBroken:
+        raise faults[-1] from None

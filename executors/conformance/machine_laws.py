@@ -1,0 +1,252 @@
+"""The laws about making, finding and destroying machines.  A failure shows the law's docstring."""
+
+from contextlib import closing
+from datetime import timedelta
+from unittest import SkipTest
+
+from cluster_reconciler.executors.conformance.calls import CallRaised
+from cluster_reconciler.executors.conformance.subject import LawBroken, require
+from cluster_reconciler.executors.conformance.trial import Lease, Trial
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages import Disposition, LeaseAbsent, LeaseFacts
+
+
+def law_kind_and_settle_time_are_valid(trial: Trial) -> None:
+    """Shapes choose the provider by its kind, also after a restart."""
+    kind, settle = trial.provider.kind, getattr(trial.provider, "settle_time", None)
+    require(isinstance(kind, str) and kind, f"kind must be a name, found {kind!r}")
+    require(
+        isinstance(settle, timedelta) and settle >= timedelta(0),
+        f"settle_time must be a timedelta of zero or more, found {settle!r}",
+    )
+    trial.use_new_object()
+    require(trial.provider.kind == kind, f"kind was {kind!r}, then {trial.provider.kind!r}")
+
+
+def law_a_lease_names_its_provider(trial: Trial) -> None:
+    """The name in the lease says who can destroy the machine."""
+    facts, kind = trial.create().facts, trial.provider.kind
+    require(facts.provider == facts.handle.provider == kind, f"{kind!r} has answered {facts}")
+
+
+def law_looking_makes_no_machine(trial: Trial) -> None:
+    """The reconciler also looks for machines that it does not want any more."""
+    identity = trial.identity()
+    found = trial.call("find_lease", identity)
+    trial.subject.sleep(trial.settle)
+    require(found is None, f"nothing was created, but find_lease answered {found}")
+    require(not trial.entries(identity), "find_lease has made a machine")
+
+
+def law_a_lost_reply_is_adopted(trial: Trial) -> None:
+    """If the answer of create_lease is lost, that of find_lease is used in its place."""
+    lease = trial.create()
+    _require_same(lease, trial.found(lease), "find_lease")
+
+
+def law_a_second_create_gives_the_same_machine(trial: Trial) -> None:
+    """A second machine of one attempt would run unseen."""
+    lease = trial.machine()
+    trial.listed(lease)
+    _require_same(lease, trial.create().facts, "the second create_lease")
+    count = len(trial.entries(lease.identity))
+    require(count <= 1, f"{count} machines are listed for one attempt")
+
+
+def law_two_attempts_never_share_a_machine(trial: Trial) -> None:
+    """The cleanup of the old attempt would destroy the new one.  Put the attempt into the name."""
+    _require_distinct([trial.machine(trial.identity(attempt=n)).facts for n in (11, 1)])
+
+
+def law_two_nodes_never_share_a_machine(trial: Trial) -> None:
+    """Names that are shortened or simplified for a service must stay different.  Add a hash."""
+    names = [f"{'w' * 45}{end}-0" for end in ("-a", "_a", "-A")]
+    _require_distinct([trial.machine(trial.identity(name)).facts for name in names])
+
+
+def law_two_runs_never_share_a_machine(trial: Trial) -> None:
+    """Two clusters may have nodes of the same name.  Put the run into the name."""
+    _require_distinct([trial.machine(trial.identity(run=n)).facts for n in (0, 1)])
+
+
+def law_creates_may_run_at_once(trial: Trial) -> None:
+    """Each attempt calls from a thread of its own, and listings run beside them."""
+    orders = [trial.order(trial.identity(f"parallel-{n}", n + 1)) for n in range(3)]
+    trial.call("list_leases", trial.run)
+    _require_distinct([order.answer().lease for order in orders])
+
+
+def law_a_machine_shows_within_the_settle_time(trial: Trial) -> None:
+    """After settle_time the reconciler believes "not found", and makes another machine."""
+    lease = trial.create()
+    end = trial.subject.now() + trial.settle
+    for method, look in (
+        ("find_lease", lambda: trial.call("find_lease", lease.identity)),
+        ("list_leases", lambda: trial.entries(lease.identity)),
+        ("lookup_endpoint", lambda: not _is_absent(trial, lease)),
+    ):
+        missed = f"{method} misses a new machine after the settle_time of {trial.settle:g} s"
+        trial.until(look, missed, end - trial.subject.now())
+
+
+def law_not_found_within_the_settle_time_proves_nothing(trial: Trial) -> None:
+    """A machine that does not show yet is not gone.  Destroy it by its id, or answer False."""
+    lease = trial.create()
+    trial.destroy(lease)
+    trial.subject.sleep(trial.settle)
+    trial.unlisted(lease)
+
+
+def law_a_listing_has_every_machine(trial: Trial) -> None:
+    """A machine that is not listed runs unseen after a restart."""
+    for lease in [trial.create(trial.identity(f"My_group-{n}", n + 1)) for n in range(3)]:
+        trial.listed(lease)
+
+
+def law_a_listing_has_no_other_run(trial: Trial) -> None:
+    """The reconciler destroys listed machines that it does not need."""
+    trial.listed(trial.create())
+    # The id of the second run is the beginning of ours.
+    for run in (trial.run + 1, trial.run // 10):
+        listing = trial.call("list_leases", run)
+        require(not listing, f"run {run} has no machines, but list_leases answered {listing}")
+
+
+def law_a_listing_gives_the_handle(trial: Trial) -> None:
+    """After a restart a machine is destroyed with the handle from the listing."""
+    lease = trial.create()
+    _require_same(lease, trial.listed(lease).lease, "list_leases")
+
+
+def law_a_new_object_finds_the_old_machines(trial: Trial) -> None:
+    """Another process may continue the run.  Keep the state in the service, not in the object."""
+    lease = trial.machine()
+    trial.use_new_object()
+    found = trial.found(lease).lease_id
+    require(found == lease.facts.lease_id, f"it finds {found}, not {lease.facts.lease_id}")
+
+
+def law_a_new_object_lists_the_old_machines(trial: Trial) -> None:
+    """After a crash the listing is the only record of the machines."""
+    lease = trial.machine()
+    trial.use_new_object()
+    trial.listed(lease)
+
+
+def law_a_new_object_reaches_the_old_machines(trial: Trial) -> None:
+    """A machine that lookup_endpoint does not know counts as gone."""
+    lease = trial.machine()
+    trial.use_new_object()
+    trial.endpoint(lease)
+
+
+def law_a_new_object_destroys_the_old_machines(trial: Trial) -> None:
+    """The next process removes what the last one has left."""
+    lease = trial.machine()
+    trial.listed(lease)
+    trial.use_new_object(close_old=True)
+    trial.destroy(lease)
+    trial.unlisted(lease)
+
+
+def law_close_keeps_the_machines(trial: Trial) -> None:
+    """Only destroy_lease gives a machine back.  close() may stop nodes, which are then DEAD."""
+    lease = trial.machine()
+    trial.use_new_object(close_old=True)
+    trial.until(
+        lambda: trial.entries(lease.identity) or trial.call("find_lease", lease.identity),
+        f"after close() a new object neither lists nor finds {lease.facts.lease_id}",
+    )
+
+
+def law_a_destroyed_machine_is_gone(trial: Trial) -> None:
+    """After True nobody asks again.  Answer False while the machine exists."""
+    lease = trial.machine()
+    trial.listed(lease)
+    trial.destroy(lease)
+    trial.unlisted(lease, trial.settle)
+    found = "destroy_lease answered True, but find_lease still finds the machine"
+    trial.until(lambda: not trial.call("find_lease", lease.identity), found, trial.settle)
+
+
+def law_a_destroyed_machine_is_absent(trial: Trial) -> None:
+    """Without LeaseAbsent the reconciler waits for a machine that does not exist."""
+    lease = trial.machine()
+    trial.endpoint(lease)
+    trial.destroy(lease)
+    trial.until(lambda: _is_absent(trial, lease), "lookup_endpoint does not answer LeaseAbsent()")
+
+
+def law_destroy_can_be_repeated(trial: Trial) -> None:
+    """The first answer may be lost."""
+    lease = trial.machine()
+    trial.destroy(lease)
+    trial.destroy(lease)
+
+
+def law_destroying_an_unknown_machine_succeeds(trial: Trial) -> None:
+    """Services forget ended machines.  Their cleanup must end all the same."""
+    trial.destroy(Lease(trial.identity(), LeaseFacts(trial.provider.kind, trial.word)))
+
+
+def law_destroy_spares_other_machines(trial: Trial) -> None:
+    """The name of one machine may be the beginning of another's."""
+    first, second = (trial.machine(trial.identity(f"w-{n}", n)) for n in (1, 10))
+    trial.destroy(first)
+    trial.unlisted(first)
+    trial.listed(second)
+
+
+def law_a_name_can_be_used_again(trial: Trial) -> None:
+    """A new start counts attempts from 1.  Make a new machine, or raise with ATTEMPT_ENDING."""
+    old = trial.machine()
+    trial.destroy(old)
+    trial.unlisted(old)
+    try:
+        new = trial.create()
+    except CallRaised as raised:
+        why = raised.__cause__
+        if isinstance(why, ProviderError) and why.error.disposition is Disposition.ATTEMPT_ENDING:
+            return
+        raise
+    trial.endpoint(new)
+
+
+def law_a_run_has_one_lock(trial: Trial) -> None:
+    """Two reconcilers of one run would destroy each other's machines."""
+    with closing(_locking(trial).call("lock_run", trial.run)):
+        trial.use_new_object()
+        trial.call("lock_run", trial.run + 1).close()
+        try:
+            trial.call("lock_run", trial.run).close()
+        except CallRaised:
+            return
+    raise LawBroken("lock_run has given the same run to two objects")
+
+
+def law_a_closed_lock_is_free(trial: Trial) -> None:
+    """Otherwise the run can never be started again."""
+    for _ in range(2):
+        _locking(trial).call("lock_run", trial.run).close()
+
+
+def _locking(trial: Trial) -> Trial:
+    if not hasattr(trial.provider, "lock_run"):
+        raise SkipTest("the provider has no lock_run, which is optional")
+    return trial
+
+
+def _is_absent(trial: Trial, lease: Lease) -> bool:
+    return isinstance(trial.call("lookup_endpoint", lease.identity, lease.facts), LeaseAbsent)
+
+
+def _require_same(lease: Lease, found: LeaseFacts, method: str) -> None:
+    require(
+        (found.lease_id, found.handle) == (lease.facts.lease_id, lease.facts.handle),
+        f"create_lease answered {lease.facts}, but {method} answered {found}",
+    )
+
+
+def _require_distinct(leases: list[LeaseFacts]) -> None:
+    ids = [lease.lease_id for lease in leases]
+    require(len(set(ids)) == len(ids), f"create_lease has given out one machine twice: {ids}")

@@ -1,0 +1,119 @@
+"""Records what is heard of one node: from its provider, and from the node through its ticket."""
+
+import json
+import secrets
+import socket
+import threading
+from contextlib import suppress
+
+from cluster_reconciler.executors.provider import BootstrapContext, Stream, SwarmTicket
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapClosed,
+    BootstrapFailed,
+    BootstrapSessionId,
+    SwactorJoined,
+)
+
+FRAME_BYTES_MAX = 64 * 1024
+WELCOME = b'{"type": "welcome", "heartbeat_s": 1.0}'
+
+
+class Node:
+    """One session, with a swarm listener of its own.  Other threads only append to its lists."""
+
+    def __init__(
+        self, identity: AttemptIdentity, session: BootstrapSessionId, env: dict[str, str], host: str
+    ) -> None:
+        self.identity, self.session = identity, session
+        self.reports: list[object] = []
+        self.losses: list[str] = []
+        self.lines: list[tuple[Stream, int, str]] = []
+        self.has_left = False
+        """Whether its connection to the swarm has ended, and it has made no new one."""
+        family, shown = (socket.AF_INET6, f"[{host}]") if ":" in host else (socket.AF_INET, host)
+        self._listener = socket.create_server((host, 0), family=family)
+        self._connections: list[tuple[socket.socket, threading.Thread]] = []
+        self.context = BootstrapContext(
+            identity,
+            session,
+            env,
+            SwarmTicket(f"{shown}:{self._listener.getsockname()[1]}", secrets.token_hex(32)),
+            report=self.reports.append,
+            lost=self.losses.append,
+            output=lambda stream, number, line: self.lines.append((stream, number, line)),
+        )
+        self._accepting = threading.Thread(target=self._accept, daemon=True)
+        self._accepting.start()
+
+    def joins(self) -> list[SwactorJoined]:
+        """Its joins, by either way."""
+        return [one for one in self.reports if isinstance(one, SwactorJoined)]
+
+    def ends(self) -> list[BootstrapClosed | BootstrapFailed]:
+        """The reports that its session has ended."""
+        return [one for one in self.reports if isinstance(one, BootstrapClosed | BootstrapFailed)]
+
+    def is_lost(self) -> bool:
+        """Whether a reconciler would have learnt that the node has ended."""
+        return bool(self.losses) or self.has_left
+
+    def printed(self, start: str) -> list[str]:
+        """Its lines that begin with this text."""
+        return [line for _, _, line in self.lines if line.startswith(start)]
+
+    def __str__(self) -> str:
+        return f"last reports {self.reports[-2:]}, last lines {self.printed('')[-4:]}"
+
+    def close(self) -> None:
+        """End the listener and its connections."""
+        _end(self._listener, self._accepting)
+        for connection, thread in self._connections:
+            _end(connection, thread)
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                connection, _ = self._listener.accept()
+                thread = threading.Thread(target=self._serve, args=(connection,), daemon=True)
+                self._connections.append((connection, thread))
+                thread.start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        expected = {
+            "type": "hello",
+            "version": 1,
+            "run_id": self.identity.run_id,
+            "node": self.identity.node,
+            "attempt": self.identity.attempt,
+            "token": self.context.ticket.token,
+        }
+        with suppress(OSError, ValueError, TypeError), connection.makefile("rb") as stream:
+
+            def read() -> dict[str, object]:
+                length = min(int.from_bytes(stream.read(4)), FRAME_BYTES_MAX)
+                return dict(json.loads(stream.read(length)))
+
+            hello = read()
+            session, name = hello.get("session_id"), hello.get("swactor_id")
+            wrong = [key for key, value in expected.items() if hello.get(key) != value]
+            if wrong or not isinstance(session, int) or not isinstance(name, str):
+                fields = ", ".join(wrong) or "session_id or swactor_id"
+                self.reports.append(BootstrapFailed(self.session, f"wrong in its hello: {fields}"))
+                return
+            connection.sendall(len(WELCOME).to_bytes(4) + WELCOME)
+            self.has_left = False
+            self.reports.append(SwactorJoined(session, name))
+            try:
+                while read().get("type") != "leave":
+                    pass
+            finally:
+                self.has_left = True
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def _end(connection: socket.socket, reader: threading.Thread) -> None:
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
+    reader.join(5)
+    connection.close()

@@ -1,0 +1,330 @@
+"""The laws about starting, watching and ending nodes.  A failure shows the law's docstring."""
+
+import secrets
+from contextlib import suppress
+from traceback import format_exception
+from unittest import SkipTest
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.conformance.calls import CallRaised
+from cluster_reconciler.executors.conformance.node import Node
+from cluster_reconciler.executors.conformance.subject import LawBroken, require
+from cluster_reconciler.executors.conformance.trial import BOOT, STAY, Lease, Trial
+from cluster_reconciler.executors.operations.checked_provider import WrongType, checked
+from cluster_reconciler.executors.provider import LeaseState, Stream
+from cluster_reconciler.messages import ReadyCheck, SessionObservation, SwactorJoined
+
+AWKWARD = """two  words 'a' "b" $HOME \\ * é"""
+REFERENCE = {"LAW_SECRET": "env:LAW_SECRET"}
+
+
+def law_no_session_is_found_before_a_start(trial: Trial) -> None:
+    """The reconciler would wait for a node that nobody has started."""
+    lease = trial.machine()
+    trial.endpoint(lease)
+    for identity in (lease.identity, trial.identity("w-1", 2)):
+        found = trial.call("find_bootstrap", identity)
+        require(found is None, f"nothing was started, but find_bootstrap answered {found}")
+
+
+def law_a_lost_start_is_adopted(trial: Trial) -> None:
+    """If find_bootstrap misses a running session, the node is started twice."""
+    _require_found(trial, trial.node())
+
+
+def law_the_latest_session_is_found(trial: Trial) -> None:
+    """A machine may get a new session after the first was cancelled."""
+    lease = trial.machine()
+    trial.cancel(trial.start(lease))
+    _require_found(trial, trial.start(lease))
+
+
+def law_a_node_joins(trial: Trial) -> None:
+    """A node is ready only when it has joined with the session_id of its context."""
+    node = trial.node()
+    trial.joined(node)
+    _require_valid(node, node.joins()[0])
+
+
+def law_reports_name_their_session(trial: Trial) -> None:
+    """Reports of a wrong type or another session are dropped."""
+    node = trial.node(trial.boot("exit 3"))
+    trial.ended(node)
+    for report in node.reports:
+        if not isinstance(report, SwactorJoined):
+            _require_valid(node, report)
+
+
+def law_a_start_does_not_wait_for_the_node(trial: Trial) -> None:
+    """While start_bootstrap runs, a node that hangs cannot be cancelled."""
+    node = trial.node(trial.boot(STAY, verify_commands=(STAY,)))
+    require(not node.ends(), f"start_bootstrap returned only after the session's end: {node}")
+
+
+def law_a_start_on_a_destroyed_machine_fails(trial: Trial) -> None:
+    """Raise, or report the end.  Otherwise the reconciler waits for a node without a machine."""
+    lease = trial.machine()
+    endpoint = trial.endpoint(lease)
+    trial.destroy(lease)
+    trial.unlisted(lease)
+    with suppress(CallRaised):
+        node = trial.start(lease, endpoint=endpoint)
+        trial.until(lambda: node.ends() or node.joins(), "no failure is raised or reported")
+        require(not node.joins(), "a node has joined from a destroyed machine")
+
+
+def law_a_failed_check_stops_the_start(trial: Trial) -> None:
+    """verify_commands keep a node from running on a machine that is not fit for it."""
+    node = trial.node(trial.boot(f"echo started; {STAY}", verify_commands=("exit 4",)))
+    trial.ended(node, "a verify command has failed, but no end is reported")
+    require(not node.joins() and not node.printed("started"), "the node was started all the same")
+
+
+def law_a_node_joins_only_when_ready(trial: Trial) -> None:
+    """Otherwise a node that does not work is shown as ready."""
+    node = trial.node(trial.boot(f"echo started; {STAY}", ready=ReadyCheck(command="exit 1")))
+    _line(trial, node, "started")
+    trial.subject.sleep(trial.subject.quiet_time)
+    require(not node.joins(), "the node has joined although the check in boot.ready fails")
+
+
+def law_a_running_node_is_not_listed_dead(trial: Trial) -> None:
+    """The next process destroys a DEAD machine without asking."""
+    lease = trial.machine()
+    trial.joined(trial.start(lease))
+    require(trial.listed(lease).state is LeaseState.LIVE, "its machine is listed as DEAD")
+    trial.use_new_object()
+    states = [entry.state for entry in trial.entries(lease.identity)]
+    require(LeaseState.DEAD not in states, "a second object lists its machine as DEAD")
+
+
+def law_output_is_numbered_by_stream(trial: Trial) -> None:
+    """The lines of each stream are numbered from 1, so that a gap or a repeat can be seen."""
+    node = trial.node(trial.boot(f"echo law-a; echo law-b >&2; echo law-c; {STAY}"))
+    trial.until(lambda: len(node.printed("law-")) >= 3, "not all of three lines have arrived")
+    for stream, wanted in ((Stream.STDOUT, ["law-a", "law-c"]), (Stream.STDERR, ["law-b"])):
+        lines = [(number, line) for source, number, line in node.lines if source == stream]
+        require(
+            [line for _, line in lines if line.startswith("law-")] == wanted
+            and [number for number, _ in lines] == list(range(1, len(lines) + 1)),
+            f"the node printed {wanted} to {stream}, but output got {lines}",
+        )
+
+
+def law_variables_arrive_unchanged(trial: Trial) -> None:
+    """The node gets context.env.  boot.env has only the names of secrets."""
+    command = f'echo "length ${{#LAW_SECRET}}"; printf "got %s\\n" "$LAW_TEXT"; {STAY}'
+    lease = trial.machine(boot=trial.boot(command, env={"LAW_TEXT": AWKWARD, **REFERENCE}))
+    node = trial.start(lease, _secret())
+    got = _line(trial, node, "got ")
+    require(got == AWKWARD, f"the value {AWKWARD!r} has arrived as {got!r}")
+    require(_line(trial, node, "length ") == "32", "the value of a secret has not arrived")
+
+
+def law_arguments_arrive_unchanged(trial: Trial) -> None:
+    """boot.args are appended to the command, each quoted as one word."""
+    got = _line(trial, trial.node(trial.boot('printf "got %s\\n"', args=(AWKWARD,))), "got ")
+    require(got == AWKWARD, f"the argument {AWKWARD!r} has arrived as {got!r}")
+
+
+def law_an_end_is_reported(trial: Trial) -> None:
+    """A node that has ended, also with code 0, must be replaced at once."""
+    node = trial.node(trial.boot("exit 0"))
+    trial.until(node.ends, "neither BootstrapFailed nor BootstrapClosed is reported")
+
+
+def law_an_end_is_reported_again(trial: Trial) -> None:
+    """The first report may have come before the reconciler knew the session."""
+    node = trial.node(trial.boot("exit 3"))
+    trial.ended(node)
+    node.reports.clear()
+    trial.ended(node, "find_bootstrap does not repeat the end of the session")
+    _require_found(trial, node)
+
+
+def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
+    """Otherwise a dead node is shown as ready.  Who reports SwactorJoined must call lost too."""
+    # The command must outlast the join, and only a try tells how long that takes.
+    for seconds in (1, 4, 16, 64):
+        boot = trial.boot(f"sleep {seconds}; exit 3")
+        lease = trial.machine(trial.identity(attempt=seconds), boot)
+        node = trial.start(lease)
+        if _joins_before_its_end(trial, node):
+            trial.hand_over(node)
+            limit = seconds + trial.subject.time_limit
+            trial.until(node.is_lost, "the command has ended, but lost is not called", limit)
+            return
+        trial.destroy(lease)
+    raise LawBroken("a node that runs for a minute does not join")
+
+
+def law_the_hand_over_keeps_the_node(trial: Trial) -> None:
+    """accept_convergence may close the session, but the node must go on."""
+    _, node = _with_child(trial)
+    trial.hand_over(node)
+    _require_running(trial, node, "accept_convergence")
+
+
+def law_an_ended_session_can_be_handed_over(trial: Trial) -> None:
+    """A session may end between the join and accept_convergence."""
+    node = trial.node(trial.boot("exit 3"))
+    trial.ended(node)
+    trial.call("accept_convergence", node.identity, node.session, "a node")
+
+
+def law_cancel_needs_no_session(trial: Trial) -> None:
+    """The cleanup of an attempt must end, also if its start has never arrived."""
+    trial.call("cancel_bootstrap", trial.identity("w-1", 2), 1)
+    lease = trial.machine()
+    trial.endpoint(lease)
+    trial.call("cancel_bootstrap", lease.identity, 1)
+
+
+def law_cancel_can_be_repeated(trial: Trial) -> None:
+    """The first answer may be lost."""
+    node = trial.node()
+    trial.cancel(node)
+    trial.cancel(node)
+
+
+def law_cancel_spares_other_sessions(trial: Trial) -> None:
+    """A late cancel of an earlier session must not end a healthy node."""
+    _, node = _with_child(trial)
+    trial.call("cancel_bootstrap", node.identity, node.session - 1)
+    _require_running(trial, node, "cancel_bootstrap for another session_id")
+
+
+def law_cancel_ends_every_process(trial: Trial) -> None:
+    """A process that is left keeps its ports and files from the next node."""
+    _, node = _with_child(trial)
+    trial.cancel(node)
+    require(not _child_runs(trial), "a child of the command runs after cancel_bootstrap")
+
+
+def law_a_node_that_ignores_term_is_killed(trial: Trial) -> None:
+    """After boot.stop_time a node gets KILL.  Otherwise its cleanup never ends."""
+    _, node = _with_child(trial, "trap '' TERM; ")
+    trial.cancel(node)
+    trial.until(lambda: not _child_runs(trial), "the node runs after cancel_bootstrap")
+
+
+def law_destroy_ends_every_process(trial: Trial) -> None:
+    """After the hand-over nobody calls cancel_bootstrap."""
+    lease, node = _with_child(trial)
+    trial.hand_over(node)
+    trial.destroy(lease)
+    require(not _child_runs(trial), "a child of the command runs after destroy_lease")
+
+
+def law_a_secret_is_in_no_error(trial: Trial) -> None:
+    """Errors are logged and shown.  Do not quote the environment or the ticket in them."""
+    env = _secret()
+    lease = trial.machine(boot=replace(BOOT, start_swactor_command="exit 3", env=REFERENCE))
+    endpoint = trial.endpoint(lease)
+    node = trial.start(lease, env)
+    if trial.subject.runs_commands:
+        trial.ended(node)
+    trial.destroy(lease)
+    try:
+        trial.start(lease, env, endpoint)
+    except CallRaised as raised:
+        _require_no_secret(trial, format_exception(raised), "the error of start_bootstrap")
+    _require_no_secret(trial, [(one.reports, one.losses) for one in trial.nodes], "a report")
+
+
+def law_a_secret_is_in_no_answer(trial: Trial) -> None:
+    """Leases and endpoints are written to the trace, and shown."""
+    lease = trial.machine(boot=replace(BOOT, env=REFERENCE))
+    trial.joined(trial.start(lease, _secret()))
+    _require_no_secret(trial, trial.found(lease), "the answer of find_lease")
+    _require_no_secret(trial, trial.listed(lease), "the answer of list_leases")
+    _require_no_secret(trial, trial.endpoint(lease), "the answer of lookup_endpoint")
+
+
+def law_a_secret_is_on_no_command_line(trial: Trial) -> None:
+    """Every user of a machine can read its command lines."""
+    _, node = _with_child(trial)
+    for name, secret in _secrets_of(node).items():
+        require(not trial.subject.has_process(secret), f"{name} is on a command line")
+
+
+def law_a_description_is_text_without_secrets(trial: Trial) -> None:
+    """The status shows it, also for a node that has no machine yet."""
+    if not hasattr(trial.provider, "describe_node"):
+        raise SkipTest("the provider has no describe_node, which is optional")
+    before = trial.call("describe_node", trial.identity())
+    trial.joined(trial.start(trial.machine(boot=replace(BOOT, env=REFERENCE)), _secret()))
+    for told in (before, trial.call("describe_node", trial.identity())):
+        _require_no_secret(trial, told, "the answer of describe_node")
+        require(
+            isinstance(told, dict) and all(isinstance(one, str) for one in (*told, *told.values())),
+            f"describe_node must answer a dict[str, str], found {told!r}",
+        )
+
+
+def _require_found(trial: Trial, node: Node) -> None:
+    trial.until(
+        lambda: trial.call("find_bootstrap", node.identity) == node.session,
+        f"find_bootstrap does not answer {node.session}, the session_id of the latest start",
+        trial.settle,
+    )
+
+
+def _require_valid(node: Node, report: object) -> None:
+    try:
+        checked(report, SessionObservation)
+    except WrongType as wrong:
+        raise LawBroken(f"a report is wrong, expected {wrong}") from None
+    named = getattr(report, "session_id", None)
+    require(named == node.session, f"session {node.session} has reported {report}")
+
+
+def _joins_before_its_end(trial: Trial, node: Node) -> bool:
+    trial.until(lambda: node.joins() or node.ends(), "the node has neither joined nor ended")
+    return not node.ends()
+
+
+def _line(trial: Trial, node: Node, start: str) -> str:
+    """Wait for a line with this start, and return its rest."""
+    missed = f"output has not got the line {start!r} that the command prints"
+    return trial.until(lambda: node.printed(start), missed)[0].removeprefix(start)
+
+
+def _with_child(trial: Trial, before: str = "") -> tuple[Lease, Node]:
+    """Start a node whose child can be seen without asking the provider."""
+    # The shell removes the quotes, so only the child has the whole word in its command line.
+    child = f"/bin/sh -c 'echo started && {STAY} && :' {trial.word}'-child'"
+    lease = trial.machine(boot=trial.boot(f"{before}{child} & wait", env=REFERENCE))
+    node = trial.start(lease, _secret())
+    _line(trial, node, "started")
+    if not _child_runs(trial):
+        raise SkipTest("the node's processes cannot be seen from here; give Subject a has_process")
+    return lease, node
+
+
+def _child_runs(trial: Trial) -> bool:
+    return trial.subject.has_process(f"{trial.word}-child")
+
+
+def _require_running(trial: Trial, node: Node, after: str) -> None:
+    trial.subject.sleep(trial.subject.quiet_time)
+    require(_child_runs(trial), f"the node has ended after {after}")
+    require(not node.is_lost(), f"the node counts as lost after {after}: {node.losses}")
+
+
+def _secret() -> dict[str, str]:
+    return {"LAW_SECRET": secrets.token_hex(16)}
+
+
+def _secrets_of(node: Node) -> dict[str, str]:
+    return {
+        "a secret of context.env": node.context.env["LAW_SECRET"],
+        "the token of the ticket": node.context.ticket.token,
+    }
+
+
+def _require_no_secret(trial: Trial, value: object, where: str) -> None:
+    for node in trial.nodes:
+        for name, secret in _secrets_of(node).items():
+            require(secret not in repr(value), f"{name} is in {where}")

@@ -1,0 +1,230 @@
+"""The steps that laws are written in.  A trial remembers all that it makes, for the cleanup."""
+
+import secrets
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+from unittest import SkipTest
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.node import Node
+from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
+from cluster_reconciler.executors.provider import ListedLease, Provider
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootSpec,
+    BootstrapSessionId,
+    BootstrapSessionSpec,
+    Endpoint,
+    LeaseFacts,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeAttemptId,
+    NodeGroupId,
+    ProviderKind,
+    RoleId,
+    RunId,
+    SwarmJoinSpec,
+)
+
+T = TypeVar("T")
+
+STAY = "sleep 900"
+"""It has an end, in case a broken provider leaves it running."""
+BOOT = BootSpec(start_swactor_command=STAY, stop_time=timedelta(milliseconds=500))
+
+
+class Lease(Struct, frozen=True):
+    """A machine of an attempt, and what is to run on it."""
+
+    identity: AttemptIdentity
+    facts: LeaseFacts
+    boot: BootSpec = BOOT
+
+
+class Trial:
+    """One check of one law.  Each step raises LawBroken if it fails."""
+
+    def __init__(self, subject: Subject) -> None:
+        self.subject = subject
+        # Both are random, so that no machine of a real run is taken for ours.
+        self.run = RunId(10**9 + secrets.randbelow(10**9))
+        self.word = f"law{secrets.token_hex(4)}"
+        self.identities: set[AttemptIdentity] = set()
+        self.orders: list[tuple[AttemptIdentity, Call]] = []
+        self.destroyed: list[tuple[AttemptIdentity, str]] = []
+        self.nodes: list[Node] = []
+        self._first = subject.make()
+        self.provider = _as_provider(self._first)
+        """The object that is called."""
+        self.open = [self.provider]
+        settle_time = getattr(self.provider, "settle_time", None)
+        self.settle = settle_time.total_seconds() if isinstance(settle_time, timedelta) else 0
+
+    def use_new_object(self, *, close_old: bool = False) -> None:
+        """Go on as another process would."""
+        made = self.subject.make()
+        if made is self._first:
+            raise SkipTest("the fixture gives one object; give a function that makes new ones")
+        old, self.provider = self.provider, _as_provider(made)
+        self.open.append(self.provider)
+        if close_old:
+            self.open.remove(old)
+            Call(self.subject, "close", old.close).answer()
+
+    def begin(self, method: str, *arguments: object) -> Call:
+        """Call the provider, without waiting."""
+        provider = self.provider
+        return Call(self.subject, method, lambda: getattr(provider, method)(*arguments))
+
+    def call(self, method: str, *arguments: object) -> Any:  # noqa: ANN401  as the method answers
+        """Call the provider."""
+        return self.begin(method, *arguments).answer()
+
+    def until(self, look: Callable[[], T | None], otherwise: str, limit: float | None = None) -> T:
+        """The first true answer.  It fails only by a look that has begun after the limit."""
+        limit = self.settle + self.subject.time_limit if limit is None else limit
+        began = self.subject.now()
+        while True:
+            waited = self.subject.now() - began
+            if found := look():
+                return found
+            if waited >= limit:
+                heard = f"; {self.nodes[-1]}" if self.nodes else ""
+                raise LawBroken(f"{otherwise} (waited {waited:.1f} s{heard})")
+            # Ever slower, because services limit the rate of calls.
+            self.subject.sleep(max(0.02, min(waited / 2, 5, limit - waited)))
+
+    def identity(self, node: str = "w-0", attempt: int = 1, run: int = 0) -> AttemptIdentity:
+        """An attempt of this trial.  `run` counts from the trial's first run."""
+        name = LogicalNodeId(self.word + node)
+        identity = AttemptIdentity(RunId(self.run + run), name, NodeAttemptId(attempt))
+        self.identities.add(identity)
+        return identity
+
+    def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> Call:
+        """Begin a creation."""
+        spec = LogicalNodeSpec(
+            identity.run_id,
+            identity.node,
+            NodeGroupId(identity.node.rpartition("-")[0]),
+            RoleId("worker"),
+            ProviderKind(self.provider.kind),
+            self.subject.shape,
+            boot,
+        )
+        call = self.begin("create_lease", identity, spec)
+        self.orders.append((identity, call))
+        return call
+
+    def create(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
+        """Make a machine, which may not show yet."""
+        identity = identity or self.identity()
+        return Lease(identity, self.order(identity, boot).answer().lease, boot)
+
+    def machine(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
+        """Make a machine, and wait until it shows."""
+        lease = self.create(identity, boot)
+        self.found(lease)
+        return lease
+
+    def found(self, lease: Lease) -> LeaseFacts:
+        """Wait until `find_lease` finds a machine for the attempt."""
+        missed = f"find_lease does not find the machine {lease.facts.lease_id}"
+        created = self.until(lambda: self.call("find_lease", lease.identity), missed)
+        return cast("LeaseFacts", created.lease)
+
+    def entries(self, identity: AttemptIdentity) -> list[ListedLease]:
+        """What is listed for the attempt now."""
+        listing = self.call("list_leases", identity.run_id)
+        return [entry for entry in listing if entry.identity == identity]
+
+    def listed(self, lease: Lease) -> ListedLease:
+        """Wait until the attempt is listed."""
+        missed = f"list_leases does not show the machine {lease.facts.lease_id} as {lease.identity}"
+        return self.until(lambda: self.entries(lease.identity), missed)[0]
+
+    def endpoint(self, lease: Lease) -> Endpoint:
+        """Wait until the machine can be reached."""
+
+        def look() -> Endpoint | None:
+            answer = self.call("lookup_endpoint", lease.identity, lease.facts)
+            return getattr(answer, "endpoint", None)
+
+        return self.until(look, f"lookup_endpoint gives no endpoint of {lease.facts.lease_id}")
+
+    def destroy(self, lease: Lease) -> None:
+        """Ask until the provider says that the machine is gone."""
+        self.until(
+            lambda: self.call("destroy_lease", lease.identity, lease.facts.handle),
+            f"destroy_lease keeps answering False for {lease.facts.lease_id}",
+        )
+        self.destroyed.append((lease.identity, lease.facts.lease_id))
+
+    def unlisted(self, lease: Lease, limit: float | None = None) -> None:
+        """Wait until a destroyed machine has left the listing."""
+        stays = f"destroy_lease answered True, but {lease.facts.lease_id} is still listed"
+        self.until(lambda: not self.entries(lease.identity), stays, limit)
+
+    def boot(self, command: str, **fields: object) -> BootSpec:
+        """A `BootSpec` for a law that needs the command to really run."""
+        if not self.subject.runs_commands:
+            raise SkipTest("the provider runs no commands")
+        return replace(BOOT, start_swactor_command=command, **fields)
+
+    def start(
+        self, lease: Lease, env: dict[str, str] | None = None, endpoint: Endpoint | None = None
+    ) -> Node:
+        """Start a session.  `env` has the values of the secrets."""
+        identity, endpoint = lease.identity, endpoint or self.endpoint(lease)
+        session = BootstrapSessionId(7 + len(self.nodes))
+        node = Node(identity, session, {**lease.boot.env, **(env or {})}, self.subject.swarm_host)
+        self.nodes.append(node)
+        join = SwarmJoinSpec(node.context.ticket.address, "", identity.node)
+        spec = BootstrapSessionSpec(
+            identity.run_id, identity.node, lease.facts.lease_id, endpoint, lease.boot, join
+        )
+        self.call("start_bootstrap", spec, node.context)
+        return node
+
+    def node(self, boot: BootSpec = BOOT) -> Node:
+        """Make a machine and start a session on it."""
+        return self.start(self.machine(boot=boot))
+
+    def joined(self, node: Node) -> None:
+        """Wait until the node has joined."""
+        self.until(
+            lambda: node.joins() or node.ends(),
+            "the node has not joined, neither with its ticket nor by a report of SwactorJoined",
+        )
+        require(node.joins(), f"the session has ended before the node joined: {node}")
+
+    def hand_over(self, node: Node) -> None:
+        """Wait until the node has joined, and tell the provider."""
+        self.joined(node)
+        self.call("accept_convergence", node.identity, node.session, node.joins()[0].swactor_id)
+
+    def ended(self, node: Node, otherwise: str = "the end of the session is not reported") -> None:
+        """Look for the session until its end is reported."""
+
+        def look() -> bool:
+            self.call("find_bootstrap", node.identity)
+            return bool(node.ends())
+
+        self.until(look, otherwise)
+
+    def cancel(self, node: Node) -> None:
+        """Cancel the session."""
+        self.call("cancel_bootstrap", node.identity, node.session)
+
+
+def _as_provider(made: object) -> Provider:
+    if hasattr(made, "create_lease"):
+        return cast("Provider", made)
+    raise TypeError(
+        f"the fixture has made a {type(made).__name__}; make a Provider, or a Machines with "
+        "create, list, address and destroy"
+    )
