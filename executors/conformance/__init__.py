@@ -35,7 +35,7 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
         LawBroken: the law does not hold, or a machine is left.
         unittest.SkipTest: the law does not apply.  pytest shows that as a skip.
     """
-    __tracebackhide__ = True
+    __tracebackhide__ = True  # pytest then shows the message without the kit's code.
     if not isinstance(subject, Subject):
         given = subject
         subject = Subject(given if callable(given) else lambda: given)
@@ -52,7 +52,7 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
         failure.__cause__ = broken.__cause__
     except BaseException as error:  # noqa: BLE001  also after Ctrl-C no machine may be left
         failure = error
-    if left := clean_up(trial):
+    if left := clean_up(trial, has_passed=failure is None):
         if failure is None or isinstance(failure, SkipTest):
             raise LawBroken(left)
         failure.add_note(left)
@@ -69,6 +69,7 @@ class ProviderLaws:
 
 def _add_test(law: str) -> None:
     def test(_self: ProviderLaws, subject: Subject | Maker | Machines) -> None:
+        __tracebackhide__ = True
         check(law, subject)
 
     test.__name__, test.__doc__ = f"test_{law}", LAWS[law].__doc__

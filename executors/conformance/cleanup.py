@@ -10,7 +10,7 @@ from cluster_reconciler.executors.conformance.trial import Lease, Trial
 from cluster_reconciler.messages import AttemptIdentity
 
 
-def clean_up(trial: Trial) -> str:
+def clean_up(trial: Trial, *, has_passed: bool) -> str:
     """Returns what a person must see to; nothing if all is gone."""
     trial.provider = trial.open[0]  # The oldest object has the sessions.
     for node in trial.nodes:
@@ -18,13 +18,10 @@ def clean_up(trial: Trial) -> str:
             trial.cancel(node)
         node.close()
     trial.nodes.clear()
-    steps = [partial(_undo, trial, *order) for order in trial.orders]
-    faults = []
-    for step in (*steps, partial(_repeat, trial, partial(_sweep, trial))):
-        try:
-            step()
-        except LawBroken as fault:
-            faults.append(str(fault))
+    faults = _destroy_all(trial)
+    if trial.closed and (faults or not has_passed):
+        _ask_closed_objects(trial)
+        faults = _destroy_all(trial)
     if faults:
         runs = " and ".join(sorted({str(identity.run_id) for identity in trial.identities}))
         faults.append(f"machines of run {runs} may be left: remove them by hand")
@@ -37,6 +34,27 @@ def clean_up(trial: Trial) -> str:
     return f"The cleanup has failed: {'; '.join(faults)}" if faults else ""
 
 
+def _destroy_all(trial: Trial) -> list[str]:
+    steps = [partial(_undo, trial, *order) for order in trial.orders]
+    faults = []
+    for step in (*steps, partial(_repeat, trial, partial(_sweep, trial))):
+        try:
+            step()
+        except LawBroken as fault:
+            faults.append(str(fault))
+    return faults
+
+
+def _ask_closed_objects(trial: Trial) -> None:
+    """If a provider keeps its state in memory, only the maker of a machine can destroy it."""
+    for provider in trial.closed:
+        trial.provider = provider
+        for identity, order in trial.orders:
+            with suppress(LawBroken):
+                trial.destroy(Lease(identity, order.answer().lease))
+    trial.provider = trial.open[0]
+
+
 def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
     """A creation that has failed, or answers late, may have made a machine too."""
     trial.until(lambda: order.ended_at is not None, f"create_lease still runs for {identity}")
@@ -44,7 +62,6 @@ def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
     with suppress(LawBroken):
         created = order.late_answer()
     if created is not None and (identity, created.lease.lease_id) in trial.destroyed:
-        trial.destroyed.remove((identity, created.lease.lease_id))  # The id may be used again.
         return
     with suppress(LawBroken):
         unsettled = (order.ended_at or 0) + trial.settle - trial.subject.now()

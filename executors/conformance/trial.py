@@ -55,12 +55,13 @@ class Trial:
         self.word = f"law{secrets.token_hex(4)}"
         self.identities: set[AttemptIdentity] = set()
         self.orders: list[tuple[AttemptIdentity, Call]] = []
-        self.destroyed: list[tuple[AttemptIdentity, str]] = []
+        self.destroyed: set[tuple[AttemptIdentity, str]] = set()
         self.nodes: list[Node] = []
         self._first = subject.make()
         self.provider = _as_provider(self._first)
         """The object that is called."""
         self.open = [self.provider]
+        self.closed: list[Provider] = []
         settle_time = getattr(self.provider, "settle_time", None)
         self.settle = settle_time.total_seconds() if isinstance(settle_time, timedelta) else 0
 
@@ -72,7 +73,7 @@ class Trial:
         old, self.provider = self.provider, _as_provider(made)
         self.open.append(self.provider)
         if close_old:
-            self.open.remove(old)
+            self.closed.append(self.open.pop(-2))
             Call(self.subject, "close", old.close).answer()
 
     def begin(self, method: str, *arguments: object) -> Call:
@@ -123,7 +124,9 @@ class Trial:
     def create(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
         """Make a machine, which may not show yet."""
         identity = identity or self.identity()
-        return Lease(identity, self.order(identity, boot).answer().lease, boot)
+        facts = self.order(identity, boot).answer().lease
+        self.destroyed.discard((identity, facts.lease_id))  # An id may be used again.
+        return Lease(identity, facts, boot)
 
     def machine(self, identity: AttemptIdentity | None = None, boot: BootSpec = BOOT) -> Lease:
         """Make a machine, and wait until it shows."""
@@ -162,7 +165,7 @@ class Trial:
             lambda: self.call("destroy_lease", lease.identity, lease.facts.handle),
             f"destroy_lease keeps answering False for {lease.facts.lease_id}",
         )
-        self.destroyed.append((lease.identity, lease.facts.lease_id))
+        self.destroyed.add((lease.identity, lease.facts.lease_id))
 
     def unlisted(self, lease: Lease, limit: float | None = None) -> None:
         """Wait until a destroyed machine has left the listing."""
