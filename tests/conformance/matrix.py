@@ -1,9 +1,10 @@
 """Prints laws x providers, and which laws catch each broken one: python -m tests.conformance.matrix"""
 
 import sys
-from loguru import logger
 import tempfile
 from unittest import SkipTest
+
+from loguru import logger
 
 from cluster_reconciler.executors.conformance import LAWS, LawBroken, check
 from tests.conformance import broken_machines, broken_nodes, subjects  # noqa: F401  they fill BROKEN

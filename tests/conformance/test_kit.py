@@ -1,12 +1,13 @@
 """The kit catches each fault by its law alone, says what is wrong, and leaves no machine."""
 
 import threading
+from types import SimpleNamespace
 from unittest import SkipTest
 
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.conformance import LAWS, LawBroken, check
+from cluster_reconciler.executors.conformance import LAWS, LawBroken, calls, check
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import AttemptIdentity
 from tests.conformance.cloud import Cloud, Lawful
@@ -22,7 +23,12 @@ def test_a_lawful_provider_keeps_every_law_that_another_breaks():
 
 
 @pytest.mark.parametrize("law", BROKEN)
-def test_a_broken_provider_is_caught_by_its_law_alone_and_nothing_is_left(law):
+def test_a_broken_provider_is_caught_by_its_law_alone_and_nothing_is_left(law, monkeypatch):
+    def at_once(target, args, **_):
+        return SimpleNamespace(start=lambda: target(*args))
+
+    if law != "creates_may_run_at_once":  # A thread for each call would take most of the time.
+        monkeypatch.setattr(calls, "threading", SimpleNamespace(Thread=at_once))
     clouds = {name: Cloud() for name in LAWS}
 
     outcomes = {name: outcome(name, clouds[name].subject(BROKEN[law])) for name in LAWS}
