@@ -1,8 +1,8 @@
 """A kind of machine in four methods.  Read this first if you have a cloud of your own.
 
 You make, list and destroy machines, and say how to reach them.  `MachinesProvider` does the rest:
-it logs in, starts the node's command, watches it and stops it.  A machine needs Linux, `/bin/sh` and
-Python 3.8.
+it logs in, starts the node's command, watches it and stops it.  A machine needs Linux, `/bin/sh`
+and Python 3.8.
 
 Calls come from several threads at once, and may block.  To fail, raise.  After an exception out of
 `create` the machine is looked for, unless it is a `ProviderError` that says that nothing was made.

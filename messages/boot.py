@@ -79,7 +79,7 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
             return NotImplemented
         both = zip(self.__struct_fields__, astuple(self), astuple(other), strict=True)
         return all(
-            mine == others or (field in _IN_ANY_ORDER and _has_same_items(mine, others))
+            mine == others or (field in IN_ANY_ORDER and _has_same_items(mine, others))
             for field, mine, others in both
         )
 
@@ -134,7 +134,7 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
             yield f"ready.{field} has a NUL character; remove it"
 
 
-_IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
+IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
 
 
 def _has_same_items(one: object, other: object) -> bool:

@@ -20,6 +20,7 @@ __all__ = [
     "DriverDied",
     "EventKind",
     "LeftLease",
+    "MachinesProvider",
     "NodeStatus",
     "NotConverged",
     "ProcessProvider",
@@ -32,6 +33,7 @@ __all__ = [
     "RunLocked",
     "RunNodeGroupSpec",
     "ShapeRefused",
+    "SshProvider",
     "StartFailed",
 ]
 
@@ -54,6 +56,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.decider import RetryPolicy
     from cluster_reconciler.executors.provider import Provider, ProviderError
     from cluster_reconciler.executors.providers.process import ProcessProvider
+    from cluster_reconciler.executors.providers.remote import MachinesProvider, SshProvider
     from cluster_reconciler.messages import (
         BootSpec,
         ClusterShape,
@@ -89,6 +92,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "ProviderError",
             ),
             "cluster_reconciler.executors.providers.process": ("ProcessProvider",),
+            "cluster_reconciler.executors.providers.remote": ("MachinesProvider", "SshProvider"),
             "cluster_reconciler.messages": (
                 "BootSpec",
                 "ClusterShape",

@@ -33,6 +33,8 @@ class Connection:
         self.is_open = True
         self.silence = HELLO_S
         """It is closed when it says nothing for so long."""
+        self.was_silent = False
+        self.line_max = MESSAGE_BYTES_MAX
         self.unsent = b""
         self._loop, self._reads, self._writes, self._handle = loop, reads, writes, handle
         self._unread = b""
@@ -48,11 +50,11 @@ class Connection:
         *lines, self._unread = (self._unread + data).split(b"\n")
         try:
             for line in lines:
-                if self.is_open:
+                if self.is_open and line:
                     self._handle(self, json.loads(line))
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
             self.close()
-        if len(self._unread) > MESSAGE_BYTES_MAX:
+        if len(self._unread) > self.line_max:
             self.close()
 
     def send(self, data: bytes = b"") -> None:
@@ -65,11 +67,19 @@ class Connection:
         except BlockingIOError:
             pass
         except OSError:
+            self._read()  # Its last message may still count.
             self.close()
         if self.unsent:
             self._loop.watch(self._writes, self.send, select.POLLOUT)
         else:
             self._loop.forget(self._writes, select.POLLOUT)
+
+    def pause(self, is_paused: bool) -> None:
+        """Stop reading, or go on."""
+        if is_paused:
+            self._loop.forget(self._reads)
+        else:
+            self._loop.watch(self._reads, self._read)
 
     def refuse(self, reason: str) -> None:
         """Say why, and close."""
@@ -102,6 +112,7 @@ class Connection:
         if self.is_open and now >= self._heard_at + self.silence:
             self._read()  # It may be this process that stood still.
             if now >= self._heard_at + self.silence:
+                self.was_silent = True
                 self.close()
         return self._heard_at + self.silence - now
 
@@ -109,7 +120,10 @@ class Connection:
 class Attachment:
     """Reports to the connection that is attached, and takes its orders."""
 
-    def __init__(self, loop: Loop, logs: Logs, state: Callable[[], State]) -> None:
+    def __init__(
+        self, loop: Loop, logs: Logs, state: Callable[[], State], orphan_after: float
+    ) -> None:
+        self.orphan_after = orphan_after
         self.asked_to_stop = False
         self.alone_since = NEVER
         """Since when nobody is attached."""
@@ -160,10 +174,12 @@ class Attachment:
             self._loop.run_until(lambda: not attached.unsent, seconds)
 
     def _handle(self, connection: Connection, message: Any) -> None:  # noqa: ANN401 - it is JSON
-        if connection is not self._attached:
-            self._attach(connection, message)
-        elif message["t"] == "stop":
+        if message["t"] == "stop":
             self.asked_to_stop = True
+        elif connection is not self._attached:
+            self._attach(connection, message)
+        elif message["t"] == "orphan_after":
+            self.orphan_after = float(message["seconds"])
 
     def _attach(self, connection: Connection, hello: Hello) -> None:
         owner, epoch, position = str(hello["owner"]), int(hello["epoch"]), int(hello["position"])

@@ -47,7 +47,7 @@ class Keeper:
         self._shell = Shell(loop, processes, mask, os.path.join(folder, "work"), env)
         self._logs = Logs(folder, mask, self._warn)
         loop.ticks.append(self._tick)
-        self.attachment = Attachment(loop, self._logs, self._state)
+        self.attachment = Attachment(loop, self._logs, self._state, spec["orphan_after"])
         ready = spec["ready"]
         self._readiness = Readiness(ready, self._shell, self._wait) if ready else None
         self._stage: Stage = "verifying"
@@ -174,16 +174,16 @@ class Keeper:
         if self._loop.stop_signal is not None:
             raise Over(f"its keeper {how_it_ended(-self._loop.stop_signal)}")
         if time.monotonic() >= self._orphaned_at():
-            raise Over(f"no reconciler was attached for {self._spec['orphan_after']:g} s")
+            raise Over(f"no reconciler was attached for {self.attachment.orphan_after:g} s")
         if self._command is not None and self._command.has_ended():
             self._fail(self._command.cause())
 
     def _orphaned_at(self) -> float:
-        return self.attachment.alone_since + self._spec["orphan_after"]
+        return self.attachment.alone_since + self.attachment.orphan_after
 
     def _must_hurry(self) -> bool:
         """Whether the reconciler is gone, and the node must not outlive it."""
-        return self._spec["orphan_after"] == 0 and self.attachment.alone_since < NEVER
+        return self.attachment.orphan_after == 0 and self.attachment.alone_since < NEVER
 
     def _enter(self, stage: Stage) -> None:
         self._stage = stage

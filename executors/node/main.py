@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 def main() -> NoReturn:
     """Keep the node whose spec comes on standard input."""
     spec, rest = _read_spec()
-    _close_inherited(spec["owner_pidfd"])
+    close_inherited(spec["owner_pidfd"])
     try:
         _claim(spec["folder"])
     except BlockingIOError:
@@ -65,7 +65,7 @@ def _read_spec() -> tuple[Spec, bytes]:
     return json.loads(line), rest
 
 
-def _close_inherited(but: int | None) -> None:
+def close_inherited(but: int | None) -> None:
     """Somebody may wait for the end of a pipe or socket that this process has inherited."""
     with suppress(OSError):
         for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, but}:

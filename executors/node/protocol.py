@@ -4,10 +4,17 @@ The `Spec` comes first, on standard input.  It has secrets, so it is never writt
 After that, standard input and output are the first connection.  If the node may outlive it, others
 can be made to the socket `sock` in the node's folder:
 
-    to the keeper     a `Hello`; then {"t": "ping"} or {"t": "stop"}
+    to the keeper     a `Hello`; then {"t": "ping"}, or {"t": "orphan_after", "seconds": ...};
+                      {"t": "stop"}, which needs no hello
     from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
                       {"t": "warning", "text": ...};
                       or {"t": "refused", "reason": ...}, and the connection ends
+
+On another machine the agent stands between the reconciler and all keepers:
+
+    to the agent      {"t": X, "id": ..., ...}: see `Agent.on_X`
+    from the agent    {"id": ..., ...}, the answer, which has "error" if the request has failed;
+                      a keeper's report with "node": NAME; {"t": "closed", "node": NAME}
 
 Login scripts may print before the keeper does: ignore lines that are no JSON.  Times are seconds.
 """
@@ -106,3 +113,11 @@ class Gap(TypedDict):
 
     t: Literal["gap"]
     lines: int
+
+
+class Place(TypedDict):
+    """Where one node lives on a machine; see `places.py`."""
+
+    tags: dict[str, str]
+    slot: int
+    alive: bool

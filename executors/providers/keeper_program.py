@@ -41,8 +41,19 @@ def keeper_program(*, compiled: bool) -> bytes:
 
     `compiled`: for the same Python as this one only.  That saves each node the compilation.
     """
+    return _packed(MODULES, compiled=compiled)
+
+
+@cache
+def agent_program() -> bytes:
+    """The same for the agent, which starts the keepers of another machine."""
+    return _packed((*MODULES, "places", "agent"), compiled=False)
+
+
+def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
+    """The `main` of the last module is run."""
     modules = []
-    for module in MODULES:
+    for module in names:
         name = f"{PACKAGE}.{module}"
         source = files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8")
         modules.append((name, compile(source, name, "exec", optimize=2) if compiled else source))

@@ -15,8 +15,8 @@ from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeAttemptId, RunId
 
-OWNER, RUN, NODE, ATTEMPT = (
-    f"cluster-reconciler-{word}" for word in ("owner", "run", "node", "attempt")
+OWNER, RUN, NODE, ATTEMPT, DIGEST = (
+    f"cluster-reconciler-{word}" for word in ("owner", "run", "node", "attempt", "digest")
 )
 """The keys of the tags.  Some clouds allow no dot and no slash in them."""
 

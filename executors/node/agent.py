@@ -1,0 +1,237 @@
+"""Serves all nodes of a machine over one connection, because sshd allows only ten sessions on one.
+
+The agent lives as long as that connection.  It takes places, starts keepers, and passes their
+reports on.  Keepers outlive it, and the next agent attaches to them.  See `protocol.py`.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import signal
+import socket
+import time
+from contextlib import suppress
+from typing import IO, Any, Callable, Dict, NoReturn
+
+from cluster_reconciler.executors.node.connections import Connection
+from cluster_reconciler.executors.node.keeper import STATE_FILE
+from cluster_reconciler.executors.node.logs import MEMORY_BYTES_MAX, encoded
+from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
+from cluster_reconciler.executors.node.main import close_inherited
+from cluster_reconciler.executors.node.main import main as keeper_main
+from cluster_reconciler.executors.node.places import START_FILE, Places
+
+Message = Dict[str, Any]
+
+LINE_BYTES_MAX = 16 * MEMORY_BYTES_MAX
+UNSENT_BYTES_MAX = 256 * 1024
+"""With so much unsent, keepers are not read.  Their output waits with them."""
+OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")
+"""Variables that are wrong for a node, which outlives the login and has another folder."""
+
+
+def main() -> NoReturn:
+    """Serve the reconciler on standard input and output."""
+    Agent().serve()
+    os._exit(0)
+
+
+class Agent:
+    """Each request `X` is carried out by the method `on_X`.  What may take long runs in a child."""
+
+    def __init__(self) -> None:
+        self._loop = Loop()
+        self._reconciler = Connection(self._loop, os.dup(0), os.dup(1), self._carry_out)
+        self._reconciler.line_max = LINE_BYTES_MAX
+        self._places = Places(None)
+        self._keepers: dict[str, Connection] = {}
+        self._awaited: dict[Connection, Message] = {}
+        """Requests that are answered when a keeper or child says something."""
+        self._archives: dict[str, IO[bytes]] = {}
+        self._after_hang_up: float | None = None
+        self._pinged_at = 0.0
+        self._loop.ticks.append(self._tick)
+
+    def serve(self) -> None:
+        """Until the connection ends or is silent."""
+        self._reconciler.send(b"\n")  # A login script may have left its line unfinished.
+        self._loop.run_until(lambda: not self._reconciler.is_open or self._loop.stop_signal)
+        has_hung_up = not (self._reconciler.is_open or self._reconciler.was_silent)
+        if has_hung_up and self._after_hang_up is not None:
+            self._tell_keepers({"t": "orphan_after", "seconds": self._after_hang_up})
+
+    # -- the requests -----------------------------------------------------------------------------
+
+    def on_begin(self, request: Message) -> Message:
+        """Take the settings, and say what this machine is."""
+        self._places = Places(request["state_dir"])
+        self._reconciler.silence = request["silence"]
+        self._after_hang_up = request["after_hang_up"]
+        address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])
+        return {"root": self._places.root, "boot": _boot_id(), "address": address}
+
+    def on_ping(self, _request: Message) -> Message:
+        """Answer."""
+        return {}
+
+    def on_leave(self, request: Message) -> None:
+        """End; the keepers wait so long for the next agent.  None: as they were told before."""
+        self._after_hang_up = request["seconds"]
+        self._reconciler.close()
+
+    def on_list(self, _request: Message) -> Message:
+        """Say which places there are."""
+        return {"places": self._places.listing()}
+
+    def on_claim(self, request: Message) -> Message:
+        """See `Places.claim`."""
+        return {"slot": self._places.claim(request["name"], request["tags"], request["slots"])}
+
+    def on_attach(self, request: Message) -> Message:
+        """Attach to the node's keeper if one runs, and say what its folder knows."""
+        name, places = request["name"], self._places
+        if (keeper := places.connect(name)) is not None:
+            limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
+            self._relay(name, keeper.detach()).send(encoded(request["hello"]) + encoded(limit))
+        start, state = places.read(name, START_FILE), places.read(name, STATE_FILE)
+        return {"runs": keeper is not None, "start": start, "state": state}
+
+    def on_start(self, request: Message) -> None:
+        """Start a keeper.  The answer comes when it can be reached, and so can be stopped."""
+        name, spec = request["name"], request["spec"]
+        login = {key: text for key, text in os.environ.items() if not key.startswith(OF_THE_LOGIN)}
+        spec.update(folder=self._places.folder(name), env={**login, **spec["env"]})
+        self._places.write(name, START_FILE, request["start"])
+        keeper = self._relay(name, _fork(keeper_main))
+        self._awaited[keeper] = request
+        keeper.send(encoded(spec) + encoded(request["hello"]))
+
+    def on_upload(self, request: Message) -> Message:
+        """Add to an archive.  It has no name on the disk, so it ends with this process."""
+        import tempfile  # noqa: PLC0415 - each keeper would carry it
+
+        key = request["archive"]
+        if request["first"]:
+            self._archives[key] = tempfile.TemporaryFile(dir=self._places.root)  # noqa: SIM115
+        self._archives[key].write(base64.b64decode(request["data"]))
+        self._archives[key].flush()
+        return {}
+
+    def on_unpack(self, request: Message) -> None:
+        """Unpack an archive into the folder in which the node's command starts."""
+        import mmap  # noqa: PLC0415 - as above
+        import tarfile  # noqa: PLC0415 - as above
+
+        descriptor = self._archives[request["archive"]].fileno()
+        work = os.path.join(self._places.folder(request["name"]), "work")
+
+        def unpack() -> None:
+            # Children that read the descriptor would share its position.
+            file: Any = mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
+            with tarfile.open(fileobj=file, mode="r|gz") as archive:
+                # It is the user's own folder, and its links may lead anywhere.
+                archive.extraction_filter = lambda member, _path: member
+                archive.extractall(work)  # noqa: S202
+
+        self._in_child(request, unpack, descriptor)
+
+    def on_stop(self, request: Message) -> None:
+        """See `Places.stop`."""
+        self._in_child(request, lambda: self._places.stop(request["name"]))
+
+    def on_remove(self, request: Message) -> None:
+        """See `Places.remove`."""
+        self._places.release(request["name"])
+        self._in_child(request, lambda: self._places.remove(request["name"]))
+
+    # -- what they share --------------------------------------------------------------------------
+
+    def _carry_out(self, _connection: Connection, request: Message) -> None:
+        if time.monotonic() > self._pinged_at + self._reconciler.silence / 10:
+            self._pinged_at = time.monotonic()
+            self._tell_keepers({"t": "ping"})
+        try:
+            answer = getattr(self, f"on_{request['t']}")(request)
+        except (OSError, ImportError) as error:
+            answer = {"error": str(error)}
+        if answer is not None:
+            self._answer(request, answer)
+
+    def _answer(self, request: Message | None, answer: Message) -> None:
+        if request is not None:
+            self._reconciler.send(encoded({"id": request.get("id"), **answer}))
+
+    def _tell_keepers(self, message: Message) -> None:
+        for keeper in self._keepers.values():
+            keeper.send(encoded(message))
+
+    def _connect(self, end: int, handle: Callable[[Connection, Message], None]) -> Connection:
+        connection = Connection(self._loop, end, end, handle)
+        connection.silence, connection.line_max = NEVER, LINE_BYTES_MAX
+        return connection
+
+    def _relay(self, name: str, descriptor: int) -> Connection:
+        def pass_on(keeper: Connection, report: Message) -> None:
+            self._answer(self._awaited.pop(keeper, None), {})
+            self._reconciler.send(encoded({"node": name, **report}))
+
+        if name in self._keepers:
+            self._keepers[name].close()
+        self._keepers[name] = self._connect(descriptor, pass_on)
+        return self._keepers[name]
+
+    def _in_child(
+        self, request: Message, work: Callable[[], None], keep: int | None = None
+    ) -> None:
+        def child() -> None:
+            close_inherited(keep)
+            work()
+            os.write(1, encoded({}))
+
+        def done(connection: Connection, answer: Message) -> None:
+            self._answer(self._awaited.pop(connection, None), answer)
+
+        self._awaited[self._connect(_fork(child), done)] = request
+
+    def _tick(self, _now: float) -> float:
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        for ended in [one for one in self._awaited if not one.is_open]:
+            self._answer(self._awaited.pop(ended), {"error": "a process ended without an answer"})
+        for name, keeper in list(self._keepers.items()):
+            if keeper.is_open:
+                keeper.pause(len(self._reconciler.unsent) > UNSENT_BYTES_MAX)
+            else:
+                del self._keepers[name]
+                self._reconciler.send(encoded({"node": name, "t": "closed"}))
+        return NEVER
+
+
+def _fork(work: Callable[[], object]) -> int:
+    """Do the work in a child, and return the socket that is its standard input and output.  A fork
+    is much cheaper than a new Python."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        if os.fork():
+            return ours.detach()
+        try:
+            signal.set_wakeup_fd(-1)
+            for number in (signal.SIGCHLD, *STOP_SIGNALS):
+                signal.signal(number, signal.SIG_DFL)
+            os.dup2(theirs.fileno(), 0)
+            os.dup2(theirs.fileno(), 1)
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+            work()
+        except Exception as error:  # noqa: BLE001 - it is the answer
+            os.write(2, f"{type(error).__name__}: {error}\n".encode("utf-8", "replace"))
+            os.write(1, encoded({"t": "error", "error": str(error)}))
+        finally:
+            os._exit(0)
+
+
+def _boot_id() -> str:
+    with suppress(OSError), open("/proc/sys/kernel/random/boot_id") as file:
+        return file.read().strip()
+    return ""

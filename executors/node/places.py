@@ -1,0 +1,223 @@
+"""The places of nodes on one machine.  A place is a folder, and it is the only record of its node.
+
+    ROOT/lock             locked while a place is taken, so two reconcilers cannot get the same
+    ROOT/NAME/place.json  its tags and slot
+    ROOT/NAME/start.json  which start its keeper belongs to
+    ROOT/NAME/held        locked by each agent that wants the place
+    ROOT/ended/NAME/      the logs of a node that has failed
+
+A place is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash or a
+reboot frees the slot without anybody's help.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import json
+import os
+import shutil
+import signal
+import socket
+import struct
+import time
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Iterator
+
+from cluster_reconciler.executors.node.connections import SOCKET
+from cluster_reconciler.executors.node.containment import KILL_S
+from cluster_reconciler.executors.node.keeper import STATE_FILE
+from cluster_reconciler.executors.node.logs import encoded, write_file
+from cluster_reconciler.executors.node.machine import marked
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Place
+
+PLACE_FILE, START_FILE, ENDED = "place.json", "start.json", "ended"
+ENDED_MAX = 20
+KEPT_S = 7 * 24 * 3600
+"""After this, logs and dead places of any run are removed."""
+
+
+class Places:
+    """All places of this user on this machine.  Methods raise OSError."""
+
+    def __init__(self, state_dir: str | None) -> None:
+        base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
+        base = os.path.expanduser(state_dir or os.path.join(base, "cluster-reconciler"))
+        # The hosts of a lab often share their home folders.
+        self.root = os.path.realpath(os.path.join(base, f"host-{socket.gethostname()}"))
+        self._held: dict[str, int] = {}
+
+    def folder(self, name: str) -> str:
+        """The path of a place."""
+        return os.path.join(self.root, name)
+
+    def read(self, name: str, file: str) -> dict[str, Any]:
+        """One of its records; empty if it is missing or damaged."""
+        path = os.path.join(self.root, name, file)
+        with suppress(OSError, ValueError), open(path, "rb", opener=_without_waiting) as opened:
+            found = json.loads(opened.read() or b"")
+            return found if isinstance(found, dict) else {}
+        return {}
+
+    def write(self, name: str, file: str, record: object) -> None:
+        """Replace one of its records in one step."""
+        path = os.path.join(self.root, name, file)
+        write_file(f"{path}.new", encoded(record), os.O_TRUNC)
+        os.replace(f"{path}.new", path)
+
+    def listing(self) -> dict[str, Place]:
+        """By name."""
+        if not os.path.isdir(self.root):
+            return {}
+        with self._locked():
+            return self._listing()
+
+    def claim(self, name: str, tags: dict[str, str], slots: int | None) -> int | None:
+        """Make the place unless it exists, and hold it.  Returns its slot; None: all are taken."""
+        os.makedirs(self.root, 0o700, exist_ok=True)
+        with self._locked():
+            taken = {other: one["slot"] for other, one in self._listing().items() if one["alive"]}
+            if name not in taken:
+                if slots is not None and len(taken) >= slots:
+                    return None
+                taken[name] = next(n for n in itertools.count() if n not in taken.values())
+                os.makedirs(self.folder(name), 0o700, exist_ok=True)
+                self.write(name, PLACE_FILE, {"tags": tags, "slot": taken[name]})
+            self.release(name)
+            self._held[name] = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
+            return taken[name]
+
+    def release(self, name: str) -> None:
+        """Do not hold it any more."""
+        if name in self._held:
+            os.close(self._held.pop(name))
+
+    def connect(self, name: str) -> socket.socket | None:
+        """A connection to its keeper; None if none runs."""
+        connection = socket.socket(socket.AF_UNIX)
+        connection.settimeout(1.0)
+        try:
+            os.chdir(self.folder(name))  # A socket's path has at most 108 bytes.
+            connection.connect(SOCKET)
+        except OSError as error:
+            connection.close()
+            if isinstance(error, (FileNotFoundError, ConnectionRefusedError)):
+                return None
+            raise
+        finally:
+            os.chdir("/")
+        return connection
+
+    def stop(self, name: str) -> None:
+        """End all processes of the node.  This blocks for its stop time."""
+        kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", 0) + 2.0
+        while (keeper := self.connect(name)) is not None:
+            if time.monotonic() > kill_at + KILL_S:
+                raise OSError("the node's keeper does not end")
+            with keeper, suppress(OSError):
+                _signal(keeper, signal.SIGKILL if time.monotonic() > kill_at else signal.SIGCONT)
+                keeper.sendall(encoded({"t": "stop"}))
+                keeper.recv(1)
+        if not self.read(name, STATE_FILE).get("clean"):
+            _kill_marked(self.folder(name))
+
+    def remove(self, name: str) -> None:
+        """Stop the node and remove its place.  If it has failed, its logs are kept."""
+        self.stop(name)
+        folder, ended = self.folder(name), os.path.join(self.root, ENDED, name)
+        if self.read(name, STATE_FILE).get("reason"):
+            with suppress(OSError):
+                os.makedirs(ended, 0o700, exist_ok=True)
+                for log in (one for one in os.listdir(folder) if one.endswith(".log")):
+                    os.replace(os.path.join(folder, log), os.path.join(ended, log))
+        _remove_tree(os.path.join(folder, "work"))  # Its record goes last.
+        _remove_tree(folder)
+        with suppress(OSError):
+            self._sweep()
+
+    def _sweep(self) -> None:
+        old = time.time() - KEPT_S
+        for name, place in self.listing().items():
+            if not place["alive"] and os.stat(self.folder(name)).st_mtime < old:
+                _remove_tree(self.folder(name))
+        ended = sorted((one.stat().st_mtime, one.path) for one in os.scandir(self.folder(ENDED)))
+        for index, (changed, path) in enumerate(reversed(ended)):
+            if index >= ENDED_MAX or changed < old:
+                _remove_tree(path)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        lock = _lock(os.path.join(self.root, "lock"), fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            os.close(lock)
+
+    def _listing(self) -> dict[str, Place]:
+        records = {name: self.read(name, PLACE_FILE) for name in os.listdir(self.root)}
+        return {
+            name: {"tags": one["tags"], "slot": one["slot"], "alive": self._is_alive(name)}
+            for name, one in records.items()
+            if isinstance(one.get("tags"), dict) and "slot" in one
+        }
+
+    def _is_alive(self, name: str) -> bool:
+        try:
+            with suppress(FileNotFoundError), open(
+                os.path.join(self.root, name, "held"), "r+b"
+            ) as held:
+                fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            keeper = self.connect(name)
+        except OSError:  # It is held, or nobody can tell.
+            return True
+        if keeper is not None:
+            keeper.close()
+        return keeper is not None
+
+
+def _without_waiting(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NONBLOCK)
+
+
+def _lock(path: str, how: int) -> int:
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(descriptor, how)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _signal(keeper: socket.socket, number: int) -> None:
+    """The kernel says who listens, so the pid cannot be that of another process by now."""
+    with suppress(AttributeError):  # Only Linux can.
+        pid = struct.unpack("3i", keeper.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+        if pid > 0:
+            os.kill(pid, number)
+
+
+def _kill_marked(folder: str) -> None:
+    """End what a killed keeper has left."""
+    deadline = time.monotonic() + KILL_S
+    while pids := marked([folder]).get(folder):
+        if time.monotonic() > deadline:
+            raise OSError(f"some processes of the node do not end: {pids}")
+        for pid in pids:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(0.02)
+
+
+def _remove_tree(path: str) -> None:
+    """Also folders that the node has made read-only.  Links are not followed."""
+    if os.path.isdir(path) and not os.path.islink(path):
+        os.chmod(path, 0o700)
+        for above, folders, _ in os.walk(path):
+            for inner in (os.path.join(above, name) for name in folders):
+                with suppress(OSError):
+                    if not os.path.islink(inner):
+                        os.chmod(inner, 0o700)
+        shutil.rmtree(path)

@@ -1,0 +1,25 @@
+"""Runs nodes on machines that can be logged in to: SSH hosts, and any kind of `Machines`.
+
+    provider.py   the `Provider`, called by the executors' threads
+    hosts.py      a list of SSH hosts as a kind of machine
+    node.py       one node: its start, its reports, its end
+    link.py       the one connection to a machine, made again when it breaks
+    channel.py    a program on a machine, and why there is none; ssh.py starts one by SSH
+
+Nodes and links live on one thread, with asyncio.  On the machine `executors/node/agent.py` answers.
+"""
+
+from typing import TYPE_CHECKING
+
+from cluster_reconciler.lazy_names import lazy_names
+
+__all__ = ["MachinesProvider", "SshProvider"]
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.providers.remote.hosts import SshProvider
+    from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+else:  # A type checker must not see this `__getattr__`: it would accept any name.
+    __getattr__, __dir__ = lazy_names(
+        __name__,
+        {f"{__name__}.hosts": ("SshProvider",), f"{__name__}.provider": ("MachinesProvider",)},
+    )

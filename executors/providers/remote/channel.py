@@ -1,0 +1,74 @@
+"""A program that runs on a machine, and the ways in which getting one fails."""
+
+import asyncio
+import os
+import signal
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from enum import StrEnum
+from typing import Protocol
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.picklable import PicklableError
+
+
+class Phase(StrEnum):
+    """The steps of reaching a machine, in order."""
+
+    NAME = "name"
+    CONNECTION = "connection"
+    HOST_KEY = "host key"
+    LOGIN = "login"
+    PYTHON = "Python"
+
+
+class Fault(PicklableError):
+    """A machine cannot be reached.  The text gives the cause, then what to do."""
+
+    def __init__(self, phase: Phase, text: str, *, lasts: bool = False) -> None:
+        """`lasts`: it will not pass unless somebody does something."""
+        super().__init__(f"{phase}: {text}")
+        self.phase, self.text, self.lasts = phase, text, lasts
+
+
+class Readable(Protocol):
+    """An output of a program."""
+
+    async def read(self, n: int, /) -> bytes:
+        """At most so many bytes; none at the end."""
+
+
+class Channel(Struct, frozen=True):
+    """The three streams of a program."""
+
+    write: Callable[[bytes], None]
+    stdout: Readable
+    stderr: Readable
+
+
+@asynccontextmanager
+async def by_command(words: Sequence[str]) -> AsyncIterator[Channel]:
+    """Run a program of this machine, which may run one on another.  Raises Fault."""
+    pipe = asyncio.subprocess.PIPE
+    try:
+        # In a session of its own, so that Ctrl-C leaves the connection for the drain.
+        process = await asyncio.create_subprocess_exec(
+            *words, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+        )
+    except OSError as error:
+        text = f"`{words[0]}` cannot be started: {error.strerror}; install it, or give its path"
+        raise Fault(Phase.CONNECTION, text, lasts=True) from error
+    stdin, stdout, stderr = process.stdin, process.stdout, process.stderr
+    assert stdin and stdout and stderr, "pipes were asked for"  # noqa: PT018
+    try:
+        yield Channel(stdin.write, stdout, stderr)
+    finally:
+        stdin.close()
+        try:
+            await asyncio.wait([asyncio.create_task(process.wait())], timeout=0.5)
+        finally:
+            if process.returncode is None:
+                with suppress(OSError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                await asyncio.wait([asyncio.create_task(process.wait())], timeout=0.5)

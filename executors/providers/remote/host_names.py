@@ -1,0 +1,27 @@
+"""Hosts as people write them: `gpu1`, `me@10.0.0.7:2222`, `[fd00::7]:22`."""
+
+import re
+
+from cluster_reconciler.executors.machines import SshAddress
+from cluster_reconciler.messages.boot import PORT_MAX
+
+_HOST = re.compile(
+    r"(?:ssh://)?(?:(?P<user>\w[\w.@\\-]*)@)?"
+    r"(?:(?:(?P<name>\w[\w.+-]*)|\[(?P<v6>[\w.%]*:[\w:.%]+)\])(?::(?P<port>[0-9]{1,5}))?"
+    r"|(?P<bare>[0-9a-fA-F]*:[0-9a-fA-F]*:[\w:.%]*))"
+)
+
+
+def parse_host(text: str) -> SshAddress:
+    """Raises ValueError with what was expected."""
+    found = _HOST.fullmatch(text)
+    if found is None or not 1 <= int(found["port"] or 1) <= PORT_MAX:
+        raise ValueError('a host such as "gpu1" or "me@10.0.0.7:2222"')
+    port = int(found["port"]) if found["port"] else None
+    return SshAddress(found["name"] or found["v6"] or found["bare"], port, found["user"])
+
+
+def host_text(address: SshAddress) -> str:
+    """The text that `parse_host` reads."""
+    host = f"[{address.host}]" if ":" in address.host else address.host
+    return f"{address.user}@" * bool(address.user) + host + f":{address.port}" * bool(address.port)

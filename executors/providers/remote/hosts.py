@@ -1,0 +1,213 @@
+"""A list of SSH hosts as a kind of machine.  A "machine" is one place on one host.
+
+A host that does not answer is neither free nor empty: it gets no new node, and its places stay
+listed as they were last seen.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import cached_property
+from pathlib import Path
+
+from cluster_reconciler.executors.machines import Machine, SshAddress
+from cluster_reconciler.executors.node.protocol import Place
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.ownership import NODE
+from cluster_reconciler.executors.providers.remote.host_names import parse_host
+from cluster_reconciler.executors.providers.remote.link import Link, Unreachable
+from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.provider import LOST_AFTER, MachinesProvider
+from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape, DestroyHandle
+
+FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
+"""The start waits so long for the first host, and then so long for each further one."""
+LISTING_S = 3.0
+NAMED_MAX = 3
+
+
+class SshProvider(MachinesProvider):
+    """Runs nodes on hosts that are reached by SSH.  See docs/ssh.md."""
+
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        *,
+        kind: str = "ssh",
+        slots: int = 1,
+        copy: Path | str | None = None,
+        python: str = "python3",
+        ssh_config: Path | str | None = None,
+        state_dir: str | None = None,
+        lost_after: timedelta | float = LOST_AFTER,
+        unattended: timedelta | float = 0,
+        run_name: str = "",
+    ) -> None:
+        """It connects at its first use.  Raises ValueError or ProviderError."""
+        require("ssh")
+        if isinstance(hosts, str) or not hosts:
+            raise ValueError(f'hosts: expected a list such as ["gpu1", "gpu2"], found {hosts!r}')
+        if type(slots) is not int or slots < 1:
+            raise ValueError(f"slots: expected an integer from 1, found {slots!r}")
+        self._slots = slots
+        self._hosts = Hosts([*map(_parsed, hosts)], slots, lambda: self._links)
+        super().__init__(
+            self._hosts, kind=kind, copy=copy, python=python, ssh_config=ssh_config,
+            state_dir=state_dir, lost_after=lost_after, unattended=unattended, run_name=run_name,
+        )  # fmt: skip
+
+    def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
+        """Also note where a node has never become ready: the fault may be that host's."""
+        session = self._session(identity)
+        if session is not None and session.reason is not None and not session.has_joined:
+            self._hosts.failures[identity.node, self._nodes[identity].link.name] += 1
+        return super().destroy_lease(identity, handle)
+
+
+def _parsed(host: str) -> SshAddress:
+    try:
+        return parse_host(host)
+    except ValueError as error:
+        raise ValueError(f"hosts: expected {error}, found {host!r}") from None
+
+
+class Hosts:
+    """See `Machines`.  An id is `HOST/PLACE`."""
+
+    settle_time = 0
+
+    def __init__(
+        self, addresses: Sequence[SshAddress], slots: int, links: Callable[[], Links]
+    ) -> None:
+        self.failures: Counter[tuple[str, str]] = Counter()
+        """By node and host."""
+        self._addresses, self._slots, self._links = addresses, slots, links
+        self._places: dict[Link, dict[str, Place]] = {}
+        """Of all runs, as last seen."""
+        self._claiming: Counter[Link] = Counter()
+        self._last_host: dict[str, Link] = {}
+
+    def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:  # noqa: ARG002
+        """Take a free place."""
+        return self._links().run(self._create(name, dict(tags)))
+
+    def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
+        """Raises ProviderError if no host will ever answer without somebody's help."""
+        listed = self._links().run(self._list())
+        return [one for one in listed if tags.items() <= one.tags.items()]
+
+    def address(self, machine: str) -> SshAddress | None:
+        """None only if its host says that there is no such place."""
+        return self._links().run(self._address(machine))
+
+    def destroy(self, machine: str) -> bool:
+        """The place has gone with its node, and the host stays."""
+        self._links().run(self._forget(machine))
+        return True
+
+    @cached_property
+    def _connecting(self) -> asyncio.Task[None]:
+        self._places = {self._links().take(address): {} for address in self._addresses}
+        return asyncio.create_task(self._await_hosts())
+
+    async def _await_hosts(self) -> None:
+        """Without this, all nodes would go to the host that answers first."""
+        untried = {asyncio.create_task(link.tried.wait()) for link in self._places}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_HOST_S):
+                done = untried
+                while done and untried:
+                    seconds = NEXT_HOST_S if any(link.machine for link in self._places) else None
+                    done, untried = await asyncio.wait(
+                        untried, timeout=seconds, return_when=asyncio.FIRST_COMPLETED
+                    )
+        await asyncio.gather(*map(self._look, self._places))
+
+    async def _look(self, link: Link) -> bool:
+        """Read its places again, and return whether that has worked."""
+        with suppress(ProviderError, TimeoutError):
+            async with asyncio.timeout(LISTING_S):
+                self._places[link] = (await link.ask("list"))["places"]
+                return True
+        return False
+
+    async def _list(self) -> Sequence[Machine]:
+        await self._connecting
+        await asyncio.gather(*map(self._look, self._places))
+        if all(link.fault and link.fault.lasts and not link.machine for link in self._places):
+            raise ProviderError(_some([link.trouble() for link in self._places]))
+        found = {
+            # A host may be in the list under two names.
+            (link.machine["boot"], link.machine["root"], name): Machine(
+                f"{link.name}/{name}", name, place["tags"], place["alive"] or not link.up.is_set()
+            )
+            for link, places in self._places.items()
+            for name, place in places.items()
+            if name not in link.abandoned
+        }
+        return [*found.values()]
+
+    async def _create(self, name: str, tags: dict[str, str]) -> str:
+        await self._connecting
+        node, left, faults, full = tags[NODE], [*self._places], [], []
+
+        def rank(link: Link) -> tuple[int, ...]:
+            """A node returns to its host, so that its address stays.  New ones are spread."""
+            places = self._places[link]
+            load = self._claiming[link] + sum(place["alive"] for place in places.values())
+            return (
+                not link.up.is_set(), name not in places, load >= self._slots,
+                self.failures[node, link.name], link is not self._last_host.get(node), load,
+            )  # fmt: skip
+
+        while left:
+            left.remove(link := min(left, key=rank))
+            try:
+                if await self._claim(link, name, tags):
+                    self._last_host[node] = link
+                    return f"{link.name}/{name}"
+                full.append(link.name)
+            except ProviderError as error:
+                faults.append(str(error))
+        if full:
+            advice = "add hosts, raise `slots`, or end another run there"
+            faults.append(f"all places are taken on {_some(full, ', ')}; {advice}")
+        raise ProviderError(f"no host is free: {_some(faults)}")
+
+    async def _claim(self, link: Link, name: str, tags: dict[str, str]) -> bool:
+        if not link.up.is_set() or name in link.abandoned:
+            raise Unreachable(link.trouble())
+        self._claiming[link] += 1
+        try:
+            slot = (await link.ask("claim", name=name, tags=tags, slots=self._slots))["slot"]
+        except ProviderError:
+            link.abandon(name)  # Nothing runs in it, so another host may be tried at once.
+            raise
+        finally:
+            self._claiming[link] -= 1
+        if slot is not None:
+            self._places[link][name] = {"tags": tags, "slot": slot, "alive": True}
+        return slot is not None
+
+    async def _address(self, machine: str) -> SshAddress | None:
+        await self._connecting
+        host, _, name = machine.rpartition("/")
+        for link, places in self._places.items():
+            if link.name == host:
+                is_unknown = name not in places and not await self._look(link)
+                return parse_host(host) if is_unknown or name in self._places[link] else None
+        return None
+
+    async def _forget(self, machine: str) -> None:
+        host, _, name = machine.rpartition("/")
+        for link, places in self._places.items():
+            if link.name == host:
+                places.pop(name, None)
+
+
+def _some(texts: Sequence[str], between: str = ". ") -> str:
+    more = len(texts) - NAMED_MAX
+    return between.join(texts[:NAMED_MAX]) + f" (and {more} more)" * (more > 0)

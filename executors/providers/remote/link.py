@@ -1,0 +1,284 @@
+"""The one connection to a machine.  It is made again whenever it breaks.
+
+Both sides count silence as a break.  A break says nothing about the nodes: their keepers go on for
+`Settings.orphan_after`, and wait for the next connection.
+"""
+
+import asyncio
+import itertools
+import shlex
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from time import monotonic
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.machines import Address, CommandAddress
+from cluster_reconciler.executors.node.logs import encoded
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.keeper_program import ARGUMENTS, agent_program
+from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase, by_command
+from cluster_reconciler.executors.providers.remote.host_names import host_text
+
+Message = dict[str, Any]
+
+PING_S, PINGS_MAX = 2.0, 5
+"""A connection is broken when so many pings in a row get no answer."""
+PYTHON_S = 30.0
+HANG_UP_S = 10.0
+"""In the foreground nodes stop so long after their connection was closed.  The reconciler is
+probably dead then; if it is not, this is enough to connect again."""
+PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 4.0, 300.0
+"""Between two tries.  Hosts ban those who often fail to log in."""
+LINE_BYTES_MAX = 16 * 1024 * 1024
+
+
+class Settings(Struct, frozen=True):
+    """What all links of a provider share.  Times are seconds."""
+
+    python: str
+    ssh_config: str | None
+    state_dir: str | None
+    lost_after: float
+    unattended: float
+
+    @property
+    def orphan_after(self) -> float:
+        """A keeper cannot tell a broken network from a reconciler that is away."""
+        return max(self.lost_after, self.unattended)
+
+
+class Unreachable(ProviderError):
+    """The machine did not answer.  It may have carried the request out."""
+
+
+class Link:
+    """Belongs to the thread of its event loop."""
+
+    def __init__(
+        self, address: Address, settings: Settings, changed: Callable[["Link"], None]
+    ) -> None:
+        """`changed` is called when `fault` has.  Raises ProviderError if an extra is missing."""
+        self.address, self.settings, self._changed = address, settings, changed
+        self.name, self._open = _opener(address, settings)
+        self.silence = PING_S * PINGS_MAX
+        self.up, self.tried = asyncio.Event(), asyncio.Event()
+        self.down_since = monotonic()
+        self.fault: Fault | None = None
+        self.machine: Message = {}
+        """What the latest agent has said of its machine."""
+        self.listeners: dict[str, Callable[[Message], None]] = {}
+        """By place: who gets its keeper's reports, and `closed` when they end."""
+        self.abandoned: set[str] = set()
+        """Places that are removed as soon as the machine answers."""
+        self.archives: dict[str, object] = {}
+        """The version of each folder that the present agent has."""
+        self.copying = asyncio.Lock()
+        self._channel: Channel | None = None
+        self._ids = itertools.count(1)
+        self._asked: dict[int, asyncio.Future[Message | None]] = {}
+        self._unanswered = 0
+        self._last_words = b""
+        self._task = asyncio.create_task(self._keep())
+
+    @property
+    def peer_host(self) -> str:
+        """Where other nodes reach the machine.  Its name may be known only to the user's `ssh`."""
+        if isinstance(self.address, CommandAddress):
+            return self.address.peer_host
+        return self.address.peer_host or self.machine.get("address") or self.address.host
+
+    def trouble(self) -> str:
+        """Why it is not up, with its name."""
+        return f"{self.name}: {self.fault or 'connection: no answer yet'}"
+
+    async def ask(self, what: str, **fields: object) -> Message:
+        """The agent's answer.  Raises Unreachable, or ProviderError if the agent has failed."""
+        answer = None
+        if self.up.is_set():
+            number = next(self._ids)
+            self._asked[number] = asyncio.get_running_loop().create_future()
+            self._send({"t": what, "id": number, **fields})
+            try:
+                answer = await self._asked[number]
+            finally:
+                del self._asked[number]
+        if answer is None:
+            raise Unreachable(self.trouble())
+        if "error" in answer:
+            raise ProviderError(f"{self.name}: {_WORK.get(what, what)}: {answer['error']}")
+        return answer
+
+    def abandon(self, name: str) -> None:
+        """Remove the place when that is possible, and do not wait for it."""
+        self.abandoned.add(name)
+        if self.up.is_set():
+            self._send({"t": "remove", "id": name, "name": name})
+
+    async def close(self) -> None:
+        """In the foreground this kills the nodes that still run."""
+        self._changed = lambda _link: None
+        self.listeners.clear()
+        self._send({"t": "leave", "seconds": self.settings.unattended})
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def _send(self, message: Message) -> None:
+        if self._channel is not None:
+            with suppress(OSError):  # The reader notices the end.
+                self._channel.write(encoded(message))
+
+    async def _keep(self) -> None:
+        pause = 0.1
+        while True:
+            began = monotonic()
+            try:
+                async with self._open() as channel:
+                    fault = await self._serve(channel)
+            except Fault as raised:
+                fault = raised
+            except Exception as error:  # noqa: BLE001 - the next try must still come
+                fault = Fault(Phase.CONNECTION, f"it broke: {str(error) or repr(error)}")
+            logger.debug("{}: {}", self.name, fault)
+            if self.down_since > began + self.silence:
+                pause = 0.1
+            self._note(fault)
+            await asyncio.sleep(pause)
+            pause = min(
+                max(pause, 1.0 * fault.lasts) * 2,
+                LASTING_PAUSE_MAX_S if fault.lasts else PAUSE_MAX_S,
+            )
+
+    def _note(self, fault: Fault | None) -> None:
+        self.fault = fault
+        self.tried.set()
+        self._changed(self)
+
+    async def _serve(self, channel: Channel) -> Fault:
+        """Start the agent, and talk to it.  Returns why that has ended."""
+        self._channel, self._last_words = channel, b""
+        with suppress(OSError):
+            channel.write(agent_program())
+        self._send({
+            "t": "begin", "id": 0, "state_dir": self.settings.state_dir, "silence": self.silence,
+            "after_hang_up": max(HANG_UP_S, self.settings.unattended),
+        })  # fmt: skip
+        work = self._read(channel), self._ping(), self._read_errors(channel)
+        tasks = reading, pinging, errors = [asyncio.create_task(one) for one in work]
+        try:
+            await asyncio.wait([reading, pinging], return_when=asyncio.FIRST_COMPLETED)
+            if reading.done():
+                reading.result()
+            if not self.up.is_set():
+                await asyncio.wait([errors], timeout=0.5)
+                return self._no_python(has_ended=reading.done())
+            cause = "it was closed" if reading.done() else f"no answer for {self.silence:g} s"
+            self.fault = Fault(Phase.CONNECTION, f"{cause}; check the machine and its network")
+            return self.fault
+        finally:
+            for task in tasks:
+                task.cancel()
+            self._went_down()
+
+    def _no_python(self, *, has_ended: bool) -> Fault:
+        said = self._last_words.decode("utf-8", "replace").strip().rpartition("\n")[2][:300]
+        if not has_ended:
+            text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
+            return Fault(Phase.PYTHON, text)
+        advice = "install Python 3.8 or later there, or set `python` to its path"
+        text = f"{said or f'{self.settings.python} ended without a word'}; {advice}"
+        # A program that reaches a machine also fails while that boots.
+        return Fault(
+            Phase.PYTHON,
+            text,
+            lasts=not self.machine and not isinstance(self.address, CommandAddress),
+        )
+
+    def _went_down(self) -> None:
+        # If our end of this connection reaches the agent, it must not look like our death.
+        self._send({"t": "leave", "seconds": None})
+        self._channel = None
+        if self.up.is_set():
+            self.up.clear()
+            self.down_since = monotonic()
+            self.archives.clear()
+            for answer in self._asked.values():
+                if not answer.done():
+                    answer.set_result(None)
+            for listener in list(self.listeners.values()):
+                listener({"t": "closed"})
+
+    async def _ping(self) -> None:
+        """Returns when the agent is silent.  Pings are counted, and not time: this process may have
+        been paused."""
+        self._unanswered = 0
+        while self._unanswered < (PINGS_MAX if self.up.is_set() else PYTHON_S / PING_S):
+            self._send({"t": "ping"})
+            self._unanswered += 1
+            await asyncio.sleep(PING_S)
+
+    async def _read(self, channel: Channel) -> None:
+        rest = b""
+        while data := await channel.stdout.read(65536):
+            *lines, rest = (rest[-LINE_BYTES_MAX:] + data).split(b"\n")
+            for line in lines:
+                # Login scripts print too.
+                with suppress(msgspec.MsgspecError, LookupError, TypeError, ValueError):
+                    self._take(msgspec.json.decode(line))
+            if self.up.is_set():
+                self._unanswered = 0
+            await asyncio.sleep(0)  # One machine's output must not keep the others waiting.
+
+    async def _read_errors(self, channel: Channel) -> None:
+        with suppress(Exception):  # `_read` meets the same error.
+            while data := await channel.stderr.read(4096):
+                self._last_words = self._last_words[-4096:] + data
+
+    def _take(self, message: Message) -> None:
+        if "node" in message:
+            self.listeners[message["node"]](message)
+        elif message["id"] == 0 and "root" in message:
+            self.machine = message
+            self.up.set()
+            self._note(None)
+            for name in self.abandoned:
+                self.abandon(name)
+        elif message["id"] in self.abandoned:
+            self.abandoned.remove(message["id"])
+        elif message["id"] is not None and not self._asked[message["id"]].done():
+            self._asked[message["id"]].set_result(message)
+
+
+_WORK = {
+    **dict.fromkeys(("claim", "list"), "the nodes' folder (state_dir) cannot be used"),
+    **dict.fromkeys(("upload", "unpack"), "the folder cannot be copied"),
+    **dict.fromkeys(("start", "attach"), "the command cannot be started"),
+    "stop": "the command cannot be stopped",
+    "remove": "the node's folder cannot be removed",
+}
+
+
+def _opener(
+    address: Address, settings: Settings
+) -> tuple[str, Callable[[], AbstractAsyncContextManager[Channel]]]:
+    """The machine's name, and the function that starts Python there."""
+    line = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
+    if isinstance(address, CommandAddress):
+        return address.peer_host, partial(by_command, (*address.words, "/bin/sh", "-c", line))
+    require("ssh")
+    from cluster_reconciler.executors.providers.remote.ssh import Dialer  # noqa: PLC0415 - an extra
+
+    return host_text(address), partial(Dialer(address, settings.ssh_config).run, line)
+
+
+async def happens(event: asyncio.Event, seconds: float) -> bool:
+    """Whether the event is set within this time."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()

@@ -1,0 +1,105 @@
+"""All links of a provider, and the thread on which they live."""
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Coroutine
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from cluster_reconciler.executors.machines import Address
+from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
+from cluster_reconciler.executors.providers.remote.channel import Phase
+from cluster_reconciler.executors.providers.remote.link import Link, Settings
+from cluster_reconciler.messages import Disposition
+
+T = TypeVar("T")
+
+CLOSE_S = 1.2
+_CLOSED = "the provider is closed: make another one"
+
+
+class Links:
+    """`run` and `close` are for any thread.  The other methods must be given to `run`."""
+
+    def __init__(self, settings: Settings, *, are_booted: bool) -> None:
+        """`are_booted`: a machine that has never answered is a fault already."""
+        self.notices: Notices = NoNotices()
+        self._settings, self._are_booted = settings, are_booted
+        self._links: dict[Address, Link] = {}
+        self._users: Counter[Address] = Counter()
+        self._warned: dict[Link, Phase] = {}
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread = threading.Thread(target=self._live, name="links", daemon=True)
+        self._is_closed = False
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Do the work on the links' thread, and wait for it.  The first call starts that thread."""
+        with self._lock:
+            if self._is_closed:
+                work.close()
+                raise ProviderError(_CLOSED)
+            if self._loop is None:
+                self._loop = asyncio.new_event_loop()
+                # Names are looked up in threads, and a few slow ones must not take them all.
+                self._loop.set_default_executor(ThreadPoolExecutor(64, "links"))
+                self._thread.start()
+            result = asyncio.run_coroutine_threadsafe(work, self._loop)
+        try:
+            return result.result()
+        except CancelledError:
+            raise ProviderError(_CLOSED, Disposition.AMBIGUOUS) from None
+
+    def close(self) -> None:
+        """End all links and the thread."""
+        with self._lock:
+            was_closed, self._is_closed = self._is_closed, True
+        if self._loop is not None and not was_closed:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join(CLOSE_S)
+
+    def take(self, address: Address) -> Link:
+        """The link to this address.  It lives until all who took it have given it back."""
+        if address not in self._links:
+            self._links[address] = Link(address, self._settings, self._changed)
+        self._users[address] += 1
+        return self._links[address]
+
+    async def give_back(self, link: Link) -> None:
+        """See `take`."""
+        self._users[link.address] -= 1
+        if not self._users[link.address]:
+            del self._users[link.address], self._links[link.address]
+            if self._warned.pop(link, None):
+                self.notices.warn(f"link {id(link)}", None)
+            await link.close()
+
+    async def send_notices_to(self, notices: Notices) -> None:
+        """See `GivesNotices`."""
+        self.notices = notices
+        self._warned.clear()
+        for link in self._links.values():
+            self._changed(link)
+
+    def _changed(self, link: Link) -> None:
+        """One warning for each phase: during an outage the cause changes from try to try."""
+        if link.fault is None:
+            if self._warned.pop(link, None):
+                self.notices.warn(f"link {id(link)}", None)
+                self.notices.progress(f"{link.name} answers again")
+        elif (self._are_booted or link.machine) and self._warned.get(link) != link.fault.phase:
+            self._warned[link] = link.fault.phase
+            self.notices.warn(f"link {id(link)}", link.trouble())
+
+    def _live(self) -> None:
+        loop = self._loop
+        assert loop is not None, "`run` has made it"
+        with asyncio.Runner(
+            loop_factory=lambda: loop
+        ) as runner:  # It ends the tasks that are left.
+            loop.run_forever()
+            runner.run(self._close_links())
+
+    async def _close_links(self) -> None:
+        await asyncio.gather(*(link.close() for link in self._links.values()))

@@ -1,0 +1,218 @@
+"""One node on a machine: starts it or attaches to it, follows it through outages, and ends it.
+
+A node never runs twice.  While its machine is silent, it is given up only when its keeper, which
+hears nothing either, has certainly stopped it.
+"""
+
+import asyncio
+import uuid
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import timedelta
+from time import monotonic
+
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.node.command import DETAILS
+from cluster_reconciler.executors.node.protocol import Hello, Spec, State
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.providers.keeper_reports import KeeperReports
+from cluster_reconciler.executors.providers.ownership import OWNER
+from cluster_reconciler.executors.providers.remote.archive import Archive
+from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
+from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.messages import AttemptIdentity, SwactorJoined
+from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME
+
+RECONNECT_S = 3.0
+"""How long a stop waits for a connection that is just being made."""
+
+
+class Session(KeeperReports):
+    """One start of a node.  To be attached to its ready keeper is its membership."""
+
+    def __init__(
+        self, context: BootstrapContext, host: str, spec: Spec, digest: str, archive: Archive | None
+    ) -> None:
+        super().__init__(context)
+        self.spec, self.digest, self.archive = spec, digest, archive
+        self.key = uuid.uuid4().hex
+        """Stands in the node's folder, so a start whose answer was lost is not made again."""
+        self.was_heard = self.has_joined = False
+        self._host = host
+
+    def take_state(self, state: State) -> None:
+        """Also report the join."""
+        self.was_heard = True
+        super().take_state(state)
+        if state["stage"] == "ready" and not self.has_joined and self.reason is None:
+            self.has_joined, identity = True, self.context.identity
+            name = f"{identity.node}/{identity.attempt}"
+            self.context.report(SwactorJoined(self.context.session_id, name))
+
+    def fail(self, reason: str) -> None:
+        """Also name the machine."""
+        cause, follows, details = reason.partition(DETAILS)
+        where = "" if cause.startswith(self._host) else f" (on {self._host})"
+        super().fail(cause + where + follows + details)
+
+
+class Node:
+    """Belongs to the links' thread.  Methods raise ProviderError."""
+
+    def __init__(
+        self,
+        links: Links,
+        link: Link,
+        identity: AttemptIdentity,
+        *,
+        name: str,
+        tags: Mapping[str, str],
+        slots: int | None,
+        is_new: bool,
+    ) -> None:
+        """`is_new`: this process has made its machine, so nothing runs there yet."""
+        self.link, self.name = link, name
+        self.session: Session | None = None
+        self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
+        self._may_run = not is_new
+        self._following: asyncio.Task[None] | None = None
+        self._starting = asyncio.Lock()
+        self._detached = asyncio.Event()
+        self._refusal: str | None = None
+
+    async def start(self, session: Session) -> None:
+        """Returns at once.  All that follows is reported."""
+        if self.session is not None and self._may_run and self.session.reason is None:
+            raise ProviderError(f"the command of {self._identity} still runs: cancel it first")
+        self.session, self._refusal = session, None
+        self.link.listeners[self.name] = self._take
+        self._following = asyncio.create_task(self._follow(session))
+
+    async def end(self, *, remove: bool) -> None:
+        """End its processes, and with `remove` its place too."""
+        if self.session is not None:
+            self.session.asked_to_end = True
+        async with self._starting:
+            if self._following is not None:
+                self._following.cancel()
+        self.waits(None)
+        await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
+        try:
+            await self.link.ask("remove" if remove else "stop", name=self.name)
+        except Unreachable as error:
+            if self._may_run and (seconds := self._stopped_at() - monotonic()) > 0:
+                self.waits(Wait(f"an answer of {self.link.name}", seconds, unreachable=True))
+                raise Unreachable(
+                    f"{error}; the node stops by itself within {_time(seconds)}"
+                ) from None
+            if remove:
+                self.link.abandon(self.name)
+        self._may_run = False
+
+    async def forget(self) -> None:
+        """Its machine is gone."""
+        self.link.listeners.pop(self.name, None)
+        self.waits(None)
+        await self._links.give_back(self.link)
+
+    async def machine_has_stopped(self) -> None:
+        """A listing says so.  It counts if the machine does not answer either."""
+        if self.session is not None and not self.link.up.is_set():
+            self._may_run = False
+            self.session.fail("its machine has stopped")
+
+    def waits(self, wait: Wait | None) -> None:
+        """Show this in its status."""
+        self._links.notices.waits(self._identity, wait)
+
+    def _stopped_at(self) -> float:
+        """When its keeper has stopped it, if the machine stays silent.  First the agent, and then
+        the keeper has to notice the silence."""
+        link, session = self.link, self.session
+        stop_time = session.spec["stop_time"] if session else DEFAULT_STOP_TIME.total_seconds()
+        orphaned_at = link.down_since + 2 * link.silence + link.settings.orphan_after
+        return orphaned_at + stop_time + KILL_TIME.total_seconds()
+
+    def _take(self, report: Message) -> None:
+        if report["t"] == "closed":
+            self._detached.set()
+        elif report["t"] in {"refused", "error"}:
+            # It may come from a late request on an old connection.  The next attach shows it.
+            self._refusal = report.get("reason") or report["error"]
+        elif self.session is not None:
+            self.session.take(report)
+
+    async def _follow(self, session: Session) -> None:
+        try:
+            while session.reason is None:
+                await self._await_machine()
+                with suppress(Unreachable):
+                    self._detached.clear()
+                    if not await self._attach(session):
+                        await self._begin(session)
+                    self.waits(None)
+                    await self._detached.wait()
+                    await asyncio.sleep(0.05)
+        except Exception as error:  # noqa: BLE001 - a node that nobody follows must not stay ready
+            session.fail(str(error) if isinstance(error, ProviderError) else repr(error))
+        self.waits(None)
+
+    async def _await_machine(self) -> None:
+        link = self.link
+        while not link.up.is_set():
+            until = self._stopped_at() if self._may_run else link.down_since + link.silence
+            if monotonic() >= until:
+                silent = _time(monotonic() - link.down_since)
+                raise ProviderError(f"{link.name} has not answered for {silent}: {link.fault}")
+            self.waits(Wait(f"an answer of {link.name}", until - monotonic(), unreachable=True))
+            await happens(link.up, until - monotonic())
+
+    async def _attach(self, session: Session) -> bool:
+        """False: it has not been started.  Raises ProviderError if it has ended."""
+        link = self.link
+        found = await link.ask(
+            "attach", name=self.name, hello=self._hello(session),
+            orphan_after=link.settings.orphan_after,
+        )  # fmt: skip
+        start = found["start"]
+        if found["runs"]:
+            self._may_run = True
+            if start.get("digest", session.digest) != session.digest:
+                raise ProviderError("it was started with another command or environment")
+            return True
+        if not session.was_heard and start.get("key") != session.key:
+            return False
+        has_booted = start.get("boot", link.machine["boot"]) != link.machine["boot"]
+        unknown = "its machine has restarted" if has_booted else "its keeper has ended"
+        raise ProviderError(found["state"].get("reason") or self._refusal or unknown)
+
+    async def _begin(self, session: Session) -> None:
+        link, spec = self.link, session.spec
+        # Again, because a place without a keeper is free while the connection is broken.
+        slot = (await link.ask("claim", name=self.name, tags=self._tags, slots=self._slots))["slot"]
+        if slot is None:
+            raise ProviderError("another run has taken its place")
+        if session.archive is not None:
+            await session.archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
+        own = {"CLUSTER_RECONCILER_SLOT": str(slot), "CLUSTER_RECONCILER_ADDRESS": link.peer_host}
+        spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
+        start = {
+            "key": session.key, "digest": session.digest, "boot": link.machine["boot"],
+            "stop_time": spec["stop_time"],
+        }  # fmt: skip
+        async with self._starting:
+            self._may_run = True
+            await link.ask(
+                "start", name=self.name, spec=spec, start=start, hello=self._hello(session)
+            )
+
+    def _hello(self, session: Session) -> Hello:
+        """One epoch is enough, because the run's lock allows one process at a time."""
+        return {
+            "t": "hello", "owner": self._tags[OWNER], "epoch": 1, "position": session.position,
+            "silence": self.link.silence,
+        }  # fmt: skip
+
+
+def _time(seconds: float) -> str:
+    return format_duration(timedelta(seconds=max(1, round(seconds))))

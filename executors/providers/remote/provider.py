@@ -1,0 +1,286 @@
+"""Makes a whole `Provider` of the four methods of a `Machines`."""
+
+import os
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from time import monotonic
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.machines import Address, Machine, Machines
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    LeaseState,
+    ListedLease,
+    Notices,
+    ProviderError,
+    Wait,
+)
+from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.executors.providers.node_spec import join_after_of, node_spec
+from cluster_reconciler.executors.providers.ownership import DIGEST, Ownership
+from cluster_reconciler.executors.providers.remote.archive import Archives
+from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
+from cluster_reconciler.executors.providers.remote.link import Settings, happens
+from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Node, Session
+from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapSessionId,
+    BootstrapSessionSpec,
+    DestroyHandle,
+    Disposition,
+    EndpointLookup,
+    HostEndpoint,
+    LeaseAbsent,
+    LeaseCreated,
+    LeaseFacts,
+    LogicalNodeSpec,
+    ProviderKind,
+    RunId,
+    SwactorId,
+)
+
+LOST_AFTER = timedelta(minutes=2)
+
+
+class _Order(Struct):
+    """A machine that this object has asked for."""
+
+    spec: LogicalNodeSpec
+    machine: str | None = None
+    """None: the answer was lost."""
+    hidden_until: float = 0.0
+    """Until then the service may deny that it exists."""
+
+
+class MachinesProvider:
+    """See `executors.provider.Provider`.  Safe for threads: calls for one attempt never overlap."""
+
+    _slots: int | None = None
+    """How many nodes share a host.  None: a node has its machine alone, and ends with it."""
+
+    def __init__(
+        self,
+        machines: Machines,
+        *,
+        kind: str | None = None,
+        copy: Path | str | None = None,
+        python: str = "python3",
+        ssh_config: Path | str | None = None,
+        state_dir: str | None = None,
+        lost_after: timedelta | float = LOST_AFTER,
+        unattended: timedelta | float = 0,
+        run_name: str = "",
+    ) -> None:
+        """Make a provider.  Durations are timedeltas or seconds.
+
+        `kind` is its name in shapes; None: that of `machines`, or "machines".  For the others see
+        docs/ssh.md.  Raises ValueError or ProviderError.
+        """
+        self._machines = CheckedMachines(machines)
+        self.kind = ProviderKind(kind or str(getattr(machines, "kind", "machines")))
+        self.settle_time = self._machines.settle_time
+        settings = Settings(
+            python,
+            _full(ssh_config) if ssh_config else None,
+            os.fspath(state_dir) if state_dir else None,
+            duration("lost_after", lost_after, above=timedelta(0)).total_seconds(),
+            duration("unattended", unattended).total_seconds(),
+        )
+        self._copy, self._run_name = _full(copy) if copy else "", run_name
+        self._ownership = Ownership(self.kind)
+        self._links = Links(settings, are_booted=self._slots is not None)
+        self._archives = Archives()
+        self._orders: dict[AttemptIdentity, _Order] = {}
+        self._nodes: dict[AttemptIdentity, Node] = {}
+
+    # -- leases -----------------------------------------------------------------------------------
+
+    def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
+        """See `Provider`."""
+        join_after_of(spec.shape.options)
+        if (folder := spec.shape.options.get("copy", self._copy)) and not os.path.isdir(
+            _full(folder)
+        ):
+            raise ProviderError(f"{folder} is no folder; check `copy`")
+        order = self._orders.setdefault(identity, _Order(spec))
+        if order.machine is None:
+            name = self._ownership.name(identity)
+            order.machine = self._machines.create(name, self._tags(identity), spec.shape)
+            order.hidden_until = monotonic() + self.settle_time.total_seconds()
+        return LeaseCreated(LeaseFacts(self.kind, order.machine))
+
+    def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
+        """See `Provider`."""
+        found = self._find(identity)
+        return None if found is None else LeaseCreated(LeaseFacts(self.kind, found.id))
+
+    def lookup_endpoint(
+        self, identity: AttemptIdentity, lease: LeaseFacts
+    ) -> EndpointLookup | LeaseAbsent:
+        """A machine has an endpoint when it answers.  That counts more than any listing."""
+        node = self._node(identity, lease.lease_id)
+        if node is not None:
+            link = node.link
+            self._links.run(happens(link.tried, RECONNECT_S))
+            if link.up.is_set():
+                node.waits(None)
+                return EndpointLookup(HostEndpoint(link.peer_host))
+        if (found := self._find(identity)) is None:
+            return LeaseAbsent()
+        if not found.alive:
+            raise ProviderError("its machine has stopped", Disposition.ATTEMPT_ENDING)
+        if node is not None and node.session is None:
+            if self._slots is not None and identity in self._orders:  # Another host may be free.
+                raise ProviderError(node.link.trouble(), Disposition.ATTEMPT_ENDING)
+            if node.link.fault is not None and node.link.fault.lasts:
+                raise ProviderError(node.link.trouble())
+            node.waits(Wait(f"a login to {node.link.trouble().partition(';')[0]}"))
+        return EndpointLookup()
+
+    def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
+        """Stop the node, then destroy its machine."""
+        try:
+            if (node := self._node(identity, handle.lease_id)) is not None:
+                self._links.run(node.end(remove=True))
+        except Exception:
+            if self._slots is not None:  # A rented machine must go, whatever happens on it.
+                raise
+        order = self._orders.get(identity)
+        # "No such machine" proves nothing about one that has never been seen.
+        is_hidden = (
+            order is not None and monotonic() < order.hidden_until and not self._is_listed(identity)
+        )
+        if not self._machines.destroy(handle.lease_id) or is_hidden:
+            return False
+        self._orders.pop(identity, None)
+        self._forget(identity)
+        return True
+
+    def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
+        """See `Provider`."""
+        listed = []
+        for machine in self._machines.list(self._ownership.tags_of_run(run_id)):
+            if (identity := self._ownership.identity(machine.tags)) is None:
+                continue
+            if not machine.alive and (node := self._nodes.get(identity)) is not None:
+                self._links.run(node.machine_has_stopped())
+            state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
+            listed.append(ListedLease(identity, LeaseFacts(self.kind, machine.id), state))
+        return listed
+
+    def _tags(self, identity: AttemptIdentity) -> dict[str, str]:
+        order = self._orders.get(identity)
+        return self._ownership.tags(identity) | ({DIGEST: digest_of(order.spec)} if order else {})
+
+    def _find(self, identity: AttemptIdentity) -> Machine | None:
+        """If there are two, the regular listing names the other one."""
+        found = self._machines.list(self._ownership.tags(identity))
+        if found:
+            self._seen(identity)
+        return max(found, key=lambda machine: machine.alive, default=None)
+
+    def _is_listed(self, identity: AttemptIdentity) -> bool:
+        try:
+            return self._find(identity) is not None
+        except Exception:  # noqa: BLE001 - a broken listing must not keep a machine
+            return False
+
+    def _seen(self, identity: AttemptIdentity) -> None:
+        if identity in self._orders:
+            self._orders[identity].hidden_until = 0.0
+
+    def _node(self, identity: AttemptIdentity, machine: str) -> Node | None:
+        """None if the machine has no address.  Until the start, the address may change."""
+        node = self._nodes.get(identity)
+        if node is not None and node.session is not None:
+            return node
+        address = self._machines.address(machine)
+        if node is None or node.link.address != address:
+            self._forget(identity)
+            if address is not None:
+                self._seen(identity)
+                self._nodes[identity] = self._links.run(self._new_node(identity, address))
+        return self._nodes.get(identity)
+
+    async def _new_node(self, identity: AttemptIdentity, address: Address) -> Node:
+        return Node(
+            self._links, self._links.take(address), identity, name=self._ownership.name(identity),
+            tags=self._tags(identity), slots=self._slots, is_new=identity in self._orders,
+        )  # fmt: skip
+
+    def _forget(self, identity: AttemptIdentity) -> None:
+        if (node := self._nodes.pop(identity, None)) is not None:
+            self._links.run(node.forget())
+
+    # -- sessions ---------------------------------------------------------------------------------
+
+    def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
+        """Start the node, or attach to it if an earlier process has started it."""
+        node = self._node(context.identity, session.lease_id)
+        if node is None:
+            raise ProviderError("its machine has no address any more")
+        order = self._orders.get(context.identity)
+        options = order.spec.shape.options if order else {}
+        try:
+            spec = node_spec(
+                session, context, run_name=self._run_name, join_after=join_after_of(options)
+            )
+        except UnicodeError:  # Its text shows the value, perhaps a secret.
+            raise ProviderError("a command or variable is no text; write it in UTF-8") from None
+        folder = options.get("copy", self._copy)
+        archive = self._archives.of(_full(folder)) if folder else None
+        started = Session(context, node.link.name, spec, digest_of(session.boot), archive)
+        self._links.run(node.start(started))
+
+    def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
+        """Only sessions of this object are found.  `start_bootstrap` attaches to the others."""
+        if (session := self._session(identity)) is None:
+            return None
+        session.repeat()
+        return session.context.session_id
+
+    def accept_convergence(
+        self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
+    ) -> None:
+        """Does nothing, because the session tells when the node ends."""
+
+    def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
+        """See `Provider`."""
+        session = self._session(identity)
+        if session is not None and session.context.session_id == session_id:
+            self._links.run(self._nodes[identity].end(remove=False))
+
+    def _session(self, identity: AttemptIdentity) -> Session | None:
+        return node.session if (node := self._nodes.get(identity)) else None
+
+    # -- the rest ---------------------------------------------------------------------------------
+
+    def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
+        """Its machine, and its folder there."""
+        if (node := self._nodes.get(identity)) is None or not node.link.machine:
+            return {}
+        link = node.link
+        folder = f"{link.machine['root']}/{node.name}"
+        return {"host": link.name, "address": link.peer_host, "directory": folder}
+
+    def lock_run(self, run_id: RunId) -> RunLock:
+        """See `Ownership.lock_run`."""
+        return self._ownership.lock_run(run_id)
+
+    def send_notices_to(self, notices: Notices) -> None:
+        """See `GivesNotices`."""
+        self._links.run(self._links.send_notices_to(notices))
+
+    def close(self) -> None:
+        """The machines stay.  Their nodes go on for `unattended`."""
+        self._links.close()
+        self._machines.close()
+
+
+def _full(path: Path | str) -> str:
+    return os.path.abspath(os.path.expanduser(path))

@@ -1,0 +1,225 @@
+"""Logs in to a host as `ssh` would, and says in which phase that fails."""
+
+import asyncio
+import os
+import shlex
+import socket
+import warnings
+from collections.abc import AsyncIterator, Iterable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from typing import Any
+
+from cluster_reconciler.executors.machines import SshAddress
+from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase
+from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
+
+with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
+    warnings.simplefilter("ignore")
+    import asyncssh
+
+LOGIN_S = 15.0
+"""From the look-up of the name to the end of the login, unless `ConnectTimeout` is longer."""
+JUMPS_MAX = 8
+_KEY_FILES = ("~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa")
+
+
+class Dialer:
+    """Runs programs on one host."""
+
+    def __init__(self, address: SshAddress, config: str | None) -> None:
+        """`config`: a file in place of `~/.ssh/config`."""
+        self._address, self._config = address, config
+        self._first_keys: list[asyncssh.SSHKey] = []
+
+    @asynccontextmanager
+    async def run(self, command: str) -> AsyncIterator[Channel]:
+        """Run a shell line on a new connection.  Raises Fault."""
+        with ExitStack() as opened:
+            connection = await self._log_in(self._address, None, opened, 0)
+            try:
+                async with asyncio.timeout(LOGIN_S):
+                    process = await connection.create_process(
+                        command, encoding=None, request_pty=False, x11_forwarding=False
+                    )
+            except (OSError, asyncssh.Error) as error:
+                cause = f"it starts no command ({str(error) or 'no answer'})"
+                raise Fault(Phase.LOGIN, f"{cause}; see whether this user has a shell") from error
+            try:
+                yield Channel(process.stdin.write, process.stdout, process.stderr)
+            except asyncssh.Error as error:
+                raise ConnectionError(error.reason) from error
+
+    async def _log_in(
+        self,
+        address: SshAddress,
+        through: asyncssh.SSHClientConnection | None,
+        opened: ExitStack,
+        depth: int,
+    ) -> asyncssh.SSHClientConnection:
+        """asyncssh can jump by itself, but then an error does not say which host it is about."""
+        login = _Login(address, self._config, self._first_keys)
+        try:
+            jumps = await asyncio.to_thread(login.prepare)
+            if depth > JUMPS_MAX:
+                raise ValueError("ProxyJump leads in a circle")
+        except (OSError, ValueError) as error:
+            text = f"its SSH settings cannot be used: {error}; correct them"
+            raise Fault(Phase.NAME, text, lasts=True) from error
+        for jump in jumps if through is None else ():
+            try:
+                through = await self._log_in(jump, through, opened, depth + 1)
+            except Fault as fault:
+                text = f"jump host {host_text(jump)}: " * ("jump host" not in fault.text)
+                raise Fault(fault.phase, text + fault.text, lasts=fault.lasts) from fault
+        connection = await login.connect(through)
+        opened.callback(connection.abort)
+        return connection
+
+
+class _Login(asyncssh.SSHClient):
+    """One try to log in.  It notes how far it has come, because a timeout does not say that."""
+
+    def __init__(
+        self, address: SshAddress, config: str | None, first: list[asyncssh.SSHKey]
+    ) -> None:
+        self._address, self._config, self._first_keys = address, config, first
+        self._options: dict[str, Any] = {
+            "host": address.host,
+            "port": address.port or (),
+            "username": address.user or (),
+            "config": [config] if config else (),
+        }
+        self._seconds = LOGIN_S
+        self._host, self._port, self._user = address.host, 22, ""
+        self._is_connected = self._has_begun_login = self._has_known_key = False
+        self._offered = ""
+
+    def prepare(self) -> list[SshAddress]:
+        """Read settings and keys, and return the jump hosts.  Unlike asyncssh, and like `ssh`, skip
+        files that are missing.  Raises OSError or ValueError."""
+        read = asyncssh.SSHClientConnectionOptions(
+            **self._options, client_keys=None, agent_identities=None
+        )
+        config: Any = read.config
+        address = self._address
+        self._host, self._port, self._user = read.host, read.port, read.username
+        self._seconds = max(LOGIN_S, config.get("ConnectTimeout") or 0)
+        files = [address.key_file] if address.key_file else config.get("IdentityFile", _KEY_FILES)
+        keys, public = _keys(files, _existing(config.get("CertificateFile", ())))
+        known: Any = _known_hosts(config)
+        if address.host_key is not None:
+            known = [asyncssh.import_public_key(address.host_key)], [], []
+        elif address.trust_first_key:
+            known = list(self._first_keys), [], []
+        else:
+            port = None if self._port == 22 else self._port
+            self._has_known_key = bool(known.match(read.host_key_alias or self._host, "", port)[0])
+        # A server hangs up after six keys, so those of a full agent must not come first.
+        only_these = config.get("IdentitiesOnly") or address.key_file
+        self._options.update(
+            known_hosts=known,
+            client_keys=keys,
+            client_certs=[],
+            agent_identities=public if only_these else None,
+        )
+        return [parse_host(jump) for jump in (config.get("ProxyJump") or "").split(",") if jump]
+
+    async def connect(
+        self, through: asyncssh.SSHClientConnection | None
+    ) -> asyncssh.SSHClientConnection:
+        """Raises Fault."""
+        try:
+            async with asyncio.timeout(self._seconds):
+                return await asyncssh.connect(
+                    **self._options, tunnel=through, client_factory=lambda: self,
+                    connect_timeout=None, keepalive_interval=0, agent_forwarding=False,
+                )  # fmt: skip
+        except (OSError, ValueError, asyncssh.Error) as error:
+            raise self._fault(error) from error
+
+    def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:  # noqa: ARG002
+        self._is_connected = True
+
+    def begin_auth(self, username: str) -> None:  # noqa: ARG002
+        self._has_begun_login = True
+
+    def validate_host_public_key(
+        self, host: str, addr: str, port: int, key: asyncssh.SSHKey  # noqa: ARG002
+    ) -> bool:  # fmt: skip
+        """Called for a key that is not known."""
+        self._offered = f" {key.get_fingerprint()}"
+        if self._address.trust_first_key and not (self._address.host_key or self._first_keys):
+            self._first_keys.append(key)
+            return True
+        return False
+
+    def _fault(self, error: Exception) -> Fault:
+        ssh, place = self._typed("ssh"), f"port {self._port} of {self._host}"
+        cause = os.strerror(number) if (number := getattr(error, "errno", 0)) else str(error)
+        if isinstance(error, TimeoutError):
+            cause = f"no answer within {self._seconds:g} s"
+        if isinstance(error, socket.gaierror | UnicodeError):
+            text = f"{self._host} is not found; check its spelling, or add it to ~/.ssh/config"
+            return Fault(Phase.NAME, text, lasts=number != socket.EAI_AGAIN)
+        if isinstance(error, asyncssh.HostKeyNotVerifiable):
+            return Fault(Phase.HOST_KEY, self._about_key(), lasts=True)
+        if isinstance(error, asyncssh.KeyExchangeFailed):
+            return Fault(Phase.HOST_KEY, f"{cause}; see what `{ssh}` says", lasts=True)
+        if isinstance(error, asyncssh.PermissionDenied):
+            advice = f"run `{self._typed('ssh-copy-id')}`, or `ssh-add` for a key with a passphrase"
+            return Fault(Phase.LOGIN, f"no key is accepted for {self._user}; {advice}", lasts=True)
+        if self._has_begun_login:
+            return Fault(Phase.LOGIN, f"{cause}; see whether `{ssh}` works")
+        if self._is_connected:
+            text = f"{place} accepts, but does not speak SSH ({cause}); check the port and its sshd"
+            return Fault(Phase.CONNECTION, text)
+        return Fault(Phase.CONNECTION, f"{place}: {cause}; check that it is on and runs sshd")
+
+    def _about_key(self) -> str:
+        key, ssh = f"its key{self._offered}", self._typed("ssh")
+        if self._address.host_key or self._address.trust_first_key:
+            return f"{key} is not the expected one; another machine may have this address"
+        if self._has_known_key:
+            advice = f"if it was installed anew, `{ssh}` says how to remove the old one"
+            return f"{key} differs from the one in known_hosts; {advice}"
+        return f"{key} is not in known_hosts; run `{ssh} true`, compare the key and answer yes"
+
+    def _typed(self, program: str) -> str:
+        """The command line by which a person reaches this host."""
+        address, config = self._address, ["-F", self._config] if self._config else []
+        port = ["-p", str(address.port)] if address.port else []
+        user = f"{address.user}@" if address.user else ""
+        return shlex.join([program, *config, *port, user + address.host])
+
+
+def _existing(paths: Iterable[str]) -> list[str]:
+    return [path for path in map(os.path.expanduser, paths) if os.access(path, os.R_OK)]
+
+
+def _known_hosts(config: Any) -> asyncssh.SSHKnownHosts:  # noqa: ANN401 - its type is not public
+    """One damaged line must not hide the others."""
+    known = asyncssh.SSHKnownHosts()
+    own = config.get("UserKnownHostsFile", ["~/.ssh/known_hosts"])
+    for path in _existing(
+        [*own, *config.get("GlobalKnownHostsFile", ["/etc/ssh/ssh_known_hosts"])]
+    ):
+        with open(path, errors="replace") as file:
+            for line in file:
+                with suppress(ValueError):
+                    known.load(line)
+    return known
+
+
+def _keys(files: Iterable[str], certs: list[str]) -> tuple[list[asyncssh.SSHKeyPair], list[bytes]]:
+    """The keys that need no passphrase, and the public halves of all: the agent may have those."""
+    keys: list[asyncssh.SSHKeyPair] = []
+    public = []
+    for path in map(os.path.expanduser, files):
+        with suppress(OSError, ValueError):
+            # The check is slow, and the key is the user's own.
+            keys += asyncssh.load_keypairs([path], None, certs, unsafe_skip_rsa_key_validation=True)
+        for half in (f"{path}.pub", path):
+            with suppress(OSError, ValueError):
+                public.append(asyncssh.read_public_key(half).public_data)
+                break
+    return keys, public

@@ -1,0 +1,142 @@
+"""Logins go as with `ssh`, and each failure names the host, the phase and what to do."""
+
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import EventKind, StartFailed
+from cluster_reconciler.executors.machines import SshAddress
+from cluster_reconciler.executors.providers.remote import hosts, ssh
+from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
+from tests.process.process_kit import wait_until
+from tests.ssh.hosts import free_port, new_key, run
+from tests.ssh.ssh_kit import first, workers
+
+
+def refusal(start, **settings):
+    with pytest.raises(StartFailed) as raised:
+        start(workers(1), **settings)
+    return str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "address"),
+    [
+        ("gpu2.lab", SshAddress("gpu2.lab")),
+        ("me@10.0.0.7:2222", SshAddress("10.0.0.7", 2222, "me")),
+        ("me@corp@[fd00::7]:22", SshAddress("fd00::7", 22, "me@corp")),
+    ],
+)
+def test_a_host_is_read_and_written(text, address):
+    assert (parse_host(text), host_text(address)) == (address, text)
+
+
+def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, tmp_path):
+    host, own = lab.host(), tmp_path / ".ssh"
+    own.mkdir()
+    lab.key.rename(own / "lab")
+    run("ssh-keygen", "-H", "-f", lab.known_hosts)
+    (own / "known_hosts").write_text("damaged\n" + lab.known_hosts.read_text())
+    (own / "config").write_text(
+        f"Host gpu\n HostName 127.0.0.1\n Port {host.port}\n IdentityFile ~/.ssh/gone\n"
+        " IdentityFile ~/.ssh/lab\n RequestTTY force\n RemoteCommand tmux\n ControlMaster auto\n"
+    )
+    (host.home / ".bashrc").write_text("echo 7; echo '{}'; printf 'Welcome \\377'")
+
+    assert start(workers(1), ["gpu"], ssh_config=None).wait_converged(30).counts.ready == 1
+
+
+@pytest.mark.parametrize("only", ["yes", "no"])
+def test_a_key_with_a_passphrase_comes_from_the_agent(lab, start, monkeypatch, only):
+    lab.host()
+    lab.configure(f"IdentitiesOnly {only}")
+    with (
+        tempfile.TemporaryDirectory() as short,
+        subprocess.Popen(["ssh-agent", "-D", "-a", f"{short}/a"]) as agent,
+    ):
+        try:
+            wait_until(Path(short, "a").exists, "the agent listens")
+            monkeypatch.setenv("SSH_AUTH_SOCK", f"{short}/a")
+            run("ssh-add", lab.key)
+            run("ssh-keygen", "-p", "-a", "1", "-N", "a passphrase", "-f", lab.key)
+
+            assert start(workers(1)).wait_converged(30).counts.ready == 1
+        finally:
+            agent.terminate()
+
+
+@pytest.mark.parametrize("way", ["ProxyJump h0", "ProxyCommand ssh -F {} -W %h:%p h0"])
+def test_a_jump_host_is_used(lab, start, way):
+    jump, target = lab.host(), lab.host()
+    lab.configure(way.format(lab.config))
+
+    start(workers(1), ["h1"]).wait_converged(30)
+
+    assert (jump.logins(), len(jump.places()), len(target.places())) == (1, 0, 1)
+
+
+def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
+    jump, _ = lab.host(), lab.host()
+    lab.configure("ProxyJump h0")
+    lab.known_hosts.unlink()
+
+    said = refusal(start)
+
+    assert "h0: host key: its key SHA256:" in said and "h1: host key: jump host h0: its" in said
+    assert f"not in known_hosts; run `ssh -F {lab.config} h0 true`" in said
+    assert jump.logins() == 0
+
+
+def test_a_changed_key_is_refused(lab, start, tmp_path):
+    lab.known_hosts.write_text(f"[127.0.0.1]:{lab.host().port} {new_key(tmp_path / 'old')}")
+
+    assert "differs from the one in known_hosts" in refusal(start)
+
+
+def test_a_refused_login_is_named(lab, start):
+    lab.host()
+    lab.key.unlink()
+
+    assert "h0: login: no key is accepted for" in (said := refusal(start)) and "ssh-copy-id" in said
+
+
+def test_a_missing_python_is_named(lab, start):
+    lab.host()
+
+    said = refusal(start, python="python9")
+
+    assert "h0: Python: " in said and "python9: not found; install Python 3.8" in said
+
+
+def test_an_unknown_name_is_named(start, monkeypatch):
+    def unknown(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "unknown")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+
+    assert "gpu1: name: gpu1 is not found; check its spelling" in refusal(start, hosts=["gpu1"])
+
+
+def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, start, monkeypatch):
+    monkeypatch.setattr(ssh, "LOGIN_S", 3)
+    monkeypatch.setattr(hosts, "NEXT_HOST_S", 0.1)
+    lab.host(
+        "AuthorizedKeysFile none\nAuthorizedKeysCommand /bin/sleep 60\nAuthorizedKeysCommandUser nobody"
+    )
+    lab.host()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        silent, closed = f"127.0.0.1:{server.getsockname()[1]}", f"127.0.0.1:{free_port()}"
+
+        with start(workers(1), [silent, closed, "h0", "h1"]) as cluster:
+            assert cluster.wait_converged(30).nodes[0].details["host"] == "h1"
+
+            assert "Connection refused" in first(
+                cluster, EventKind.WARNING, f"{closed}: connection:"
+            )
+            assert "does not speak SSH (no answer within 3 s)" in first(
+                cluster, EventKind.WARNING, silent
+            )
+            assert first(cluster, EventKind.WARNING, "h0").startswith("h0: login: no ")
