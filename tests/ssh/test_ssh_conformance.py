@@ -1,0 +1,11 @@
+import pytest
+
+from cluster_reconciler import DesiredNodeShape, SshProvider
+from cluster_reconciler.executors.conformance import ProviderLaws, Subject
+
+
+class TestSshHosts(ProviderLaws):
+    @pytest.fixture
+    def subject(self, lab):
+        hosts, soon = [lab.host().name], DesiredNodeShape(options={"join_after": "0.2"})
+        return Subject(lambda: SshProvider(hosts, slots=3, ssh_config=lab.config), soon, 20, 0.3)
