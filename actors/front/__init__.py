@@ -16,6 +16,7 @@ __all__ = [
     "ClusterShape",
     "ClusterStatus",
     "DesiredNodeShape",
+    "DockerProvider",
     "DrainIncomplete",
     "DriverDied",
     "EventKind",
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     )
     from cluster_reconciler.decider import RetryPolicy
     from cluster_reconciler.executors.provider import Provider, ProviderError
+    from cluster_reconciler.executors.providers.docker import DockerProvider
     from cluster_reconciler.executors.providers.process import ProcessProvider
     from cluster_reconciler.executors.providers.remote import MachinesProvider, SshProvider
     from cluster_reconciler.messages import (
@@ -91,6 +93,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "Provider",
                 "ProviderError",
             ),
+            "cluster_reconciler.executors.providers.docker": ("DockerProvider",),
             "cluster_reconciler.executors.providers.process": ("ProcessProvider",),
             "cluster_reconciler.executors.providers.remote": ("MachinesProvider", "SshProvider"),
             "cluster_reconciler.messages": (

@@ -5,7 +5,7 @@ Each reader raises ValueError with what it expected.
 
 import ipaddress
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -105,3 +105,13 @@ def expected(key: str, text: str) -> str | None:
     except ValueError as error:
         return str(error)
     return None
+
+
+def check(texts: Mapping[str, object], lists: Mapping[str, Sequence[object]]) -> None:
+    """Raises ValueError with the key of the first wrong value."""
+    for key, entries in lists.items():
+        if isinstance(entries, str):
+            raise ValueError(f"{key}: expected a list, found {entries!r}")
+    for key, value in (*texts.items(), *((name, one) for name in lists for one in lists[name])):
+        if wanted := expected(key, value) if isinstance(value, str) else "a string":
+            raise ValueError(f"{key}: expected {wanted}, found {value!r}")

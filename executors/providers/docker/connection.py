@@ -1,0 +1,138 @@
+"""One HTTP connection to an engine: by a socket file, TCP, TLS or the ssh program.
+
+The transports of docker-py are not used.  Its ssh:// needs paramiko and has no time limits, and no
+other thread can end a call that waits.
+"""
+
+import os
+import select
+import shlex
+import socket
+import ssl
+import subprocess
+from contextlib import suppress
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
+
+from msgspec import Struct
+
+ANSWER_S = 10.0
+"""An engine or container that is silent for so long after a simple question does not answer."""
+LOGIN_S = 20.0
+
+
+class Tls(Struct, frozen=True):
+    """The files for a connection with TLS."""
+
+    verify: bool = True
+    authority: str | None = None
+    certificate_and_key: tuple[str, str] | None = None
+
+    def context(self) -> ssl.SSLContext:
+        """Raises OSError."""
+        context = ssl.create_default_context(cafile=self.authority)
+        # Certificates made by Docker's own guide lack extensions that the strict mode asks for.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        if not self.verify:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        if self.certificate_and_key:
+            context.load_cert_chain(*self.certificate_and_key)
+        return context
+
+
+class Location(Struct, frozen=True):
+    """Where an engine listens."""
+
+    url: str
+    tls: Tls | None = None
+
+    def host(self) -> str:
+        """The engine's machine.  A name from ~/.ssh/config is resolved: nodes do not know it."""
+        url = urlsplit(self.url)
+        if url.scheme == "unix" or not url.hostname:
+            return "127.0.0.1"
+        if url.scheme == "ssh":
+            with suppress(OSError, subprocess.SubprocessError, IndexError):
+                told = subprocess.run(
+                    self.ssh("-G"), input=b"", capture_output=True, timeout=ANSWER_S, check=True
+                )
+                return os.fsdecode(told.stdout.partition(b"\nhostname ")[2].split()[0])
+        return url.hostname
+
+    def ssh(self, *options: str) -> list[str]:
+        """The command that logs in."""
+        target = f"ssh://{urlsplit(self.url).netloc}"
+        return ["ssh", "-T", "-oBatchMode=yes", "-oClearAllForwardings=yes", *options, "--", target]
+
+
+class Connection:
+    """One thread uses and closes it.  Any thread may `cut` it."""
+
+    def __init__(self, location: Location) -> None:
+        """Raises OSError."""
+        self._ssh: subprocess.Popen[bytes] | None = None
+        self.http = HTTPConnection("docker")
+        self.http.auto_open = 0
+        self.socket = self.http.sock = self._connect(location)
+
+    def _connect(self, location: Location) -> socket.socket:
+        url, tls = urlsplit(location.url), location.tls
+        if url.scheme == "ssh":
+            return self._log_in(location, url.path.rstrip("/"))
+        if url.scheme == "unix":
+            with socket.socket(socket.AF_UNIX) as local:
+                local.settimeout(ANSWER_S)
+                local.connect(location.url.removeprefix("unix://"))
+                return local.dup()
+        address = url.hostname, url.port or (2376 if tls else 2375)
+        with socket.create_connection(address, ANSWER_S) as tcp:
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            return tls.context().wrap_socket(tcp, server_hostname=address[0]) if tls else tcp.dup()
+
+    def _log_in(self, location: Location, path: str) -> socket.socket:
+        remote = ["docker", *([f"--host=unix://{path}"] if path else []), "system", "dial-stdio"]
+        options = f"-oConnectTimeout={ANSWER_S:.0f}", "-oServerAliveInterval=15"
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            # In a session of its own, because the drain after Ctrl-C needs it.
+            self._ssh = subprocess.Popen(
+                [*location.ssh(*options), shlex.join(remote)],
+                stdin=theirs.fileno(),
+                stdout=theirs.fileno(),
+                stderr=subprocess.PIPE,
+                start_new_session=True,
+            )
+            ours.settimeout(LOGIN_S)
+            return ours.dup()
+
+    def complaint(self) -> str:
+        """The last line that ssh has printed, if any."""
+        if self._ssh is None or self._ssh.stderr is None:
+            return ""
+        with suppress(subprocess.TimeoutExpired):
+            self._ssh.wait(0.2)
+        os.set_blocking(self._ssh.stderr.fileno(), False)
+        said = self._ssh.stderr.read() or b""
+        return said.decode(errors="replace").strip().rpartition("\n")[2].rstrip(".")
+
+    def is_usable(self) -> bool:
+        """Whether an idle connection is still open."""
+        if self.socket.fileno() < 0:
+            return False
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN)
+        return not poll.poll(0)
+
+    def cut(self) -> None:
+        """End every read and write."""
+        with suppress(OSError):
+            socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """May be called again."""
+        self.http.close()
+        if (ssh := self._ssh) is not None:
+            self._ssh = None
+            with ssh:
+                ssh.kill()

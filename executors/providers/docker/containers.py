@@ -1,0 +1,123 @@
+"""Describes a container to the engine, and reads the engine's description of one."""
+
+import math
+import shlex
+from collections.abc import Mapping, Sequence
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker import scripts, settings
+from cluster_reconciler.executors.providers.docker.engine import Json
+from cluster_reconciler.executors.providers.node_spec import join_after_of
+from cluster_reconciler.messages import LogicalNodeSpec
+
+JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"
+"""Labels, in seconds."""
+
+ENDED = frozenset({"exited", "dead", "stopped", "removing"})
+NOT_STARTED = frozenset({"created", "configured", "initialized"})
+
+_ADVICE = {
+    "/bin/sh": "use an image that has /bin/sh",
+    "device driver": "install the NVIDIA Container Toolkit on the engine's machine, or remove gpus",
+    "source path does not exist": "make it on the engine's machine, or change mounts",
+    "already allocated": "only one node can have a port of the host; change ports",
+    "already in use": "only one program can have a port of the host; change ports",
+    "network": "see `docker network ls`",
+}
+
+
+def describe(
+    spec: LogicalNodeSpec,
+    defaults: Mapping[str, str],
+    mounts: Sequence[str],
+    ports: Sequence[str],
+    tags: Mapping[str, str],
+    alone_max: float,
+) -> Json:
+    """The request that makes the container.  It has no command and no variable of the node."""
+    own = {key: text for key, text in spec.shape.options.items() if key in settings.OPTIONS}
+    values = {**defaults, **own, "image": spec.shape.image or defaults["image"]}
+    if not values["image"]:
+        raise ProviderError("no image is named; set image for the provider or the group")
+    for key, text in values.items():
+        if wanted := settings.expected(key, text):
+            raise ProviderError(f"{key}: expected {wanted}, found {text!r}")
+    published: dict[str, list[Json]] = {}
+    for address, outer, inner in map(settings.port, ports):
+        published.setdefault(inner, []).append({"HostIp": address, "HostPort": outer})
+    times = {JOIN_AFTER: join_after_of(spec.shape.options), STOP_TIME: spec.boot.stop_time}
+    labels = {key: str(span.total_seconds()) for key, span in times.items()}
+    return {
+        "Image": values["image"],
+        "User": values["user"],
+        "Entrypoint": ["/bin/sh", "-c", scripts.FIRST_PROCESS, "keeper"],
+        "Cmd": [str(math.ceil(alone_max))],
+        "Labels": {**spec.shape.provider_labels, **labels, **tags},
+        "StopSignal": "SIGTERM",
+        "StopTimeout": math.ceil(spec.boot.stop_time.total_seconds()) + 1,
+        "ExposedPorts": {inner: {} for inner in published},
+        "HostConfig": {
+            "Init": False,
+            "Tmpfs": {scripts.FOLDER: "mode=1777,size=16m"},
+            "LogConfig": {"Type": "json-file", "Config": {"max-size": "8m", "max-file": "2"}},
+            "NetworkMode": values["network"] or "default",
+            "PortBindings": published,
+            "Mounts": _mounts(spec, mounts),
+            **_resources(values),
+        },
+    }
+
+
+def _mounts(spec: LogicalNodeSpec, common: Sequence[str]) -> list[Json]:
+    own = [(one.host_path, one.container_path, one.readonly) for one in spec.boot.mounts]
+    by_target = {one[1].rstrip("/"): one for one in (*map(settings.mount, common), *own)}
+    return [
+        {
+            "Type": "bind" if "/" in source else "volume",
+            "Source": source,
+            "Target": target,
+            "ReadOnly": readonly,
+        }
+        for source, target, readonly in by_target.values()
+    ]
+
+
+def _resources(values: Mapping[str, str]) -> Json:
+    found: Json = {}
+    if text := values["memory"]:
+        found["Memory"] = found["MemorySwap"] = settings.memory(text)
+    if text := values["cpus"]:
+        found |= {"CpuPeriod": 100_000, "CpuQuota": round(settings.cpus(text) * 100_000)}
+    if text := values["shm_size"]:
+        found["ShmSize"] = settings.size(text)
+    if gpus := settings.gpus(values["gpus"] or "0"):
+        key = "Count" if isinstance(gpus, int) else "DeviceIDs"
+        found["DeviceRequests"] = [{key: gpus, "Capabilities": [["gpu"]]}]
+    return found
+
+
+def why_refused(said: str) -> str:
+    """The engine's words for a container that it cannot make or start, and what to do."""
+    cause = said.rpartition("unable to start container process: ")[2].removesuffix(": unknown")
+    advice = next((f"; {text}" for sign, text in _ADVICE.items() if sign in cause), "")
+    return f"the container cannot start: {cause}{advice}"
+
+
+def runs(found: Json | None) -> bool:
+    """Whether it has processes, paused or not."""
+    return found is not None and found["State"]["Status"] not in ENDED | NOT_STARTED
+
+
+def own_address(found: Json) -> str | None:
+    """None if it has no network of its own."""
+    networks = (found["NetworkSettings"].get("Networks") or {}).values()
+    addresses = (one.get(key) for key in ("IPAddress", "GlobalIPv6Address") for one in networks)
+    return next(filter(None, addresses), None)
+
+
+def command_of(image: Json, args: Sequence[str]) -> str:
+    """What `docker run IMAGE ARGS` would run.  Raises ProviderError."""
+    config = image.get("Config") or {}
+    if words := [*(config.get("Entrypoint") or ()), *(args or config.get("Cmd") or ())]:
+        return f"exec {shlex.join(words)}"
+    raise ProviderError("neither the group nor its image has a command; set command")

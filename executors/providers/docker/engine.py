@@ -1,0 +1,184 @@
+"""Calls the HTTP API of an engine, and turns its failures into two errors."""
+
+import json
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from http.client import HTTPException, HTTPResponse
+from time import monotonic
+from typing import Any
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection, Location
+from cluster_reconciler.messages import Disposition
+
+WORK_S = 100.0
+"""For a call that makes, starts or removes a container."""
+LOGINS_MAX = 6
+"""By default sshd drops connections when ten have not logged in yet."""
+IDLE_MAX, IDLE_S = 8, 60.0
+
+Json = dict[str, Any]
+
+
+class NoAnswer(ProviderError):
+    """The engine was not reached.  It is ambiguous if a request may have arrived."""
+
+
+class Refused(ProviderError):
+    """The engine has answered with an error."""
+
+    def __init__(self, reason: str, status: int) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+class Engine:
+    """Safe for threads.  No request is repeated."""
+
+    def __init__(self, location: Location, heard: Callable[[str | None], None]) -> None:
+        """`heard` gets None for each answer, and the reason for each call without one."""
+        self.location = location
+        self._heard = heard
+        self._lock = threading.Lock()
+        self._logins = threading.Semaphore(LOGINS_MAX)
+        self._idle: list[tuple[Connection, float]] = []
+        self._busy: set[Connection] = set()
+        self._closed = False
+
+    def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
+        """The answer to "METHOD /path".  Raises NoAnswer or Refused."""
+        with self.connection(reuse=True) as connection:
+            try:
+                with send(connection, request, body, seconds) as response:
+                    return json.loads(response.read() or "null")
+            except (OSError, HTTPException, ValueError) as error:
+                raise self._no_answer(error, connection, Disposition.AMBIGUOUS) from error
+
+    def inspect(self, container: str) -> Json | None:
+        """None if there is no such container."""
+        try:
+            return dict(self.call(f"GET /containers/{container}/json", seconds=2 * ANSWER_S))
+        except Refused as refused:
+            if refused.status == 404:
+                return None
+            raise
+
+    def signal(self, container: str, name: str) -> None:
+        """Signal its first process, if that still runs."""
+        with suppress(Refused):
+            self.call(f"POST /containers/{container}/kill?signal={name}", seconds=2 * ANSWER_S)
+
+    @contextmanager
+    def connection(self, *, reuse: bool = False) -> Iterator[Connection]:
+        """A connection on which the engine has just answered.  Raises NoAnswer."""
+        connection, keep = self._take(), False
+        try:
+            yield connection
+            keep = reuse
+        except Refused:
+            keep = reuse
+            raise
+        finally:
+            self._give_back(connection, keep=keep)
+
+    def _take(self) -> Connection:
+        connection = None
+        try:
+            if not self._logins.acquire(timeout=3 * ANSWER_S):
+                raise TimeoutError("timed out")
+            try:
+                connection = self._idle_one() or Connection(self.location)
+                with self._lock:
+                    self._busy.add(connection)
+                    if self._closed:
+                        connection.cut()
+                # A failure of this request is known to have changed nothing.
+                with send(connection, "GET /_ping", None, connection.socket.gettimeout()) as pong:
+                    pong.read()
+            finally:
+                self._logins.release()
+        except (OSError, HTTPException, ValueError, Refused) as error:
+            failure = self._no_answer(error, connection, Disposition.DEFINITE)
+            if connection is not None:
+                self._give_back(connection, keep=False)
+            raise failure from error
+        self._heard(None)
+        return connection
+
+    def _idle_one(self) -> Connection | None:
+        with self._lock:
+            while self._idle:
+                connection, since = self._idle.pop()
+                if monotonic() - since < IDLE_S and connection.is_usable():
+                    connection.socket.settimeout(ANSWER_S)
+                    return connection
+                connection.close()
+        return None
+
+    def _give_back(self, connection: Connection, *, keep: bool) -> None:
+        with self._lock:
+            self._busy.discard(connection)
+            if keep and not self._closed and len(self._idle) < IDLE_MAX:
+                self._idle.append((connection, monotonic()))
+                return
+        connection.close()
+
+    def _no_answer(self, error: Exception, used: Connection | None, kind: Disposition) -> NoAnswer:
+        if self._closed:
+            return NoAnswer("the Docker provider is closed; make another one", kind)
+        url, advice = self.location.url, "start it, or name another in host or DOCKER_HOST"
+        if url.startswith("ssh:"):
+            advice = f"check that `ssh {self.location.ssh()[-1]} docker ps` works without a prompt"
+        elif isinstance(error, PermissionError):
+            advice = "join the group `docker`, or use a rootless engine"
+        cause = (used and used.complaint()) or getattr(error, "strerror", None) or error
+        reason = f"the Docker engine at {url} does not answer: {cause}; {advice}"
+        self._heard(reason)
+        return NoAnswer(reason, kind)
+
+    def close(self) -> None:
+        """End all calls, and refuse later ones."""
+        with self._lock:
+            self._closed = True
+            for connection in self._busy:
+                connection.cut()
+            while self._idle:
+                self._idle.pop()[0].close()
+
+
+def send(
+    connection: Connection,
+    request: str,
+    body: Json | None,
+    seconds: float | None,
+    headers: Mapping[str, str] = {},
+) -> HTTPResponse:
+    """The response, still unread.  Raises Refused, OSError or HTTPException."""
+    method, _, path = request.partition(" ")
+    data = None if body is None else json.dumps(body).encode()
+    connection.socket.settimeout(seconds)
+    connection.http.request(method, path, data, {"Content-Type": "application/json", **headers})
+    response = connection.http.getresponse()
+    if response.status < 400:
+        return response
+    with response:
+        said = response.read().decode(errors="replace")
+    with suppress(ValueError, LookupError, TypeError):
+        said = str(json.loads(said)["message"])
+    raise Refused(" ".join(said.split()) or response.reason, response.status)
+
+
+class Frames:
+    """Splits a container's output.  Each frame begins with its stream and its length."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
+        """The frames that are complete now.  Stream 1 is standard output, and 2 standard error."""
+        self._data += data
+        while len(self._data) >= (end := 8 + int.from_bytes(self._data[4:8])):
+            frame = self._data[0], bytes(self._data[8:end])
+            del self._data[:end]
+            yield frame

@@ -1,0 +1,367 @@
+"""The Docker provider: a lease is a container, and a session is the node's command in it.
+
+A container starts without its command, because it has an address only while it runs.  While its
+image is pulled, a lease exists only in memory and has no endpoint, so no call waits for a pull.
+"""
+
+import json
+import shlex
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import cache, partial
+from time import monotonic
+from urllib.parse import quote
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    LeaseState,
+    ListedLease,
+    NoNotices,
+    Notices,
+    ProviderError,
+    Wait,
+)
+from cluster_reconciler.executors.providers.docker import containers
+from cluster_reconciler.executors.providers.docker.configuration import locate
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
+from cluster_reconciler.executors.providers.docker.guard import Guard
+from cluster_reconciler.executors.providers.docker.pull import Pull
+from cluster_reconciler.executors.providers.docker.session import Session
+from cluster_reconciler.executors.providers.docker.settings import check
+from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_killed
+from cluster_reconciler.executors.providers.docker.watch import Watch
+from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.node_spec import node_spec
+from cluster_reconciler.executors.providers.ownership import Ownership
+from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapSessionId,
+    BootstrapSessionSpec,
+    DestroyHandle,
+    Disposition,
+    EndpointLookup,
+    HostEndpoint,
+    LeaseAbsent,
+    LeaseCreated,
+    LeaseFacts,
+    LogicalNodeSpec,
+    ProviderKind,
+    RunId,
+    SwactorId,
+)
+
+CLOSE_S = 1.5
+
+
+class _Pending(Struct, frozen=True):
+    """A lease that waits for its image."""
+
+    request: Json
+    pull: Pull
+
+
+class DockerProvider:
+    """See `executors.provider.Provider`, and docs/docker.md.  Safe for threads."""
+
+    def __init__(  # noqa: PLR0913 - the keys of a shape file
+        self,
+        *,
+        kind: str = "docker",
+        image: str = "",
+        mounts: Sequence[str] = (),
+        gpus: str = "",
+        memory: str = "",
+        cpus: float | None = None,
+        network: str = "",
+        ports: Sequence[str] = (),
+        shm_size: str = "",
+        user: str = "",
+        host: str = "",
+        address: str = "",
+        run_name: str = "",
+        lost_after: timedelta | float = timedelta(minutes=2),
+        unattended: timedelta | float = 0,
+    ) -> None:
+        """Connects to nothing yet.  Raises ValueError for a wrong value, or ProviderError."""
+        values = {"image": image, "gpus": gpus, "memory": memory, "network": network, "user": user}
+        values |= {"shm_size": shm_size, "cpus": "" if cpus is None else str(cpus)}
+        check(values | {"host": host, "address": address}, {"mounts": mounts, "ports": ports})
+        self._lost_after = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
+        self._unattended = duration("unattended", unattended).total_seconds()
+        self._alone_max = max(self._lost_after, self._unattended)
+        require("docker")
+        self._kind, self._address, self._run_name = ProviderKind(kind), address, run_name
+        self._settings = values, tuple(mounts), tuple(ports)
+        self._ownership = Ownership(kind)
+        self._engine = Engine(locate(host), self._heard)
+        self._engine_host = cache(self._engine.location.host)
+        self._guard, self._stops = Guard(self._engine), Stops(self._engine)
+        self._notices: Notices = NoNotices()
+        self._lock = threading.Lock()
+        self._fault: str | None = None
+        self._pulls: dict[str, Pull] = {}
+        self._pending: dict[AttemptIdentity, _Pending] = {}
+        self._watches: dict[AttemptIdentity, Watch] = {}
+        self._closed = False
+
+    @property
+    def kind(self) -> ProviderKind:
+        """See `Provider`."""
+        return self._kind
+
+    @property
+    def settle_time(self) -> timedelta:
+        """Zero: an engine shows a container at once, and refuses a second one of its name."""
+        return timedelta(0)
+
+    def send_notices_to(self, notices: Notices) -> None:
+        """See `GivesNotices`."""
+        with self._lock:
+            self._notices = notices
+            if self._fault:
+                notices.warn(f"engine of {self._kind}", self._fault)
+
+    def _heard(self, fault: str | None) -> None:
+        with self._lock:
+            if bool(fault) != bool(self._fault):
+                self._fault, url = fault, self._engine.location.url
+                self._notices.warn(f"engine of {self._kind}", fault)
+                if not fault:
+                    self._notices.progress(f"the Docker engine at {url} answers again")
+
+    def _waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
+        self._notices.waits(identity, wait)
+
+    def lock_run(self, run_id: RunId) -> RunLock:
+        """Lock the run against this user's other processes."""
+        return self._ownership.lock_run(run_id)
+
+    # -- leases -----------------------------------------------------------------------------------
+
+    def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
+        """Start the container, or begin to pull its image."""
+        tags = self._ownership.tags(identity)
+        request = containers.describe(spec, *self._settings, tags, self._alone_max)
+        image = request["Image"]
+        try:
+            self._engine.call(f"GET /images/{image}/json")
+        except Refused:
+            with self._lock:
+                if image not in self._pulls or not self._pulls[image].thread.is_alive():
+                    self._pulls[image] = Pull(self._engine, image, self._notices.progress)
+                self._pending[identity] = _Pending(request, self._pulls[image])
+            return LeaseCreated(self._lease(identity))
+        try:
+            self._make(identity, request)
+            return LeaseCreated(self._lease(identity), self._start(identity))
+        except NoAnswer as error:
+            raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
+        except Refused as refused:
+            outcome = Disposition.AMBIGUOUS
+            with suppress(ProviderError):
+                outcome = Disposition.DEFINITE if self._remove(identity) else outcome
+            raise ProviderError(containers.why_refused(str(refused)), outcome) from refused
+
+    def _make(self, identity: AttemptIdentity, request: Json) -> None:
+        try:
+            name = self._ownership.name(identity)
+            self._engine.call(f"POST /containers/create?name={name}", request)
+        except Refused as refused:
+            # The name may be taken by an earlier request of ours, which may still be at work.
+            if self._inspect(identity) is None:
+                if refused.status == 409:
+                    raise ProviderError(str(refused), Disposition.AMBIGUOUS) from refused
+                raise
+
+    def _start(self, identity: AttemptIdentity) -> HostEndpoint | None:
+        """Start the container if it is new, and keep it running.  None: it does not exist."""
+        found = self._inspect(identity)
+        if found and found["State"]["Status"] in containers.NOT_STARTED:
+            self._engine.call(f"POST /containers/{found['Id']}/start")
+            found = self._inspect(identity)
+        if found is None:
+            return None
+        self._watch(identity, found["Id"])
+        return HostEndpoint(self._address or containers.own_address(found) or self._engine_host())
+
+    def _watch(self, identity: AttemptIdentity, container: str) -> Watch:
+        with self._lock:
+            if self._closed:
+                raise NoAnswer("the Docker provider is closed; make another one")
+            if identity not in self._watches:
+                if not self._unattended:
+                    self._guard.hold(container)
+                times, waits = (self._lost_after, self._alone_max), partial(self._waits, identity)
+                self._watches[identity] = Watch(self._engine, container, *times, waits)
+            return self._watches[identity]
+
+    def _inspect(self, identity: AttemptIdentity) -> Json | None:
+        return self._engine.inspect(self._ownership.name(identity))
+
+    def _lease(self, identity: AttemptIdentity) -> LeaseFacts:
+        return LeaseFacts(self._kind, self._ownership.name(identity))
+
+    def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
+        """Without an endpoint, so that `lookup_endpoint` finishes a start that was interrupted."""
+        exists = identity in self._pending or self._inspect(identity)
+        return LeaseCreated(self._lease(identity)) if exists else None
+
+    def lookup_endpoint(
+        self,
+        identity: AttemptIdentity,
+        lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
+    ) -> EndpointLookup | LeaseAbsent:
+        """Start the container once its image is there."""
+        try:
+            if pending := self._pending.get(identity):
+                if pending.pull.thread.is_alive():
+                    what = f"the image {pending.request['Image']}: {pending.pull.state}"
+                    self._waits(identity, Wait(what))
+                    return EndpointLookup()
+                self._waits(identity, None)
+                if pending.pull.fault:
+                    raise ProviderError(pending.pull.fault, Disposition.ATTEMPT_ENDING)
+                self._make(identity, pending.request)
+                del self._pending[identity]
+            endpoint = self._start(identity)
+        except Refused as refused:
+            reason = containers.why_refused(str(refused))
+            raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from refused
+        return LeaseAbsent() if endpoint is None else EndpointLookup(endpoint)
+
+    def destroy_lease(
+        self,
+        identity: AttemptIdentity,
+        handle: DestroyHandle,  # noqa: ARG002 - the identity is enough
+    ) -> bool:
+        """Stop the node, and remove its container with its unnamed volumes."""
+        if self._pending.pop(identity, None):
+            self._waits(identity, None)
+        self._stop(identity)
+        self._watches.pop(identity, None)
+        return self._remove(identity)
+
+    def _remove(self, identity: AttemptIdentity) -> bool:
+        try:
+            self._engine.call(f"DELETE /containers/{self._ownership.name(identity)}?force=1&v=1")
+        except Refused as refused:
+            if refused.status not in {404, 409}:  # 409: it is being removed.
+                raise
+            return refused.status == 404
+        return True
+
+    def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
+        """The run's containers, and the leases that wait for an image."""
+        listed = {
+            identity: ListedLease(identity, self._lease(identity), detail="its image is pulled")
+            for identity in self._pending.copy()
+            if identity.run_id == run_id
+        }
+        labels = [f"{key}={value}" for key, value in self._ownership.tags_of_run(run_id).items()]
+        request = f"GET /containers/json?all=1&filters={quote(json.dumps({'label': labels}))}"
+        for one in self._engine.call(request):
+            if identity := self._ownership.identity(one["Labels"]):
+                is_dead = one["State"] in containers.ENDED | containers.NOT_STARTED
+                state = LeaseState.DEAD if is_dead else LeaseState.LIVE
+                detail = f"a container at {self._engine.location.url}, {one['Status']}"
+                listed[identity] = ListedLease(identity, self._lease(identity), state, detail)
+        return list(listed.values())
+
+    def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
+        """See `DescribesNodes`."""
+        name, url = self._ownership.name(identity), self._engine.location.url
+        return {"container": name, "logs": shlex.join(("docker", "-H", url, "logs", name))}
+
+    # -- sessions ---------------------------------------------------------------------------------
+
+    def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
+        """Start the command, or attach to it if it runs."""
+        identity = context.identity
+        if (found := self._inspect(identity)) is None:
+            raise ProviderError("its container was removed", Disposition.ATTEMPT_ENDING)
+        if self._session(identity) is not None:
+            found = self._start_again(identity, found)
+            if self._start(identity) != session.endpoint:
+                raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
+        join_after = timedelta(seconds=float(found["Config"]["Labels"][containers.JOIN_AFTER]))
+        try:
+            spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
+        except UnicodeError:  # Its text may show a secret.
+            raise ProviderError("a command or variable is no text; write it in UTF-8") from None
+        if not spec["command"]:
+            image = self._engine.call(f"GET /images/{found['Image']}/json")
+            spec["command"] = containers.command_of(image, session.boot.args)
+        started = Session(self._engine, found, spec, context)
+        self._watch(identity, found["Id"]).begin(started)
+
+    def _start_again(self, identity: AttemptIdentity, found: Json) -> Json:
+        """The container has ended with its last session."""
+        if containers.runs(found):
+            raise ProviderError(f"the command of {identity} still runs: cancel its session first")
+        self._stop(identity)
+        del self._watches[identity]
+        self._engine.call(f"POST /containers/{found['Id']}/start")
+        return self._inspect(identity) or found
+
+    def _session(self, identity: AttemptIdentity) -> Session | None:
+        watch = self._watches.get(identity)
+        return watch.session if watch else None
+
+    def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
+        """Only sessions of this object.  `start_bootstrap` attaches to those of another."""
+        if (session := self._session(identity)) is None:
+            return None
+        session.repeat()
+        return session.context.session_id
+
+    def accept_convergence(
+        self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
+    ) -> None:
+        """Does nothing, because the node is watched until it ends."""
+
+    def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
+        """Stop the container."""
+        if (session := self._session(identity)) and session.context.session_id == session_id:
+            self._stop(identity)
+
+    def _stop(self, identity: AttemptIdentity) -> None:
+        watch, session = self._watches.get(identity), self._session(identity)
+        if watch:
+            watch.stop()
+        if (found := self._inspect(identity)) and containers.runs(found):
+            label = float(found["Config"]["Labels"][containers.STOP_TIME])
+            self._stops.end(identity.node, found, session.spec["stop_time"] if session else label)
+        if watch:
+            self._guard.release(watch.container)
+            watch.thread.join(CLOSE_S)
+        if session:
+            session.output.finish()
+            if session.output.was_killed:
+                session.output.was_killed = False
+                warn_killed(identity.node, session.spec["stop_time"], "stop_time")
+
+    def limit_stop_time(self, limit: timedelta, setting: str) -> None:
+        """See `LimitsStopTime`."""
+        self._stops.limit(limit.total_seconds(), setting)
+
+    def close(self) -> None:
+        """Release threads and connections.  Without `unattended`, running containers are killed."""
+        with self._lock:
+            self._closed = True
+            watches, pulls = list(self._watches.values()), list(self._pulls.values())
+        for watch in watches:
+            watch.stop()
+        self._guard.close(CLOSE_S)
+        self._engine.close()
+        end = monotonic() + 0.2
+        for thread in [watch.thread for watch in watches] + [pull.thread for pull in pulls]:
+            thread.join(max(0.0, end - monotonic()))
+        for watch in watches:
+            if watch.session:
+                watch.session.output.stop(max(0.0, end - monotonic()))

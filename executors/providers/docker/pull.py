@@ -1,0 +1,75 @@
+"""Pulls one image in a thread, and tells how far it is."""
+
+import json
+import threading
+from collections.abc import Callable
+from http.client import HTTPException
+from time import monotonic
+from urllib.parse import urlencode
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker.configuration import login_headers
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, send
+
+TELL_EVERY_S = 3.0
+"""At first.  Later the pause is a tenth of the time so far."""
+SILENCE_S = 1800.0
+"""Podman says nothing while it unpacks."""
+
+
+class Pull:
+    """Begins when it is made, and ends at the latest when the engine is closed."""
+
+    def __init__(self, engine: Engine, image: str, progress: Callable[[str], None]) -> None:
+        self._engine, self._image, self._progress = engine, image, progress
+        self.fault: str | None = None
+        self.state = "asking the registry"
+        self._layers: dict[str, tuple[int, int]] = {}
+        """Bytes that have arrived, and all bytes."""
+        self.thread = threading.Thread(target=self._run, name="docker-pull", daemon=True)
+        self.thread.start()
+
+    def _run(self) -> None:
+        began = monotonic()
+        self._progress(f"pulling {self._image}")
+        advice = "check its name, and run `docker login` if it is private"
+        try:
+            headers = login_headers(self._image)
+        except ProviderError as error:  # A public image needs no login.
+            headers, advice = {}, str(error)
+        try:
+            self._pull(headers, began)
+        except (NoAnswer, OSError, HTTPException, ValueError) as error:
+            self.fault = f"the pull of {self._image} was interrupted: {error}"
+        except ProviderError as error:
+            self.fault = f"the image {self._image} cannot be pulled: {error}; {advice}"
+        else:
+            self._progress(f"pulled {self._image} in {monotonic() - began:.0f} s")
+
+    def _pull(self, headers: dict[str, str], began: float) -> None:
+        # Without a tag the engine would pull all tags.
+        image = self._image + ":latest" * (":" not in self._image.rpartition("/")[2])
+        request, told = f"POST /images/create?{urlencode({'fromImage': image})}", began
+        with (
+            self._engine.connection() as connection,
+            send(connection, request, None, SILENCE_S, headers) as response,
+        ):
+            for line in filter(bytes.strip, response):
+                self._take(json.loads(line))
+                if (now := monotonic()) - told >= max(TELL_EVERY_S, (now - began) / 10):
+                    told = now
+                    self._progress(f"pulling {self._image}: {self.state}")
+        self._engine.call(f"GET /images/{image}/json")  # A stream that is cut may look complete.
+
+    def _take(self, news: Json) -> None:
+        if error := news.get("error") or (news.get("errorDetail") or {}).get("message"):
+            raise ProviderError(" ".join(error.split()))
+        layer, detail = news.get("id", ""), news.get("progressDetail") or {}
+        if news.get("status") == "Downloading":
+            arrived = detail.get("current", 0)
+            self._layers[layer] = arrived, max(arrived, detail.get("total", 0))
+        elif news.get("status") == "Download complete" and layer in self._layers:
+            self._layers[layer] = self._layers[layer][1], self._layers[layer][1]
+        if self._layers:
+            done, total = (sum(sizes) / 1e6 for sizes in zip(*self._layers.values(), strict=True))
+            self.state = f"{done:.1f} of {total:.1f} MB" + ", unpacking" * (done == total)

@@ -1,0 +1,142 @@
+"""The shell code that runs in a container.  It needs a POSIX shell and `sleep`.
+
+The first process starts the node's command and ends the container.  The provider talks to a second
+shell, which lives as long as its connection.  They share these files, which are in memory only:
+
+- `beat`: a text that changes while the provider is heard, the limit of silence in seconds, and the
+  stop time in hundredths.
+- `job`: the commands with their environment.  It is emptied when it has been read.
+- `stage`: idle, given, verify-N, port, running.
+- `code`: the job's exit code.
+- `ready`, `stopping`: they exist or not.
+
+Variables begin with `cr_`, because they must not change those of the image.
+"""
+
+import re
+from collections.abc import Mapping
+from shlex import quote
+
+from cluster_reconciler.executors.node.protocol import Spec
+from cluster_reconciler.executors.provider import ProviderError
+
+FOLDER = "/.cluster-reconciler"
+MARK = "[cluster-reconciler] "
+"""It stands before what the scripts tell the provider."""
+
+# Listening sockets come first in these files.
+_LISTENS = """
+cr_listens() {
+  for cr_file in /proc/net/tcp /proc/net/tcp6; do
+    [ -r $cr_file ] && while read -r cr_x cr_local cr_x cr_state cr_x; do
+      case $cr_state/$cr_local in 0A/*:$1) return 0;; 0A/*|st/*) ;; *) break;; esac
+    done <$cr_file
+  done
+  return 1
+}
+"""
+
+# Silence is counted in sleeps and not by a clock, so a laptop keeps its nodes when it wakes up.
+FIRST_PROCESS = f"""
+trap 'cr_end=stopped' TERM INT
+trap : USR1
+exec 3>&2 2>/dev/null
+cr_dir={FOLDER} cr_limit=$1 cr_grace=0 cr_silent=0
+cr_say() {{ echo "{MARK}$*"; echo "{MARK}$*" >&3; }}
+cr_clock() {{ read cr_now cr_x </proc/uptime; cr_now=$((${{cr_now%.*}} * 100 + 1${{cr_now#*.}})); }}
+sleep 0 || cr_end=no-sleep
+while [ -z "$cr_end" ]; do
+  if read cr_beat cr_x cr_y <$cr_dir/beat && [ "$cr_beat" != "$cr_last" ]; then
+    cr_last=$cr_beat cr_limit=$cr_x cr_grace=$cr_y cr_silent=0
+  fi
+  if [ -z "$cr_job" ] && [ -s $cr_dir/stage ]; then
+    (trap : TERM; (. $cr_dir/job); echo $? >$cr_dir/code; kill -USR1 1) &
+    cr_job=$!
+  fi
+  if [ -s $cr_dir/code ] || ! kill -0 ${{cr_job:-1}}; then
+    read cr_end <$cr_dir/stage || cr_end=running
+    read cr_code <$cr_dir/code || cr_code=137
+  elif [ $cr_silent -gt $cr_limit ]; then
+    cr_end=alone
+  else
+    sleep 1 &
+    if wait $!; then cr_silent=$((cr_silent + 1)); else kill -KILL $!; fi
+  fi
+done
+echo >$cr_dir/stopping
+cr_say ended $cr_end ${{cr_code:=143}}
+kill -TERM -1; kill -CONT -1
+cr_clock; cr_until=$((cr_now + cr_grace))
+while [ "$cr_job" ] && kill -0 -1; do
+  [ $cr_now -le $cr_until ] || {{ cr_say killed; break; }}
+  sleep 0.05 || sleep 1
+  cr_clock
+done
+exit $cr_code
+"""
+
+SECOND_SHELL = f"""
+exec 2>/dev/null
+[ -e {FOLDER}/stopping ] && exit
+{_LISTENS}
+cr_kill() {{
+  kill -STOP $1
+  for cr_file in /proc/[0-9]*/stat; do
+    read -r cr_x <$cr_file && case ${{cr_x##*) }} in ?" $1 "*) cr_kill ${{cr_x%% *}};; esac
+  done
+  kill -KILL $1
+}}
+"""
+
+STAGE = f"""read cr_answer <{FOLDER}/stage || cr_answer=idle
+[ -e {FOLDER}/ready ] && cr_answer=ready
+[ -e {FOLDER}/code ] && cr_answer=ended"""
+NOTE_READY = f"echo >{FOLDER}/ready"
+END_CHECK = "cr_kill $!; wait"
+
+
+def question(code: str) -> str:
+    """Runs the code and prints `cr_answer`.  Nothing runs if only a part of the text arrives."""
+    return f'{{ cr_answer=\n{code}\necho "{MARK}answer $cr_answer"; }}\n'
+
+
+def beat(text: str, limit: int, stop_time: float) -> str:
+    """Tells the first process that the provider is there."""
+    return f"echo {text} {limit} {round(stop_time * 100)} >{FOLDER}/beat"
+
+
+def listens(port: int) -> str:
+    """Answers "yes" if a program listens there."""
+    return f"cr_listens {port:04X} && cr_answer=yes"
+
+
+def check(command: str, env: Mapping[str, str]) -> str:
+    """Starts a ready check.  Its exit code follows its output."""
+    run = f"({_exports(env)}; exec /bin/sh -c {quote(command)}) </dev/null 2>&1"
+    return f'wait; {{ {run}; echo "{MARK}checked $?"; }} &'
+
+
+def start(spec: Spec) -> str:
+    """Gives the job to the first process, unless it has one.  Raises ProviderError."""
+    lines = [f": >{FOLDER}/job", "trap - INT QUIT", "exec 2>&3", _exports(spec["env"])]
+    for number, line in enumerate(spec["verify"]):
+        lines += [f"echo verify-{number} >{FOLDER}/stage", "cr_say verifying"]
+        lines += [f"/bin/sh -c {quote(line)} 3>&- || exit"]
+    if spec["ready"] and (port := spec["ready"]["port"]):
+        lines += [_LISTENS, f"echo port >{FOLDER}/stage", f"cr_listens {port:04X} && exit 1"]
+    lines += ["cr_say running", f"echo running >{FOLDER}/stage", "exec 3>&-"]
+    for descriptor, stream in enumerate(("stdout", "stderr"), 1):
+        for path in spec["sources"][stream]:
+            lines += [f"(tail -n +1 -F -- {quote(path)} >&{descriptor} 2>/dev/null &)"]
+    job = "\n".join(["{", *lines, f"exec /bin/sh -c {quote(spec['command'])}", "}"])
+    if "\0" in job:
+        raise ProviderError("a command or variable of the node has a NUL character; remove it")
+    write = f"umask 77; printf '%s\\n' {quote(job)} >{FOLDER}/job"
+    return f"[ -e {FOLDER}/stage ] || ({write}; echo given >{FOLDER}/stage; kill -USR1 1)"
+
+
+def _exports(env: Mapping[str, str]) -> str:
+    for name in env:
+        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
+            raise ProviderError(f"a shell cannot set {name!r}; use letters, digits and `_`")
+    return "export " + " ".join(quote(f"{name}={value}") for name, value in env.items())

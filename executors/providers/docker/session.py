@@ -1,0 +1,188 @@
+"""One bootstrap session: starts the command, checks it, and says why it ended.
+
+The container knows the stage.  So a new connection, or a new process, goes on from there.
+"""
+
+import math
+import signal
+from time import monotonic
+
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.command import DETAILS, QUOTED_MAX, SHOWN_MAX, SOON_S
+from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.protocol import Ready, Spec
+from cluster_reconciler.executors.node.readiness import NOT_RUN, PAUSE_MAX_S, PAUSE_MIN_S
+from cluster_reconciler.executors.node.streams import Mask, as_terminal_shows
+from cluster_reconciler.executors.provider import BootstrapContext, Stream
+from cluster_reconciler.executors.providers.docker import scripts
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json
+from cluster_reconciler.executors.providers.docker.output import Output
+from cluster_reconciler.executors.providers.docker.shell import Shell
+from cluster_reconciler.messages import (
+    BootstrapFailed,
+    BootstrapObserved,
+    BootstrapStage,
+    SwactorJoined,
+)
+
+_CAUSES = {
+    "stopped": "its container was stopped from outside",
+    "alone": "its container did not hear the reconciler and stopped; to allow longer breaks, "
+    "raise lost_after",
+    "no-sleep": "the image has no `sleep`; use one that has it",
+}
+
+
+class Session:
+    """The container's thread calls it.  Any thread may call `repeat`."""
+
+    def __init__(
+        self, engine: Engine, container: Json, spec: Spec, context: BootstrapContext
+    ) -> None:
+        """Raises ProviderError."""
+        self.spec, self.context = spec, context
+        self.output = Output(engine, container, spec, context)
+        self._start = scripts.start(spec)
+        self._mask = Mask(spec["secrets"])
+        self._began = monotonic()
+        self._has_joined = self._has_warned = False
+        self._reason: str | None = None
+
+    def run(self, shell: Shell) -> str:
+        """Returns why the node has to end.  Raises OSError when the shell ends."""
+        stage = shell.ask(f"{self._start}\n{scripts.STAGE}")
+        self.output.follow(was_ready=stage == "ready")
+        if stage != "ready":
+            if fault := self._until_running(shell) or self._until_ready(shell):
+                return fault
+            if shell.ask(f"{scripts.NOTE_READY}\n{scripts.STAGE}") != "ready":
+                raise ConnectionError("its command has ended")
+        if not self._has_joined:
+            self._has_joined, who = True, self.context.identity
+            self._report(BootstrapStage.WAITING_FOR_SWACTOR_JOIN)
+            self.context.report(SwactorJoined(self.context.session_id, f"{who.node}/{who.attempt}"))
+        return self._until_failed(shell)
+
+    def _report(self, stage: BootstrapStage) -> None:
+        out, err = (self.output.numbers[stream] for stream in Stream)
+        self.context.report(BootstrapObserved(self.context.session_id, stage, out, err))
+
+    def _until_running(self, shell: Shell) -> str | None:
+        self._report(BootstrapStage.BOOT_CHECKING)
+        before, since, limit = "", monotonic(), self.spec["verify_time"]
+        while (stage := shell.ask(scripts.STAGE)) != "running":
+            if stage != before:
+                before, since = stage, monotonic()
+            if stage.startswith("verify") and monotonic() - since > limit:
+                late = f"`verify` did not end within {limit:g} s: {self._last_words(stage)}"
+                return self._with_details(f"{late}; if it needs longer, raise verify_time", stage)
+            shell.wait(_pause(since))
+        self._report(BootstrapStage.SWACTOR_STARTING)
+        return None
+
+    def _until_ready(self, shell: Shell) -> str | None:
+        ready, since, fault = self.spec["ready"], monotonic(), None
+        if ready is None:
+            shell.wait(self.spec["ready_after"])
+            return None
+        end = since + ready["timeout"]
+        while (left := end - monotonic()) > 0 or fault is None:
+            if (latest := self._check(shell, ready, min(left, ready["check_time"]))) is None:
+                return None
+            # A check that the time limit has cut short says less than the one before.
+            fault = latest if monotonic() < end else fault or latest
+            shell.wait(_pause(since))
+        return self._with_details(f"was not ready within {ready['timeout']:g} s: {fault}")
+
+    def _until_failed(self, shell: Shell) -> str:
+        ready, failures = self.spec["ready"], 0
+        while True:
+            shell.wait((ready["every"] if ready else None) or math.inf)
+            assert ready is not None
+            fault = self._check(shell, ready, ready["check_time"])
+            failures = failures + 1 if fault else 0
+            if failures >= ready["failures"]:
+                times = f" {failures} times" * (failures > 1)
+                return self._with_details(f"its check failed{times}: {fault}")
+
+    def _check(self, shell: Shell, ready: Ready, seconds: float) -> str | None:
+        """Check once.  Returns what is wrong."""
+        if port := ready["port"]:
+            return None if shell.ask(scripts.listens(port)) else f"nothing listens on port {port}"
+        if ready["output"]:
+            shell.ask()
+            missing = f"it did not print a line with {ready['output']!r}, or has not flushed it"
+            return None if self.output.has_printed else missing
+        result = shell.check(scripts.check(ready["command"], self.spec["env"]), seconds)
+        if result is None:
+            return f"`ready.command` did not end within {round(seconds, 1):g} s"
+        code, line = result
+        if code == 0:
+            return None
+        shell.ask()  # The end of the node ends a check too.  Then this raises.
+        said = self._quoted(line, QUOTED_MAX) or "it printed nothing"
+        fault = f"`ready.command` {how_it_ended(code)}: {said}"
+        if code in NOT_RUN and not self._has_warned:
+            self._has_warned = True
+            logger.warning("{}: not ready yet: {}", self.context.identity.node, fault)
+        return fault
+
+    def why_ended(self, found: Json | None) -> str:
+        """The reason, from the log and from what the engine says of the container."""
+        if found is None or found["State"]["Status"] == "removing":
+            return "its container was removed"
+        stage, code = self.output.end or ("running", found["State"]["ExitCode"])
+        if stage in _CAUSES:
+            return _CAUSES[stage]
+        if stage == "port" and (ready := self.spec["ready"]):
+            taken = f"port {ready['port']} is taken by another program"
+            return f"{taken}; end that, or choose another port"
+        limit, is_killed = found["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
+        advice = f" (the limit is {limit / 2**20:.0f} MiB); raise memory" if limit else ""
+        if is_killed and found["State"].get("OOMKilled"):
+            cause = f"ran out of memory{advice}"
+        elif is_killed and limit:  # Engines do not always know.
+            cause = f"was ended by SIGKILL, perhaps out of memory{advice}"
+        elif 128 < code < 128 + signal.SIGRTMIN:
+            cause = how_it_ended(128 - code)
+        elif code == 0 and monotonic() - self._began < SOON_S:
+            cause = f"{how_it_ended(code)}: the command must stay in the foreground"
+        else:
+            cause = f"{how_it_ended(code)}: {self._last_words(stage)}"
+        return self._with_details("`verify` " * stage.startswith("verify") + cause, stage)
+
+    def _command(self, stage: str) -> str:
+        verify = {f"verify-{number}": line for number, line in enumerate(self.spec["verify"])}
+        return verify.get(stage, self.spec["command"])
+
+    def _last_lines(self) -> list[str]:
+        return [line for stream in Stream for line in self.output.last[stream].copy()]
+
+    def _last_words(self, stage: str) -> str:
+        lines = self._last_lines() or [f"`{self._command(stage)}` printed nothing"]
+        return self._quoted(lines[-1], QUOTED_MAX)
+
+    def _with_details(self, cause: str, stage: str = "running") -> str:
+        output = " | ".join(map(self._quoted, self._last_lines()))
+        said = f"its last output: {output}" if output else "it printed nothing"
+        return f"{cause}{DETAILS}{self._quoted(self._command(stage))!r}; {said}"
+
+    def _quoted(self, text: str, length: int = SHOWN_MAX) -> str:
+        text, head = self._mask.text(as_terminal_shows(text)).strip(), length // 3
+        return text if len(text) <= length else f"{text[:head]}…{text[head + 1 - length :]}"
+
+    def fail(self, reason: str) -> None:
+        """Report the node's end, unless that was done."""
+        if self._reason is None:
+            self._reason = reason
+            self.repeat()
+
+    def repeat(self) -> None:
+        """The driver uses the first report until the hand-over, and the second after it."""
+        if self._reason is not None:
+            self.context.report(BootstrapFailed(self.context.session_id, self._reason))
+            self.context.lost(self._reason)
+
+
+def _pause(since: float) -> float:
+    return min(max((monotonic() - since) / 10, PAUSE_MIN_S), PAUSE_MAX_S)
