@@ -2,12 +2,15 @@
 
 from contextlib import closing
 from datetime import timedelta
+from typing import cast
 from unittest import SkipTest
 
-from cluster_reconciler.executors.conformance.calls import CallRaised
+from cluster_reconciler.executors.conformance.calls import Call, CallRaised
 from cluster_reconciler.executors.conformance.subject import LawBroken, require
 from cluster_reconciler.executors.conformance.trial import Lease, Trial
+from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.ownership import NODE, RUN
 from cluster_reconciler.messages import Disposition, LeaseAbsent, LeaseFacts
 
 
@@ -110,6 +113,16 @@ def law_a_listing_has_no_other_run(trial: Trial) -> None:
     for run in (trial.run + 1, trial.run // 10):
         listing = trial.call("list_leases", run)
         require(not listing, f"run {run} has no machines, but list_leases answered {listing}")
+
+
+def law_list_compares_every_tag(trial: Trial) -> None:
+    """Tags tell our machines from those of others.  Answer only machines that have all of them."""
+    if trial.made is trial.provider:
+        raise SkipTest("this law is for the four methods of a Machines")
+    trial.listed(trial.create())
+    machines, tags = cast("Machines", trial.made), {RUN: str(trial.run), NODE: "none-0"}
+    found = Call(trial.subject, "list", lambda: [one.id for one in machines.list(tags)]).answer()
+    require(not found, f"no machine has all of {tags}, but list answered {found}")
 
 
 def law_a_listing_gives_the_handle(trial: Trial) -> None:

@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.conformance.calls import Call
 from cluster_reconciler.executors.conformance.node import Node
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
+from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import ListedLease, Provider
+from cluster_reconciler.executors.providers.remote import MachinesProvider
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootSpec,
@@ -57,9 +59,12 @@ class Trial:
         self.orders: list[tuple[AttemptIdentity, Call]] = []
         self.destroyed: set[tuple[AttemptIdentity, str]] = set()
         self.nodes: list[Node] = []
-        self._first = subject.make()
-        self.provider = _as_provider(self._first)
+        self.made = subject.make()
+        """The first object, as the fixture gave it."""
+        self.provider = _as_provider(self.made)
         """The object that is called."""
+        hint = "; list must answer each machine with all the tags that create got, in any object"
+        self._hint = "" if self.made is self.provider else hint
         self.open = [self.provider]
         self.closed: list[Provider] = []
         settle_time = getattr(self.provider, "settle_time", None)
@@ -68,7 +73,7 @@ class Trial:
     def use_new_object(self, *, close_old: bool = False) -> None:
         """Go on as another process would."""
         made = self.subject.make()
-        if made is self._first:
+        if made is self.made:
             raise SkipTest("the fixture gives one object; give a function that makes new ones")
         old, self.provider = self.provider, _as_provider(made)
         self.open.append(self.provider)
@@ -137,7 +142,7 @@ class Trial:
     def found(self, lease: Lease) -> LeaseFacts:
         """Wait until `find_lease` finds a machine for the attempt."""
         missed = f"find_lease does not find the machine {lease.facts.lease_id}"
-        created = self.until(lambda: self.call("find_lease", lease.identity), missed)
+        created = self.until(lambda: self.call("find_lease", lease.identity), missed + self._hint)
         return cast("LeaseFacts", created.lease)
 
     def entries(self, identity: AttemptIdentity) -> list[ListedLease]:
@@ -148,7 +153,7 @@ class Trial:
     def listed(self, lease: Lease) -> ListedLease:
         """Wait until the attempt is listed."""
         missed = f"list_leases does not show the machine {lease.facts.lease_id} as {lease.identity}"
-        return self.until(lambda: self.entries(lease.identity), missed)[0]
+        return self.until(lambda: self.entries(lease.identity), missed + self._hint)[0]
 
     def endpoint(self, lease: Lease) -> Endpoint:
         """Wait until the machine can be reached."""
@@ -227,6 +232,8 @@ class Trial:
 def _as_provider(made: object) -> Provider:
     if hasattr(made, "create_lease"):
         return cast("Provider", made)
+    if hasattr(made, "create"):
+        return MachinesProvider(cast("Machines", made))
     raise TypeError(
         f"the fixture has made a {type(made).__name__}; make a Provider, or a Machines with "
         "create, list, address and destroy"

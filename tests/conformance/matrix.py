@@ -1,5 +1,6 @@
 """Prints laws x providers, and which laws catch each broken one: python -m tests.conformance.matrix"""
 
+import os
 import sys
 import tempfile
 from unittest import SkipTest
@@ -9,6 +10,9 @@ from loguru import logger
 from cluster_reconciler.executors.conformance import LAWS, LawBroken, check
 from tests.conformance import broken_machines, broken_nodes, subjects  # noqa: F401  they fill BROKEN
 from tests.conformance.cloud import BROKEN, Cloud, Lawful
+
+TAGS = "list_compares_every_tag"
+"""Only a `Machines` can break this law."""
 
 
 def outcome(law, subject):
@@ -21,27 +25,35 @@ def outcome(law, subject):
     return "holds"
 
 
-def catching(provider):
-    return [law for law in LAWS if outcome(law, Cloud().subject(provider)) == "BROKEN"]
+def catching(subject):
+    return [law for law in LAWS if outcome(law, subject()) == "BROKEN"]
+
+
+def show(folder):
+    row, wrong = "{:49}{:9}{:9}{:10}{}".format, 0
+    print(row("law", "process", "memory", "Machines", "simulated"))
+    ours = subjects.process(folder), subjects.memory(), subjects.machines(), Cloud().subject(Lawful)
+    for law in LAWS:
+        outcomes = [outcome(law, subject) for subject in ours]
+        wrong += outcomes.count("BROKEN")
+        print(row(law, *outcomes))
+    print(f"\n{'broken provider':34}caught by")
+    caught = {
+        law: (one.__name__, catching(lambda: Cloud().subject(one))) for law, one in BROKEN.items()
+    }
+    caught[TAGS] = "ignores_tags", catching(lambda: subjects.machines(subjects.IgnoresTags))
+    for law, (name, laws) in caught.items():
+        wrong += laws != [law]
+        print(f"{name:34}{', '.join(laws) or 'NO LAW'}")
+    print(f"\n{len(LAWS)} laws, {len(caught)} broken providers, {wrong} unexpected results")
+    return int(wrong > 0)
 
 
 def main():
     logger.disable("cluster_reconciler")
-    row, wrong = "{:49}{:9}{:9}{}".format, 0
-    print(row("law", "process", "memory", "simulated"))
     with tempfile.TemporaryDirectory() as folder:
-        ours = subjects.process(folder), subjects.memory(), Cloud().subject(Lawful)
-        for law in LAWS:
-            outcomes = [outcome(law, subject) for subject in ours]
-            wrong += outcomes.count("BROKEN")
-            print(row(law, *outcomes))
-    print(f"\n{'broken provider':34}caught by")
-    for law, provider in BROKEN.items():
-        caught = catching(provider)
-        wrong += caught != [law]
-        print(f"{provider.__name__:34}{', '.join(caught) or 'NO LAW'}")
-    print(f"\n{len(LAWS)} laws, {len(BROKEN)} broken providers, {wrong} unexpected results")
-    return int(wrong > 0)
+        os.environ["XDG_STATE_HOME"] = folder
+        return show(folder)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.conformance import LAWS, LawBroken, calls, che
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import AttemptIdentity
 from tests.conformance.cloud import Cloud, Lawful
-from tests.conformance.matrix import BROKEN, outcome
+from tests.conformance.matrix import BROKEN, TAGS, outcome
 
 ADOPTED = "a_lost_reply_is_adopted"
 
@@ -19,7 +19,7 @@ ADOPTED = "a_lost_reply_is_adopted"
 def test_a_lawful_provider_keeps_every_law_that_another_breaks():
     held = {law for law in LAWS if outcome(law, Cloud().subject(Lawful)) == "holds"}
 
-    assert held == BROKEN.keys() == LAWS.keys()
+    assert held == BROKEN.keys() == LAWS.keys() - {TAGS}
 
 
 @pytest.mark.parametrize("law", BROKEN)
