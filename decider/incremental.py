@@ -3,11 +3,13 @@
 It has no rules of its own: `reconcile_node` decides about a node, `places` about limits, and
 `number` gives out attempt ids.  This file only knows how long a decision may be kept.
 
-A decision depends on the node's value, its spec and the time.  It is made again when
+A decision depends on the node's value, its spec, the time and the nodes that it names.  It is made
+again when
 
 - the owner of the state has reported a new value of the node (`touch`),
 - a new shape has another spec for it (`expand_shape` keeps equal specs as the same object),
 - a moment has come at which the table may decide otherwise (a heap holds these moments),
+- a node that it names has become ready, is not ready any more, or has another address,
 - its action was in the last plan: the action may have been refused as stale,
 - it waits because of a limit, and a place is free.  These nodes are in one queue per gate.
 
@@ -22,6 +24,7 @@ from datetime import datetime
 from itertools import count
 from typing import Generic, TypeVar
 
+from cluster_reconciler.decider.addresses import address_of, decide_with_addresses, why_replaced
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.folding.observe import is_overdue
 from cluster_reconciler.decider.node import is_steady, reconcile_node
@@ -107,6 +110,8 @@ class IncrementalReconciler:
         self._occupied: dict[LogicalNodeId, tuple[Gate, ...]] = {}
         """The gates at which each node holds a place."""
         self._in_flight: defaultdict[Gate, int] = defaultdict(int)
+        self._addresses: dict[LogicalNodeId, str | None] = {}
+        """`address_of` each named node, as the kept decisions have seen it."""
 
     def touch(self, node_id: LogicalNodeId) -> None:
         """Report that the node was added, changed or removed."""
@@ -121,12 +126,14 @@ class IncrementalReconciler:
             self._open_what_is_new(observed, desired)
         while (moment := self._moments.first()) is not None and moment <= now:
             self._open[self._moments.take()] = None
+        if desired.named_by:
+            self._open_who_names(observed, desired)
         opened, self._open = self._open, {}
         actions: list[NodeAction] = []
         asking: dict[Gate, list[LogicalNodeId]] = {}
         for node_id in opened:
             node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
-            action = self._decide(node_id, node, spec, now)
+            action = self._decide(node_id, node, spec, observed, desired, now)
             if action is None:
                 continue
             if node is None or (gate := gate_of(action, node, spec)) is None:
@@ -178,6 +185,8 @@ class IncrementalReconciler:
             node, spec = nodes.get(node_id), specs.get(node_id)
             if spec is not None and (node is None or not is_steady(node, spec)):
                 return False
+            if node is not None and node.addresses and why_replaced(node, observed, desired):
+                return False
         # Not by a walk over `_kept`: that also passes the places of all entries that were removed.
         return sum(node_id in self._kept for node_id in self._open) == len(self._kept)
 
@@ -189,17 +198,33 @@ class IncrementalReconciler:
         old = self._desired.nodes if self._desired is not None else {}
         new, self._desired = desired.nodes, desired
         self._open |= dict.fromkeys(n for n in new | old if old.get(n) is not new.get(n))
+        self._addresses = {n: host for n, host in self._addresses.items() if n in desired.named_by}
+
+    def _open_who_names(self, observed: ClusterState, desired: ExpandedShape) -> None:
+        for named in [node_id for node_id in self._open if node_id in desired.named_by]:
+            address = address_of(named, observed, desired)
+            if named not in self._addresses or self._addresses[named] != address:
+                self._addresses[named] = address
+                self._open |= dict.fromkeys(desired.named_by[named])
 
     def _decide(
-        self, node_id: LogicalNodeId, node: ManagedNode | None, spec: Desired, now: datetime
+        self,
+        node_id: LogicalNodeId,
+        node: ManagedNode | None,
+        spec: Desired,
+        observed: ClusterState,
+        desired: ExpandedShape,
+        now: datetime,
     ) -> NodeAction | None:
         """Decide about the node, keep the decision, and return its action."""
         self._count(node_id, node)
         self.waiting.discard(node_id)
-        if node is not None:
-            decision = reconcile_node(node, spec, now)
-        else:
+        if node is None:
             decision = NOTHING if spec is None else insert(spec)
+        elif desired.references and node.record.group_id in desired.references:
+            decision = decide_with_addresses(node, observed, desired, now)
+        else:
+            decision = reconcile_node(node, spec, now)
         if decision is NOTHING:
             self._kept.pop(node_id, None)
             return None

@@ -44,7 +44,9 @@ def gate_of(action: NodeAction, node: ManagedNode, desired: LogicalNodeSpec | No
     if type(action) is Dispatch:
         command = action.effect.command
         return _gate(node, kind_of(command), is_adopt_only(command))
-    repairs = type(action) is BeginDelete and is_lost(node) and node.record.desired == desired
+    if type(action) is not BeginDelete or action.reason:
+        return None
+    repairs = is_lost(node) and node.record.desired == desired
     return (node.record.group_id, None) if repairs else None
 
 

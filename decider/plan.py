@@ -14,8 +14,10 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
+    NodeGroupId,
     PlannedEffect,
 )
+from cluster_reconciler.messages.addresses import References
 
 UNASSIGNED = NodeAttemptId(0)
 """A placeholder in the decision of one node; `reconcile` replaces it by the next free id."""
@@ -35,12 +37,14 @@ class Insert(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class BeginDelete(Struct, frozen=True, gc=False, tag=True):
+class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Start to clean the attempt up.  This is never undone: a node that is wanted again gets a new
     attempt after the cleanup."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
+    reason: str = ""
+    """Set if the cause is a node that this one names.  Then it needs no place for a repair."""
 
 
 @final
@@ -113,6 +117,10 @@ class ExpandedShape(Struct, frozen=True, gc=False):
 
     shape: ClusterShape
     nodes: dict[LogicalNodeId, LogicalNodeSpec]
+    references: dict[NodeGroupId, References] = {}
+    """Of the groups that name nodes."""
+    named_by: dict[LogicalNodeId, tuple[LogicalNodeId, ...]] = {}
+    """Each node that is named, with the nodes that name it."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
@@ -124,4 +132,10 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
             before = previous.nodes.get(node_id)
             if before is not None and before == spec:
                 nodes[node_id] = before
-    return ExpandedShape(shape.canonical(), nodes)
+    shape = shape.canonical()
+    named_by: dict[LogicalNodeId, list[LogicalNodeId]] = {}
+    if references := shape.references():
+        for node_id, spec in nodes.items():
+            for _, named in references.get(spec.group_id, ()):
+                named_by.setdefault(named, []).append(node_id)
+    return ExpandedShape(shape, nodes, references, {n: tuple(by) for n, by in named_by.items()})

@@ -5,7 +5,7 @@ to the pass.
 
 Each node decides for itself (`node.py`).  Three things concern several nodes and are done here:
 inserting and removing nodes, handing out attempt ids in order of node ids, and the limits of
-providers (`places.py`).
+providers (`places.py`).  For nodes that name other nodes see `addresses.py`.
 
 `incremental.py` makes the same plan and looks only at what has changed.
 """
@@ -15,6 +15,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.addresses import decide_with_addresses
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.places import (
     Gate,
@@ -66,6 +67,7 @@ def _decisions(
 ) -> list[NodeDecision]:
     """The decision of every node that is not steady, desired or not."""
     nodes, specs = observed.nodes, expanded.nodes
+    references = expanded.references
     missing = 0
     decisions = []
     for node_id, spec in specs.items():
@@ -73,6 +75,8 @@ def _decisions(
         if node is None:
             missing += 1
             decisions.append(insert(spec))
+        elif references and spec.group_id in references:
+            decisions.append(decide_with_addresses(node, observed, expanded, now))
         elif (
             # The same as `is_steady`, inline: most nodes end here, and the call would cost more
             # than the comparisons.

@@ -20,6 +20,7 @@ from cluster_reconciler.messages import (
     OperationKind,
     SessionObservation,
 )
+from cluster_reconciler.messages.addresses import Addresses
 
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """Never handed out: after each id the next one must still fit in 64 bits."""
@@ -125,6 +126,8 @@ class ManagedNode(Struct, frozen=True, gc=False):
     under_repair: bool = False
     """The node was lost after it had been ready, and is being replaced.  It then has one of its
     group's places for repairs, until it is ready again or anything of it fails."""
+    addresses: Addresses = ()
+    """What its command is told of the nodes that it names; fixed by the attempt's first start."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):

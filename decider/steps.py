@@ -6,6 +6,8 @@ rows is set in `node.py` alone.
 
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from cluster_reconciler.decider.plan import (
     UNASSIGNED,
     BeginDelete,
@@ -114,13 +116,15 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
     record = node.record
     assert record.lease is not None, f"{record.logical_node_id}: a bootstrap needs a lease"
     assert record.connection is not None, f"{record.logical_node_id}: a bootstrap needs an endpoint"
+    boot = record.desired.boot
     return BootstrapSessionSpec(
         run_id=record.run_id,
         logical_node_id=record.logical_node_id,
         lease_id=record.lease.lease_id,
         endpoint=record.connection,
-        boot=record.desired.boot,
+        boot=replace(boot, env=boot.env | dict(node.addresses)) if node.addresses else boot,
         swarm_join=record.desired.swarm_join,
+        addresses=node.addresses,
     )
 
 

@@ -194,6 +194,8 @@ def _record_pending(
     if node.intent is ACTIVE and type(command) is StartBootstrap:
         # The first start sets the deadline; trying again does not move it.
         progress = progress or join_progress(node, now, retry)
+        if command.session.addresses:
+            node = replace(node, addresses=command.session.addresses)
     deadline = deadline_after(now, retry.operation_timeout, retry)
     if type(command) is CancelBootstrap or type(command) is DestroyLease:
         deadline = later(deadline, stop_allowance(node))

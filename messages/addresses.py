@@ -1,10 +1,70 @@
-"""How one node names another in its `env`: `address:scheduler-0`."""
+"""How one node names another in its `env`, as `address:scheduler-0`, and which names are wrong."""
 
 import re
+from collections.abc import Mapping
+
+from cluster_reconciler.messages.ids import LogicalNodeId, NodeGroupId
 
 LOOPBACK = "127.0.0.1"
+PREFIX = "address:"
+
+References = tuple[tuple[str, LogicalNodeId], ...]
+"""Sorted: variables, each with the node that it names."""
+Addresses = tuple[tuple[str, str], ...]
+"""The same variables, each with the host of that node."""
 
 
 def is_host(text: str) -> bool:
     """Whether the text can be a host name or an IP address, without a port."""
     return re.fullmatch(r"\w[\w.-]*|([\dA-Fa-f]*:){2,}[\dA-Fa-f.]*(%[\w.-]+)?", text) is not None
+
+
+def named_node(value: str) -> LogicalNodeId | None:
+    """The node that a value names.  None for plain text, such as "address: 1 Main St"."""
+    if value.startswith(PREFIX) and re.fullmatch(rf"{PREFIX}[^\s/]+-[0-9]{{1,18}}", value):
+        return LogicalNodeId(value.removeprefix(PREFIX))
+    return None
+
+
+def references_in(env: Mapping[str, str]) -> References:
+    """The variables that name a node."""
+    return tuple(sorted((name, node) for name in env if (node := named_node(env[name]))))
+
+
+def group_of(node: str) -> NodeGroupId:
+    """The group in a node's name."""
+    return NodeGroupId(node.rpartition("-")[0])
+
+
+def why_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
+    """Why groups of these sizes have no such node, or None if they have it."""
+    group, index = group_of(node), int(node.rpartition("-")[2])
+    count = counts.get(group)
+    if count is None:
+        return f"there is no group {group}"
+    if index < count and node == f"{group}-{index}":
+        return None
+    if count > 1:
+        return f"group {group} has only {group}-0 to {group}-{count - 1}"
+    return f"group {group} has only {group}-0" if count else f"group {group} has count 0"
+
+
+def circle_in(references: Mapping[NodeGroupId, References]) -> list[LogicalNodeId]:
+    """Nodes of which each waits for the next, and the first again; empty if there are none.  A
+    node that names itself does not wait: it knows its own address before its command starts."""
+    done: set[LogicalNodeId] = set()
+    way: dict[LogicalNodeId, None] = {}
+    # No recursion: a chain of groups may be longer than Python's stack.
+    left = [iter([pair for pairs in references.values() for pair in pairs])]
+    while left:
+        _, node = next(left[-1], (None, None))
+        if node is None:
+            left.pop()
+            if way:
+                done.add(way.popitem()[0])
+        elif node in way:
+            return [*way, node][[*way].index(node) :]
+        elif node not in done:
+            way[node] = None
+            left.append(iter([p for p in references.get(group_of(node), ()) if p[1] != node]))
+    return []

@@ -48,8 +48,9 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     """What runs on the node.
 
     Commands are shell command lines, and `args` are appended to the start command.  An `env` value
-    may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts.  `*_sources`
-    are files on the node whose lines are shown as output.
+    may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts, or a node
+    (`address:scheduler-0`), whose host it gets once that node is ready.  `*_sources` are
+    files on the node whose lines are shown as output.
 
     In a shape, the durations here and in `ready` may also be numbers of seconds.
 

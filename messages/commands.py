@@ -4,7 +4,9 @@ from enum import StrEnum, auto
 from typing import final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.facts import DestroyHandle, Endpoint, LeaseFacts
 from cluster_reconciler.messages.ids import (
     BootstrapSessionId,
@@ -17,7 +19,7 @@ from cluster_reconciler.messages.ids import (
 from cluster_reconciler.messages.shape import BootSpec, LogicalNodeSpec, SwarmJoinSpec
 
 
-class BootstrapSessionSpec(Struct, frozen=True, gc=False):
+class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     """All that a provider needs to start a bootstrap session."""
 
     run_id: RunId
@@ -26,6 +28,16 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False):
     endpoint: Endpoint
     boot: BootSpec
     swarm_join: SwarmJoinSpec
+    addresses: Addresses = ()
+    """The variables of `boot.env` that were filled in with a node's host.  They are no secrets."""
+
+    @property
+    def boot_without_addresses(self) -> BootSpec:
+        """What may have secrets.  A host comes from a provider, so it must never name one."""
+        if not self.addresses:
+            return self.boot
+        env, filled = self.boot.env, dict(self.addresses)
+        return replace(self.boot, env={name: env[name] for name in env if name not in filled})
 
 
 @final

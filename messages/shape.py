@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.messages.addresses import References, circle_in, references_in, why_unknown
 from cluster_reconciler.messages.boot import TIMES, faults_of
 from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
@@ -196,6 +197,11 @@ class ClusterShape(Struct, frozen=True, gc=False):
                 nodes[spec.logical_node_id] = spec
         return nodes
 
+    def references(self) -> dict[NodeGroupId, References]:
+        """What each group names in its `env`.  A group without nodes names nothing."""
+        used = (group for group in self.groups if group.count and group.boot.env)
+        return {g.group_id: found for g in used if (found := references_in(g.boot.env))}
+
     def canonical(self) -> "ClusterShape":
         """A checked copy with its defaults filled in.  It shares no dict or list with this one.
         Raises `ShapeError`."""
@@ -286,6 +292,23 @@ def _check(shape: ClusterShape) -> None:
                 f"limits of provider {provider!r}: in_flight must be at least 1, "
                 f"found {limits.in_flight}"
             )
+    _check_references(shape)
+
+
+def _check_references(shape: ClusterShape) -> None:
+    references, counts = shape.references(), {g.group_id: g.count for g in shape.groups}
+    for group, pairs in references.items():
+        for name, node in pairs:
+            if why := why_unknown(node, counts):
+                raise ShapeError(
+                    f"group {group!r}: env {name} asks for the address of {node}, but {why}; "
+                    "name a node of the shape"
+                )
+    if circle := circle_in(references):
+        raise ShapeError(
+            f"nodes wait for each other's address in a circle: {' -> '.join(circle)}; "
+            "remove one of these addresses from env"
+        )
 
 
 def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:

@@ -44,6 +44,7 @@ from cluster_reconciler.actors.driver.outputs import (
 from cluster_reconciler.actors.driver.planning import Planning
 from cluster_reconciler.actors.driver.status import ClusterStatus, FailureNote, cluster_status
 from cluster_reconciler.decider import (
+    BeginDelete,
     ClusterState,
     Dispatch,
     ExpandedShape,
@@ -336,6 +337,8 @@ class Driver:
         """Apply a valid action; returns the deadline of the operation that it recorded, if any."""
         node_id = action.node
         node = transitions.apply(self.state.nodes.get(node_id), action, now, self._retry)
+        if type(action) is BeginDelete and action.reason and node and not node.record.failed_at:
+            self._tell(EventKind.WARNING, f"{action.reason}; restarting", node_id, node.attempt)
         self._put(node_id, node, type(action) in ALLOCATED)
         if type(action) is Dispatch:
             assert node is not None, f"{node_id}: dispatched and gone"

@@ -12,7 +12,7 @@ from typing import final
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.driver.status import NodeStatus
+from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES, counted
 from cluster_reconciler.decider import IncrementalReconciler, ManagedNode, ReconcilePlan
 from cluster_reconciler.decider.state import (
@@ -160,7 +160,7 @@ def state_word(node: NodeStatus) -> str:
         return "stopped" if node.stage is DESTROYED else "stopping"
     if node.ready and node.intent is ACTIVE:
         return "unreachable" if node.unreachable else "running"
-    if node.waits_for is not None and node.until is None:
+    if node.until is None and node.waits_for and not node.waits_for.endswith(TO_BE_RUNNING):
         return "failed"  # It will not continue by itself.
     is_replaced = node.intent is DELETING or node.stage is FAILED
     return "restarting" if node.restarts or is_replaced else "starting"

@@ -25,6 +25,7 @@ from cluster_reconciler.decider import (
     ProgressWait,
     ReconcilePlan,
 )
+from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.state import is_lost
@@ -79,7 +80,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     waits_for: str | None
     """None: the node is as desired, or its next step is due at once."""
     until: datetime | None
-    """When that wait ends at the latest, or is looked at again if it depends on other nodes."""
+    """When that wait ends at the latest, or is looked at again if it depends on other nodes.
+    None while it waits for a node that it names: that node has the deadlines."""
     started_at: datetime | None
     """When the attempt began."""
     lease_id: str | None
@@ -145,6 +147,7 @@ _OPERATIONS = {
     OperationKind.CANCEL_BOOTSTRAP: "the end of its command",
     OperationKind.DESTROY_LEASE: "the end of its machine",
 }
+TO_BE_RUNNING = " to be running"
 _LOOK_FOR_MISSING = "a direct look at its machine, which may be gone"
 
 
@@ -177,6 +180,8 @@ def cluster_status(
             return _missing(spec, note, now, exhausted)
         if node_id in held and is_lost(node):
             wait: _Wait = _turn_for_repair(repairs[node.record.group_id]), requeue_at
+        elif desired.references and (named := awaited(node, state, desired)):
+            wait = " and ".join(named) + TO_BE_RUNNING, None
         elif node_id in held:
             wait = "its turn under its provider's limit", requeue_at
         else:

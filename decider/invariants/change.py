@@ -166,6 +166,7 @@ def _check_recorded(
         pending=pending,
         next_operation_sequence=following.sequence + 1,
         progress=progress,
+        addresses=old.addresses or new.addresses,
     )
     assert new == expected, f"{node_id}: recording changed more: {_differing(expected, new)}"
 
@@ -194,7 +195,7 @@ def _what_no_fold_changes(node: ManagedNode) -> tuple[object, ...]:
     record = node.record
     identity = (record.logical_node_id, record.run_id, record.group_id, record.role)
     times = (node.started_at, node.deleting_since, node.cancel_deadline)
-    return (identity, record.desired, node.next_operation_sequence, times)
+    return (identity, record.desired, node.next_operation_sequence, times, node.addresses)
 
 
 def _check_stage_move(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:

@@ -7,6 +7,9 @@ facts, and each node without an action must have something to wait for.
 from collections.abc import Iterator
 from datetime import datetime
 
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.invariants.addresses import check_addresses
 from cluster_reconciler.decider.invariants.limits import awaits_repair, check_limits, only_looks
 from cluster_reconciler.decider.invariants.node import facts_of
 from cluster_reconciler.decider.plan import (
@@ -62,10 +65,15 @@ def check_actions(
     """Check every action, and every node without one."""
     _check_generation(desired, plan)
     _check_one_action_each(plan)
+    ending, waiting = check_addresses(observed, desired, plan)
+    if ending:  # They go by the rules for nodes that are not desired.
+        desired = replace(
+            desired, nodes={n: s for n, s in desired.nodes.items() if n not in ending}
+        )
     for action in plan.actions:
         _check_action(observed, desired, now, action)
     _check_allocated(observed, plan)
-    _check_nobody_is_forgotten(observed, desired, now, plan)
+    _check_nobody_is_forgotten(observed, desired, now, plan, waiting)
     check_limits(observed, desired, plan)
     _check_requeue(observed, desired, now, plan)
 
@@ -141,6 +149,8 @@ def _check_dispatch(
         _check_cleanup_order(node, command, now, found)
     else:
         assert _is_next_while_active(node, command), f"{found} while active; {facts_of(node)}"
+    if isinstance(command, StartBootstrap):  # `check_addresses` has checked them.
+        node = replace(node, addresses=command.session.addresses)
     expected = [filled for filled in _commands(node) if type(filled) is type(command)]
     assert command in expected, f"{node_id}: expected {expected}, found {command}"
 
@@ -201,7 +211,8 @@ def _commands(node: ManagedNode) -> list[NodeManagerCommand]:
         if record.connection is not None:
             boot, join = record.desired.boot, record.desired.swarm_join
             identity = (record.run_id, record.logical_node_id, record.lease.lease_id)
-            start = BootstrapSessionSpec(*identity, record.connection, boot, join)
+            boot = replace(boot, env=boot.env | dict(node.addresses))
+            start = BootstrapSessionSpec(*identity, record.connection, boot, join, node.addresses)
             filled.append(StartBootstrap(start, looks))
     if session is not None:
         filled.append(CancelBootstrap(session))
@@ -214,16 +225,20 @@ def _commands(node: ManagedNode) -> list[NodeManagerCommand]:
 
 
 def _check_nobody_is_forgotten(
-    observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
+    observed: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
+    plan: ReconcilePlan,
+    waiting: set[LogicalNodeId],
 ) -> None:
-    """Every node without an action must have something to wait for."""
+    """Every node without an action must have something to wait for, as those `waiting` have."""
     acting, held = {action.node for action in plan.actions}, set(plan.held_back)
     starved = []
     for node_id in sorted(desired.nodes.keys() - observed.nodes.keys() - acting):
         assert plan.allocator_exhausted, f"{node_id}: desired only, expected Insert, found nothing"
         starved.append(node_id)
     for node_id, node in observed.nodes.items():
-        if node_id in acting:
+        if node_id in acting or node_id in waiting:
             continue
         due = _is_destroyed(node) and not _is_ahead(node.retry.restart_at, now)
         if plan.allocator_exhausted and due and node_id in desired.nodes:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from datetime import datetime
 
 from cluster_reconciler.decider.convergence import is_converged
+from cluster_reconciler.decider.invariants.addresses import must_end
 from cluster_reconciler.decider.invariants.change import check_change
 from cluster_reconciler.decider.invariants.node import check_node
 from cluster_reconciler.decider.invariants.plan import KIND_OF, check_actions
@@ -124,6 +125,9 @@ def check_dispatch(observed: ClusterState, effect: PlannedEffect) -> None:
     assert recorded == submitted, (
         f"{effect.node}: {effect.operation} is recorded as {recorded}, submitted as {submitted}"
     )
+    if isinstance(command, StartBootstrap):
+        given = command.session.addresses
+        assert node.addresses == given, f"{effect.node}: the addresses {given} are not recorded"
 
 
 def check_converged(observed: ClusterState, desired: ExpandedShape) -> None:
@@ -154,4 +158,6 @@ def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
             return f"{node_id}: {node.pending.id} is pending"
         if node.missing is not None:
             return f"{node_id}: its machine may be gone"
+        if must_end(node, observed, desired):
+            return f"{node_id}: it has an old address"
     return None

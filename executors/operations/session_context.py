@@ -110,13 +110,15 @@ def make_context(
     Raises:
         CallFailed: a secret cannot be read, or there is no ticket.  Nothing has been started.
     """
+    boot = session.boot_without_addresses
     try:
-        env = resolve_env(session.boot.env)
+        env = resolve_env(boot.env)
         token = _own_token(session.swarm_join)
     except ReferenceUnresolved as unresolved:
         raise CallFailed(EffectError(unresolved.reason)) from None
     ticket = _ticket(identity, session.swarm_join, token, listener.ticket)
-    secrets = (*secrets_of(session.boot, env), ticket.token)
+    secrets = (*secrets_of(boot, env), ticket.token)
+    env.update(session.addresses)
     voice = _Voice(identity, session_id, listener, secrets)
     context = BootstrapContext(
         identity=identity,

@@ -31,7 +31,7 @@ def node_spec(
 
     Raises OSError, or UnicodeError for text that no environment or command line can contain.
     """
-    boot, identity, ticket = session.boot, context.identity, context.ticket
+    boot, identity, ticket = session.boot_without_addresses, context.identity, context.ticket
     # Into a pipe Python prints in blocks: logs would be late, and lost at a KILL.
     env = {"PYTHONUNBUFFERED": "1", **_own_variables(identity, run_name), **context.env}
     for text in (

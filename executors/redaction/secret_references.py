@@ -11,6 +11,8 @@ import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from cluster_reconciler.messages.addresses import named_node
+
 FILE_BYTES_MAX = 64 * 1024
 """A larger file is probably a wrong path."""
 
@@ -169,7 +171,7 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
 
     `name` is the variable's name.  It reveals passwords that match no pattern.
     """
-    if not literal or is_reference(literal):
+    if not literal or is_reference(literal) or named_node(literal):
         return False
     if _TELLING_VALUE.search(literal):
         return True

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.outputs import Tell, WakeAt
 from cluster_reconciler.decider import Insert, Restart, expire
+from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.folding.failures import count_failure
 from cluster_reconciler.executors.operations.adoption import Holding
 from cluster_reconciler.messages import NodeLost, NodeMissing, RunPass
@@ -90,6 +91,14 @@ def _drain_and_go_on(right, driver):
     return generation
 
 
+def _await_only_machines(right, named, observed, desired):
+    if right.__name__ == "_must_wait":
+        # The invariants get the same fault, so that the simulation's own check must find it.
+        return bool(awaited(named, observed, desired))
+    node = observed.nodes.get(named)
+    return node.record.connection.host if node and node.record.connection else None
+
+
 _CLEAN = "decider.steps:holds_nothing decider.transitions:holds_nothing"
 _DRIVER = "actors.driver.driver:Driver"
 _OPERATIONS = "executors.operations"
@@ -145,6 +154,25 @@ FAULTS = {
     "all lost nodes are repaired at once": (
         "decider.reconcile:places_of decider.incremental:places_of",
         lambda right, gate, *more: right(gate, *more) if gate[1] is not None else 1_000,
+    ),
+    "a new address restarts nobody": (
+        (
+            "decider.addresses:why_replaced decider.convergence:why_replaced "
+            "decider.incremental:why_replaced decider.invariants.addresses:must_end "
+            "decider.invariants.state:must_end"
+        ),
+        _answers(""),
+    ),
+    "a machine is as good as a ready node": (
+        (
+            "decider.addresses:address_of decider.incremental:address_of "
+            "decider.invariants.addresses:_must_wait"
+        ),
+        _await_only_machines,
+    ),
+    "a named node wakes nobody": (
+        "decider.incremental:IncrementalReconciler._open_who_names",
+        _answers(None),
     ),
     "news queues no pass": (f"{_DRIVER}._fold", _queue_no_pass),
     "an insert queues no pass": (f"{_DRIVER}._apply", _insert_without_pass),

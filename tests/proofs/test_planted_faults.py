@@ -36,7 +36,11 @@ SIMULATION = {
     "all lost nodes are repaired at once": " at once at ('",
     "two nodes have one machine": "the healthy machine of",
     "machines that no node has are not named": "left are [AttemptIdentity(",
+    "a new address restarts nobody": "runs with an old address of",
+    "a machine is as good as a ready node": " is started before ",
+    "a named node wakes nobody": "the plan of what changed is not that of all",
 }
+OF_ADDRESSES = tuple(SIMULATION)[-3:]
 AFTER_THE_FAULTS = ("news queues no pass", "machines that no node has are not named")
 SEARCH = {
     "carriers forget lost creates": DOUBLE,
@@ -79,6 +83,8 @@ def test_the_simulation_finds_it(fault, monkeypatch):
     lives = map(draw, range(SEEDS))
     if fault == "a drained driver takes shapes":
         lives = [life for life in lives if "drain" in str(life.moves)]
+    if fault in OF_ADDRESSES:
+        lives = (life for life in lives if life.shape.references())
     plant(fault, monkeypatch.setattr)
     mode = Mode.LIVENESS if fault in AFTER_THE_FAULTS else Mode.SAFETY
     failures = (run(life, mode).failure for life in lives)

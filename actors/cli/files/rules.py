@@ -7,6 +7,7 @@ from datetime import timedelta
 
 from cluster_reconciler.actors.cli.faults import Path, nearest, quoted
 from cluster_reconciler.actors.cli.files import keys
+from cluster_reconciler.actors.cli.files.addresses import judge_addresses
 from cluster_reconciler.actors.cli.files.document import ODD_SPACE, Document, name_of
 from cluster_reconciler.actors.cli.files.readiness import judge_readiness
 from cluster_reconciler.executors.durations import format_duration
@@ -43,6 +44,7 @@ def judge(document: Document, checked: keys.Checked) -> None:
             document.caution((*path, "env"), _ENV)
         _judge_wishes(document, path, group)
     judge_readiness(document, checked.groups)
+    judge_addresses(document, checked)
     total = sum(group.count for group in checked.groups.values())
     if total > NODES_MAX:
         document.fault(("groups",), f"at most {NODES_MAX} nodes together", str(total))

@@ -18,6 +18,11 @@ from cluster_reconciler.actors.cli.files.keys import SHORT_KEYS, VERIFY_TIME
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plan import reports
+from cluster_reconciler.actors.cli.plan.addresses import (
+    address_lines,
+    create_waves,
+    with_named_nodes,
+)
 from cluster_reconciler.executors.durations import format_duration, parse_duration
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
 from cluster_reconciler.messages import ClusterShape, ProviderLimits, ReadyCheck
@@ -68,14 +73,15 @@ def _lines(report: reports.PlanReport) -> Iterator[str]:
 
 def node_lines(report: reports.PlanReport) -> Iterator[str]:
     """Format the changes of the nodes: a line for equal changes, and below it the reasons."""
-    reasons = {group.group_id: group.changes for group in report.groups}
+    groups = {group.group_id: group for group in report.groups}
     for (group, fate), nodes in groupby(report.nodes, lambda node: (node.group_id, node.change)):
         first, *others = (printable(node.node) for node in nodes)
         names = f"{first}..{others[-1]}" if others else first
         at_once = ", all at once" if others and fate == "replaced" else ""
         yield f"{_SIGNS[fate]} {names}: {fate}{at_once}"
         if fate in {"replaced", "kept"}:
-            yield from (f"    {change_words(change)}" for change in reasons[group])
+            yield from (f"    {change_words(change)}" for change in groups[group].changes)
+        yield from address_lines(groups[group], fate)
 
 
 def change_words(change: reports.ValueChange) -> str:
@@ -103,6 +109,7 @@ def plan_report(old: Loading | None, new: Loading) -> reports.PlanReport:
     was = before.shape if before else ClusterShape(after.shape.run_id, 0, ())
     shape = shape_file.next_generation(was, after) if before else after.shape
     groups, nodes = _groups(was, shape, _SHORT if after.is_short else {})
+    groups = with_named_nodes(groups, nodes, shape)
     settings = _settings(before, after) if before else ()
     providers = (before or after).providers.keys()
     return replace(
@@ -117,7 +124,7 @@ def plan_report(old: Loading | None, new: Loading) -> reports.PlanReport:
         nodes=nodes,
         settings=settings,
         refused_providers=tuple(sorted({group.provider for group in shape.groups} - providers)),
-        waves=_waves(nodes),
+        waves=_waves(groups, nodes),
     )
 
 
@@ -164,15 +171,18 @@ def _groups(
     return tuple(groups), tuple(nodes)
 
 
-def _waves(nodes: Sequence[reports.NodePlan]) -> tuple[dict[str, object], ...]:
-    """Return the steps in order.  A replaced node is created after its old machine is gone."""
-
-    def step(action: str, *fates: reports.NodeChange) -> dict[str, object]:
-        return {"action": action, "nodes": [node.node for node in nodes if node.change in fates]}
-
-    first = step("destroy_lease", "removed", "replaced"), step("create_lease", "added")
-    then = (step("create_lease", "replaced"),)
-    return tuple({"steps": steps, "held_back": ()} for steps in (first, then))
+def _waves(
+    groups: Sequence[reports.GroupPlan], nodes: Sequence[reports.NodePlan]
+) -> tuple[dict[str, object], ...]:
+    """Return the steps in order."""
+    waves = create_waves(groups, nodes)
+    gone = [node.node for node in nodes if node.change in {"removed", "replaced"}]
+    first, *later = (
+        {"action": "create_lease", "nodes": [node for node in waves if waves[node] == wave]}
+        for wave in range(max([1, *waves.values()]) + 1)
+    )
+    every = ({"action": "destroy_lease", "nodes": gone}, first), *((step,) for step in later)
+    return tuple({"steps": steps, "held_back": ()} for steps in every)
 
 
 def _settings(old: LoadedShape, new: LoadedShape) -> tuple[reports.ValueChange, ...]:

@@ -58,6 +58,10 @@ class GroupPlan(Struct, frozen=True):
     changes: tuple[ValueChange, ...]
     renamed_from: str | None = None
     """A removed group that was the same except for its name."""
+    waits_for: tuple[str, ...] = ()
+    """The nodes whose addresses it needs."""
+    may_restart_with: tuple[str, ...] = ()
+    """Those of them that may get another address.  Then its kept nodes are restarted."""
 
 
 class NodePlan(Struct, frozen=True, gc=False):

@@ -12,7 +12,7 @@ class Healthy:
     def __init__(self, world):
         self._world = world
         self._ready, self._dismissed = set(), set()
-        """Attempts that were ready once, and those that are deleted because of the shape."""
+        """Attempts that were ready once, and those that are deleted for the shape or an address."""
 
     def took_in(self, node_id):
         """The driver has taken in something about this node."""
@@ -26,7 +26,8 @@ class Healthy:
         for action in plan.actions:
             if isinstance(action, BeginDelete):
                 node = before[action.node]
-                if world.wanted.nodes.get(action.node) != node.record.desired:
+                changed = world.wanted.nodes.get(action.node) != node.record.desired
+                if changed or world.addresses.outdated(node, before):
                     self._dismissed.add(world.identity(action.node, node.attempt))
             elif isinstance(action, Dispatch):
                 command = action.effect.command

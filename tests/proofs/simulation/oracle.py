@@ -41,6 +41,7 @@ class Oracle:
         if self._plans_alone:
             return
         self._at_rest()
+        self._world.addresses.at_rest()
         state, desired = self._world.cluster.state, self._world.wanted.nodes
         for action in self._actions:
             assert decider.transitions.refusal(state, action), f"would fit again: {action}"
@@ -78,6 +79,7 @@ class Oracle:
         if isinstance(message, msg.RunPass) and cluster.plan is not None:
             self._actions.extend(cluster.plan.actions)
             self._healthy.planned(cluster.plan, self._before)
+            world.addresses.planned(cluster.plan, self._before)
             if world.drained:
                 _nothing_is_acquired(cluster.plan)
         elif isinstance(message, msg.NodeObserved):

@@ -15,6 +15,7 @@ from cluster_reconciler.messages import (
     ReadyCheck,
     RunNodeGroupSpec,
 )
+from tests.proofs.simulation.addresses import with_references
 from tests.proofs.simulation.faults import MISREAD, Chance
 from tests.proofs.simulation.offers import INVALID, INVALID_RETRIES, NONSENSE, RUN
 
@@ -108,7 +109,7 @@ def draw(seed, nodes=None):
         name: chance.pick(f"rate/{name}", (0, 0, 30, 100, 250, 500))
         for name in ("calls", "fates", "replies", "news", "submissions", "listings")
     }
-    return Life(
+    life = Life(
         seed=seed,
         start=start,
         first_attempt=first_attempt,
@@ -125,6 +126,9 @@ def draw(seed, nodes=None):
         rates=rates | {"submissions": rates["submissions"] // 4},
         moves=tuple(moves),
     )
+    # Where places or ids lack for ever, `liveness` could not say which nodes must become ready.
+    lacks = chance.hit("few ids", 30) or any(each.capacity is not None for each in providers)
+    return with_references(life, chance) if chance.hit("references", 300) and not lacks else life
 
 
 def _provider(chance, number):

@@ -19,6 +19,7 @@ from cluster_reconciler.messages import (
 )
 from tests.proofs.common import lease_check
 from tests.proofs.simulation import faults
+from tests.proofs.simulation.addresses import Addresses
 from tests.proofs.simulation.machines import Swarm, live_out
 from tests.proofs.simulation.offers import RUN, made_nothing, spoilt
 from tests.proofs.simulation.provider import SimulatedProvider
@@ -55,6 +56,7 @@ class SimulatedWorld(SteppingWorld):
         self._attempts = defaultdict(dict)
         self._numbers = Counter()
         self._commands = {}
+        self.addresses = Addresses(self)
         self._options = {
             (draw.kind, kind): tuple(what for what in every if self._can_be(what, draw))
             for draw in life.providers
@@ -213,6 +215,10 @@ class SimulatedWorld(SteppingWorld):
         """Whether the create of this lease does not tell its endpoint."""
         return self.chance.hit(self._name("endpoint late", identity.node, identity.attempt), 300)
 
+    def host(self, node, attempt):
+        """Half of the restarts of a node change its address."""
+        return f"{node}.rack{self.chance.below(self._name('host', node, attempt), 2)}"
+
     def drawn(self, call, what, end):
         node, attempt = call.identity.node, call.identity.attempt
         return self.chance.below(self._name(f"{what}:{call.kind}", node, attempt, call.number), end)
@@ -260,6 +266,7 @@ class SimulatedWorld(SteppingWorld):
         if isinstance(message, NodeObserved):
             self.observed(message)
             return
+        message = self.addresses.with_host(message)
         name = self._name("result", message.node, *_numbers(message.operation))
         command = self._commands.get(message.operation)
         node = self.cluster.state.nodes.get(message.node)

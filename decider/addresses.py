@@ -1,0 +1,89 @@
+"""The rules for a node that names other nodes in its `env`.  They apply after the table.
+
+See "Nodes that name other nodes" in docs/design.md.
+"""
+
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider import steps
+from cluster_reconciler.decider.node import reconcile_node
+from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, NodeDecision
+from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, is_lost
+from cluster_reconciler.messages import LocalEndpoint, LogicalNodeId, NodeRecord
+from cluster_reconciler.messages.addresses import LOOPBACK, References
+
+
+def host_of(record: NodeRecord) -> str:
+    """Where other nodes reach this one."""
+    assert record.lease is not None, f"{record.logical_node_id}: an address needs a lease"
+    assert record.connection is not None, f"{record.logical_node_id}: an address needs an endpoint"
+    if isinstance(record.connection, LocalEndpoint):
+        return record.lease.provider_metadata.get("address") or LOOPBACK
+    return record.connection.host
+
+
+def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
+    """The node's host if it is ready with its desired spec.  Nothing else of a named node may
+    affect a decision: `incremental.py` watches only this."""
+    node = observed.nodes.get(named)
+    if node is None or not node.record.ready or node.record.desired != desired.nodes[named]:
+        return None
+    return host_of(node.record)
+
+
+def decide_with_addresses(
+    node: ManagedNode, observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> NodeDecision:
+    """The node's next step: that of the table, unless a node that it names changes it."""
+    record = node.record
+    if reason := why_replaced(node, observed, desired):
+        return NodeDecision(BeginDelete(record.logical_node_id, node.attempt, reason))
+    spec = desired.nodes.get(record.logical_node_id)
+    decision = reconcile_node(node, spec, now)
+    if decision.action is None or not (references := _needed(node, desired)):
+        return decision
+    if awaited(node, observed, desired):
+        return NodeDecision()  # Not `NOTHING`, which says that the node is steady.
+    if record.lease is None:
+        return decision
+    hosts = tuple((name, host_of(observed.nodes[named].record)) for name, named in references)
+    return steps.start(replace(node, addresses=hosts), spec, now)
+
+
+def awaited(
+    node: ManagedNode, observed: ClusterState, desired: ExpandedShape
+) -> list[LogicalNodeId]:
+    """Sorted: the nodes that must become ready before this one takes its next step."""
+    others = {named for _, named in _needed(node, desired)} - {node.record.logical_node_id}
+    return sorted(named for named in others if address_of(named, observed, desired) is None)
+
+
+def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
+    """Why the attempt ends now because of a node that it names; empty if it does not."""
+    for (_, given), (_, named) in zip(node.addresses, _references(node, desired), strict=False):
+        address = address_of(named, observed, desired)
+        if address is not None and address != given:
+            return f"the address of {named} has changed from {given} to {address}"
+        if address is None and is_lost(node):
+            # Nodes that wait may have all places for repairs, and the named node may need this
+            # one's machine, or be this one.
+            return f"{named} is not running"
+    return ""
+
+
+def _references(node: ManagedNode, desired: ExpandedShape) -> References:
+    """Empty for an attempt that is being deleted, or that the shape ends."""
+    record = node.record
+    stays = node.intent is ACTIVE and record.desired == desired.nodes.get(record.logical_node_id)
+    return desired.references.get(record.group_id, ()) if stays else ()
+
+
+def _needed(node: ManagedNode, desired: ExpandedShape) -> References:
+    """The references, if the next step is a new machine or the first start.  A machine that may
+    exist is looked for without them."""
+    if node.pending is not None or node.addresses or steps.has_failed(node):
+        return ()
+    starts = node.record.connection is not None and node.record.bootstrap is None
+    return _references(node, desired) if starts or steps.holds_nothing(node) else ()

@@ -1,0 +1,63 @@
+"""Checks of a plan for the nodes that name other nodes."""
+
+from cluster_reconciler.decider.addresses import host_of
+from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, ReconcilePlan
+from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, is_live, is_lost
+from cluster_reconciler.messages import LogicalNodeId, StartBootstrap
+from cluster_reconciler.messages.addresses import references_in
+
+
+def check_addresses(
+    observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan
+) -> tuple[set[LogicalNodeId], set[LogicalNodeId]]:
+    """Returns the nodes that must end and those that must wait because of a node that they name."""
+    naming = {n: node for n, node in observed.nodes.items() if node.record.desired.boot.env}
+    ending = {n for n, node in naming.items() if must_end(node, observed, desired)}
+    waiting = {n for n, node in naming.items() if _must_wait(node, observed, desired)}
+    early = waiting & {*plan.held_back, *(action.node for action in plan.actions)}
+    assert not early, f"{min(early)}: goes on before a node that it names is ready"
+    told = {a.node for a in plan.actions if isinstance(a, BeginDelete) and a.reason}
+    assert told == ending, f"{sorted(told)} end because of a named node, expected {sorted(ending)}"
+    for action in plan.actions:
+        command = action.effect.command if isinstance(action, Dispatch) else None
+        if isinstance(command, StartBootstrap) and action.node in naming:
+            node, found = naming[action.node], command.session.addresses
+            right = node.addresses or tuple(
+                (name, host_of(observed.nodes[named].record))
+                for name, named in references_in(node.record.desired.boot.env)
+            )
+            assert found == right, f"{action.node}: starts with {found}, expected {right}"
+    return ending, waiting
+
+
+def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    """Whether it has an old address, or is lost while a node that it names is down."""
+    given = dict(node.addresses)
+    return bool(given) and any(
+        is_lost(node) if host is None else host != given[name]
+        for name, _, host in _present(node, observed, desired)
+    )
+
+
+def _must_wait(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    record = node.record
+    rents = record.lease is None and node.retry.ambiguous_operation is None
+    starts = record.connection is not None and not node.addresses
+    down = {named for _, named, host in _present(node, observed, desired) if host is None}
+    return is_live(node) and (rents or starts) and bool(down - {record.logical_node_id})
+
+
+def _present(
+    node: ManagedNode, observed: ClusterState, desired: ExpandedShape
+) -> list[tuple[str, LogicalNodeId, str | None]]:
+    """Of a wanted attempt: each variable, the node that it names, and its host if it is ready."""
+    spec = node.record.desired
+    if node.intent is not ACTIVE or spec != desired.nodes.get(spec.logical_node_id):
+        return []
+    found = []
+    for name, named in references_in(spec.boot.env):
+        other, host = observed.nodes.get(named), None
+        if other and other.record.ready and other.record.desired == desired.nodes[named]:
+            host = host_of(other.record)
+        found.append((name, named, host))
+    return found

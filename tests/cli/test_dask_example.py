@@ -1,0 +1,65 @@
+"""`examples/dask.toml` with the real Dask."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.cli.process_kit import until, up
+
+__all__ = ["up"]
+
+JOB = """
+import os, signal, sys
+from distributed import Client
+
+def square(n, mark=sys.argv[2]):
+    if n == 50 and not os.path.exists(mark):
+        open(mark, "x").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return n * n
+
+with Client(sys.argv[1]) as client:
+    print(client.submit(sum, client.map(square, range(100))).result())
+    client.wait_for_workers(2)
+"""
+"""The worker that is the first to get 50 is killed, with the results that it holds."""
+PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+
+@pytest.fixture
+def port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+@pytest.fixture
+def example(repository, port):
+    text = (repository / "examples" / "dask.toml").read_text()
+    return text.replace("8786", str(port)).replace("8787", "0")
+
+
+def assert_a_job_survives(running, scheduler, folder):
+    job = [sys.executable, "-c", JOB, scheduler, folder / "killed"]
+    assert int(subprocess.check_output(job, timeout=90)) == sum(n * n for n in range(100))
+    until(lambda: "running (restart 1)" in running.out + running.errors, lambda: running.errors)
+    running.send(signal.SIGINT)
+    assert running.wait() in (0, 130)
+
+
+def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up):
+    (tmp_path / "dask.toml").write_text(example)
+    running = up("dask.toml", PATH=PATH, TMPDIR=str(tmp_path))
+    running.wait_for("3 nodes are running")
+
+    sockets = [s for pid in running.processes() for s in psutil.Process(pid).net_connections()]
+    listening = {each.laddr for each in sockets if each.status == "LISTEN"}
+    assert ("127.0.0.1", port) in listening
+    assert {host for host, _ in listening} == {"127.0.0.1"}
+    assert_a_job_survives(running, f"127.0.0.1:{port}", tmp_path)
+    running.await_nothing_left()

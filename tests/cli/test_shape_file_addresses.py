@@ -1,0 +1,73 @@
+"""`address:NODE` in shape files and in plans."""
+
+import pytest
+
+from cluster_reconciler.actors.cli.plan.command import node_lines, plan_report
+from tests.cli.shape_file_kit import read, told
+
+FILE = """\
+[groups.scheduler]
+count = 1
+command = "serve"
+[groups.worker]
+count = 2
+command = "work"
+env = { TOKEN_SERVER = "address:scheduler-0" }
+"""
+
+
+def warned(text):
+    assert told(text) == []
+    return [caution.text for caution in read(text).cautions]
+
+
+def test_a_named_node_is_no_secret():
+    assert warned(FILE) == []
+
+
+@pytest.mark.parametrize(
+    ("node", "why"), [("sheduler-0", "no group sheduler"), ("scheduler-1", "only scheduler-0")]
+)
+def test_an_unknown_node_has_its_line_and_the_nearest_name(node, why):
+    [fault] = read(FILE.replace("scheduler-0", node)).faults
+    assert (fault.line, fault.nearest) == (7, "address:scheduler-0")
+    assert why in str(fault)
+
+
+def test_a_wrong_count_is_the_only_fault():
+    assert len(told(FILE.replace("count = 1", 'count = "one"'))) == 1
+
+
+def test_a_circle_is_told_with_the_way_round():
+    [fault] = read(FILE.replace('"serve"', '"serve"\nenv.W = "address:worker-1"')).faults
+    assert (fault.line, fault.found) == (8, "the circle worker-1 -> scheduler-0 -> worker-1")
+
+
+@pytest.mark.parametrize(
+    "value", ["address:scheduler", "address: scheduler-0", "tcp://address:scheduler-0:8786"]
+)
+def test_what_nearly_names_a_node_gets_a_warning(value):
+    [text] = warned(FILE.replace('TOKEN_SERVER = "address:scheduler-0', f'S = "{value}'))
+    assert text.endswith('the whole value must be "address:scheduler-0"')
+
+
+def test_a_street_gets_none():
+    assert warned(FILE.replace(" }", ', TO = "address: 1 Main St" }')) == []
+
+
+def test_a_plan_has_the_order_of_the_start():
+    report = plan_report(None, read(FILE))
+    assert [*node_lines(report)][-1] == "    started after scheduler-0"
+    made = [wave["steps"][-1]["nodes"] for wave in report.waves]
+    assert made == [["scheduler-0"], ["worker-0", "worker-1"]]
+
+
+def test_a_plan_says_which_kept_nodes_may_be_restarted():
+    old = FILE + '[groups.c]\ncount = 1\ncommand = "ask"\nenv.W = "address:worker-1"\n'
+    assert "restarted" not in str([*node_lines(plan_report(read(old), read(old)))])
+    assert [*node_lines(plan_report(read(old), read(old.replace("serve", "serve 2"))))][2:] == [
+        "= worker-0..worker-1: kept",
+        "    restarted if scheduler-0 gets another address",
+        "= c-0: kept",
+        "    restarted if worker-1 gets another address",
+    ]
