@@ -4,11 +4,13 @@ import json
 import os
 import shlex
 from collections import ChainMap
+from typing import Any
 
 import msgspec
 
 from cluster_reconciler.actors.cli.arguments import FIRST_FILE, Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
+from cluster_reconciler.actors.cli.files import kinds
 from cluster_reconciler.actors.cli.files.keys import BOUNDS, CONTAINMENTS, OWN_KEY, ShapeFile
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM
@@ -43,6 +45,20 @@ _DESCRIPTIONS = {
     "failures": "With every: so many failed checks in a row restart the node.  Default: 3.",
     "check_time": "The limit of one run of the command.  Default: 30s.",
     "containment": "How all processes of a node are found.  Default: namespace where allowed.",
+    "kind": 'process, ssh, docker, an installed kind, or "module:Class".  Default: the name.',
+    "hosts": 'Hosts as for ssh, such as "gpu1" or "me@10.0.0.7:2222".',
+    "slots": "How many nodes a host takes.  Default: 1.",
+    "copy": "A folder that is copied to the machine before the node starts.",
+    "python": "The Python of the machines, 3.8 or later.  Default: python3.",
+    "ssh_config": "The file that is read in place of ~/.ssh/config.",
+    "lost_after": "The nodes of a machine that does not answer for so long are lost.",
+    "address": "Where other nodes reach the nodes of this provider.",
+    "image": 'The image of the machine, such as "python:3.12".',
+    "gpus": '"all", a number, or devices such as "device=0,1".',
+    "memory": 'The limit of memory, such as "2g".',
+    "cpus": "The limit of cores, such as 0.5.",
+    "ports": 'Published ports, such as "8080:80".',
+    "host": "The Docker engine.  Default: DOCKER_HOST, or the current context.",
 }
 """For the keys whose types have no description."""
 
@@ -80,8 +96,29 @@ def schema(_options: object, output: Output) -> int:
             if key in _DESCRIPTIONS:
                 table["properties"][key].setdefault("description", _DESCRIPTIONS[key])
     tables["ProviderEntry"]["properties"]["containment"]["enum"] = [*CONTAINMENTS, None]
+    for name in "Group", "ProviderEntry":
+        tables[name]["properties"]["gpus"]["type"].append("integer")
+    _split_by_kind(tables)
     tables["ReadyCheck"]["type"] = ["object", "null"]  # In YAML, null undoes a merged check.
     tables["ShapeFile"]["patternProperties"] = {OWN_KEY.pattern: {}}
     document = {"$schema": "https://json-schema.org/draft/2020-12/schema", **top, "$defs": tables}
     output.data(json.dumps(document, indent=2))
     return DONE
+
+
+def _split_by_kind(tables: dict[str, Any]) -> None:
+    """Give each built-in kind its own keys.  A plug-in may have any."""
+    entry, by_name = tables["ProviderEntry"], {}
+    every = entry["properties"]
+    every["kind"]["examples"] = [*kinds.KEYS]
+    common = {key: every[key] for key in ("kind", *kinds.LOGIN_KEYS)}
+    entry.update(properties=common, additionalProperties=True, allOf=[])
+    for kind, keys in kinds.KEYS.items():
+        name, own = f"{kind.title()}Provider", {key: every[key] for key in ("kind", *keys)}
+        tables[name] = {"type": "object", "properties": own, "additionalProperties": False}
+        table, has_kind = {"$ref": f"#/$defs/{name}"}, {"required": ["kind"]}
+        is_kind = {"properties": {"kind": {"const": kind}}, **has_kind}
+        entry["allOf"].append({"if": is_kind, "then": table})
+        by_name[kind] = {"if": has_kind, "then": {"$ref": "#/$defs/ProviderEntry"}, "else": table}
+    tables["SshProvider"]["required"] = ["hosts"]
+    tables["ShapeFile"]["properties"]["providers"]["properties"] = by_name

@@ -15,6 +15,7 @@ __all__ = [
     "ClusterEvent",
     "ClusterShape",
     "ClusterStatus",
+    "CommandAddress",
     "DesiredNodeShape",
     "DockerProvider",
     "DrainIncomplete",
@@ -22,6 +23,8 @@ __all__ = [
     "EventKind",
     "LeftLease",
     "MachinesProvider",
+    "Machine",
+    "Machines",
     "NodeStatus",
     "NotConverged",
     "ProcessProvider",
@@ -35,6 +38,7 @@ __all__ = [
     "RunNodeGroupSpec",
     "ShapeRefused",
     "SshProvider",
+    "SshAddress",
     "StartFailed",
 ]
 
@@ -55,6 +59,7 @@ if TYPE_CHECKING:
         StartFailed,
     )
     from cluster_reconciler.decider import RetryPolicy
+    from cluster_reconciler.executors.machines import CommandAddress, Machine, Machines, SshAddress
     from cluster_reconciler.executors.provider import Provider, ProviderError
     from cluster_reconciler.executors.providers.docker import DockerProvider
     from cluster_reconciler.executors.providers.process import ProcessProvider
@@ -89,6 +94,12 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "StartFailed",
             ),
             "cluster_reconciler.decider": ("RetryPolicy",),
+            "cluster_reconciler.executors.machines": (
+                "CommandAddress",
+                "Machine",
+                "Machines",
+                "SshAddress",
+            ),
             "cluster_reconciler.executors.provider": (
                 "Provider",
                 "ProviderError",

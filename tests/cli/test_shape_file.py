@@ -7,7 +7,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.files.keys import ProviderEntry, SwarmSettings
+from cluster_reconciler.actors.cli.files.keys import SwarmSettings
+from cluster_reconciler.actors.cli.files.kinds import ProviderEntry
 from cluster_reconciler.actors.cli.files.shape_file import (
     load,
     next_generation,

@@ -33,7 +33,7 @@ def judge_addresses(document: Document, checked: keys.Checked) -> None:
             else:
                 places.setdefault(group.group_id, {}).setdefault(node, place)
                 provider = groups[group_of(node)].provider
-                if _is_out_of_reach(checked.file, provider, group.provider):
+                if _is_out_of_reach(checked, provider, group.provider):
                     document.caution(place, _no_address(node, provider, group.provider))
     named = {group: tuple(("", node) for node in nodes) for group, nodes in places.items()}
     if circle := circle_in(named):
@@ -69,10 +69,10 @@ def _judge_text(
         document.caution(place, text)
 
 
-def _is_out_of_reach(file: keys.ShapeFile, named: ProviderKind, naming: ProviderKind) -> bool:
+def _is_out_of_reach(checked: keys.Checked, named: ProviderKind, naming: ProviderKind) -> bool:
     """Whether nodes that are no processes of this machine would get its loopback address."""
-    there, here = (file.providers.get(n) or keys.ProviderEntry(n) for n in (named, naming))
-    return there.kind == "process" != here.kind and not getattr(there, "address", None)
+    there, here = checked.providers[named], checked.providers[naming]
+    return there.kind == "process" != here.kind and not there.address
 
 
 def _no_address(node: str, named: str, naming: str) -> str:

@@ -70,6 +70,11 @@ class Document(Struct, dict=True):
         fault = Fault(self.file, expected, found, where, line, column=column, source=source, **more)
         self.faults.append(fault)
 
+    def has_fault(self, path: Path) -> bool:
+        """Whether a fault was found at this path or below it."""
+        where = format_path(path)
+        return any(f"{each.path}.".startswith((f"{where}.", f"{where}[")) for each in self.faults)
+
     def twice(self, path: Path, first: int, at: int) -> None:
         """Add a fault for a key that is in its table twice.  `first` and `at` are its positions."""
         self.places[path] = at

@@ -15,13 +15,16 @@ from msgspec import Meta, Struct, field
 
 from cluster_reconciler import messages
 from cluster_reconciler.actors.cli.faults import Path, described, nearest, quoted
+from cluster_reconciler.actors.cli.files import kinds
 from cluster_reconciler.actors.cli.files.document import Document
+from cluster_reconciler.actors.cli.files.kinds import ProviderEntry
 from cluster_reconciler.executors.durations import parse_duration
 from cluster_reconciler.messages.boot import PORT_MAX, TIMES, expected_time
 
 BOUNDS = {
     "count": (0, messages.NODES_MAX),
-    **dict.fromkeys(("in_flight", "failures"), (1, 1_000_000)),
+    **dict.fromkeys(("in_flight", "failures", "slots"), (1, 1_000_000)),
+    "cpus": (0, 100_000),
     "port": (1, PORT_MAX),
     **dict.fromkeys(("jitter", "min_reliability", "repair_share"), (0, 1)),
 }
@@ -49,6 +52,8 @@ WORDS_ELSEWHERE = {
     **dict.fromkeys(("environment", "variables"), "env"),
     **dict.fromkeys(("name", "id"), "group_id"),
     "volumes": "mounts",
+    "mem_limit": "memory",
+    "network_mode": "network",
     **dict.fromkeys(("healthcheck", "health_check", "readinessProbe", "readiness_probe"), "ready"),
     **dict.fromkeys(("stop_grace_period", "terminationGracePeriodSeconds"), "stop_time"),
     **dict.fromkeys(("stopwaitsecs", "kill_timeout", "TimeoutStopSec"), "stop_time"),
@@ -78,6 +83,15 @@ class Group(messages.RunNodeGroupSpec, frozen=True):
     ready: messages.ReadyCheck | None = None
     stop_time: timedelta | None = None
     verify_time: timedelta | None = None
+    image: str | None = None
+    mounts: tuple[str, ...] | None = None
+    gpus: str | None = None
+    memory: str | None = None
+    cpus: float | None = None
+    network: str | None = None
+    shm_size: str | None = None
+    user: str | None = None
+    copy: str | None = None
 
     def short_forms(self) -> dict[str, Any]:
         """The short keys that are set, with their values.  A time of 0 is set."""
@@ -96,17 +110,6 @@ class SwarmSettings(Struct, frozen=True):
     """The host that nodes connect to, if it differs from the one in `listen`."""
 
 
-class ProviderEntry(Struct, frozen=True):
-    """`[providers.NAME]`: a provider of this name."""
-
-    kind: messages.ProviderKind | None = None
-    """None: the name is the kind."""
-    state_dir: str | None = None
-    """None: under the user's state directory."""
-    containment: str | None = None
-    """One of `CONTAINMENTS`.  None: the best that this machine allows."""
-
-
 class ShapeFile(Struct, frozen=True):
     """The whole file."""
 
@@ -122,6 +125,7 @@ class ShapeFile(Struct, frozen=True):
 
 
 MISPLACED = {
+    **dict.fromkeys(kinds.KEYS["ssh"] + kinds.KEYS["docker"], "move it to [providers.NAME]"),
     "containment": "move it to [providers.process]",
     **dict.fromkeys(messages.DesiredNodeShape.__struct_fields__, "move it to [groups.NAME.shape]"),
     **dict.fromkeys(messages.BootSpec.__struct_fields__, "move it to [groups.NAME.boot]"),
@@ -162,7 +166,7 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
 
 _ONLY_IN_READY = {*messages.ReadyCheck.__struct_fields__} - {"command"}
 
-_NAMED = {Group: "group_id", ProviderEntry: "kind"}
+_NAMED = {Group: "group_id"}
 """A key that is the name of its table if it is not given."""
 
 HOME = re.compile(r"^(?:~|\$HOME|\$\{HOME\})(?:/|$)")
@@ -186,6 +190,9 @@ class Checked:
         self.texts: dict[str, dict[Path, str]] = defaultdict(dict)
         """By key, or "" for the entries of lists, and of tables such as `env`."""
         self.file: ShapeFile = self._value(ShapeFile, document.tree, (), "file") or ShapeFile(())
+        used = {each.provider: ProviderEntry(each.provider) for each in self.groups.values()}
+        self.providers = used | self.file.providers
+        """Also those that have no table."""
 
     def _value(self, wanted: Any, value: object, path: Path, key: str = "") -> Any:  # noqa: ANN401
         """Convert a value to its type.  Returns None if it is null or has a fault."""
@@ -211,11 +218,44 @@ class Checked:
         if kind is dict:
             values = {name: self._value(inner[1], v, (*path, name)) for name, v in plain.items()}
             return {name: found for name, found in values.items() if found is not None}
-        if key == "state_dir" and plain:
+        if kind is ProviderEntry:
+            return self._provider(plain, path)
+        if key in {"state_dir", "ssh_config"} and plain:
             plain = full_path(self._document.file, plain)
         if kind is str:
             self.texts[key][path] = plain
         return self._table(kind, plain, path) if issubclass(kind, Struct) else plain
+
+    def _provider(self, table: dict[str, Any], path: Path) -> ProviderEntry:
+        """Check the keys of its kind.  The other keys of a plug-in are its arguments."""
+        written = path[-1] if table.get("kind") is None else table["kind"]
+        kind = self._value(str, written, (*path, "kind"), "kind")
+        known, types = kinds.keys_of(kind), {f.name: f.type for f in _fields(ProviderEntry)}
+        values, arguments = {}, {}
+        for name, value in table.items():
+            place = (*path, name)
+            if name in known:
+                key = "folder on a host" if name == "state_dir" and kind != "process" else name
+                values[name] = self._value(types[name], value, place, key)
+            elif name == "kind":
+                continue
+            elif kind not in kinds.KEYS:
+                arguments[name] = value
+                self._note_texts(value, place)
+            elif hint := kinds.for_kind(name):
+                near = next((key for key in known if key.rstrip("s") == name.rstrip("s")), None)
+                wanted = f"a key of kind {kind}"
+                self._document.fault(place, wanted, quoted(name), nearest=near, hint=hint)
+            else:
+                self._unknown(place, name, [key for key in ("kind", *known) if key not in table])
+        return ProviderEntry(kind, **values, arguments=arguments)
+
+    def _note_texts(self, value: object, path: Path) -> None:
+        if isinstance(value, str):
+            self.texts["argument"][path] = value
+        elif isinstance(value, dict | list):
+            for part, item in value.items() if isinstance(value, dict) else enumerate(value):
+                self._note_texts(item, (*path, part))
 
     def _table(self, wanted: type[Struct], table: dict[str, Any], path: Path) -> Struct:
         fields = {field.name: field for field in _fields(wanted)}
@@ -289,11 +329,13 @@ def _plain(kind: type, value: Any, key: str) -> Any:  # noqa: ANN401
     """Convert a value, but not what is inside.  Raises ValueError with what was expected."""
     if kind is timedelta:
         duration = parse_duration(value)
-        if not duration and key in {"heartbeat", "least_delay"}:
+        if not duration and key in {"heartbeat", "least_delay", "lost_after"}:
             raise ValueError("a duration greater than 0")
         if key in TIMES and (allowed := expected_time(key, duration)):
             raise ValueError(allowed)
         return duration
+    if key == "gpus" and type(value) is int:
+        return described(value)
     accepted, expected = _KINDS.get(kind, ({dict}, "a table"))
     least, greatest = BOUNDS.get(key, (0, 2**63 - 1))  # For all wire formats.
     if kind in {int, float}:

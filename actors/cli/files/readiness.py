@@ -1,11 +1,11 @@
 """Checks how the keys of `ready` go together, and warns about probable mistakes."""
 
-from collections.abc import Mapping
 from datetime import timedelta
 
-from cluster_reconciler.actors.cli.faults import Path, format_path, quoted
+from cluster_reconciler.actors.cli.faults import Path, quoted
 from cluster_reconciler.actors.cli.files.document import Document
-from cluster_reconciler.actors.cli.files.keys import READY_HINT, Group
+from cluster_reconciler.actors.cli.files.keys import READY_HINT, Checked, Group
+from cluster_reconciler.actors.cli.files.kinds import ProviderEntry
 from cluster_reconciler.messages.boot import ReadyCheck, signs_of
 
 _EVERY_LEAST = timedelta(milliseconds=100)
@@ -13,10 +13,10 @@ _ONE = "exactly one of port, command and output"
 _OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER_RECONCILER_INDEX"
 
 
-def judge_readiness(document: Document, groups: Mapping[Path, Group]) -> None:
+def judge_readiness(document: Document, checked: Checked) -> None:
     """Add the faults and warnings to the document."""
     ports: dict[int, Group] = {}
-    for path, group in groups.items():
+    for path, group in checked.groups.items():
         ready = group.ready or group.boot.ready
         place = (*path, "ready") if group.ready else (*path, "boot", "ready")
         if ready is None or place not in document.places:  # A misspelt table has its fault.
@@ -27,7 +27,12 @@ def judge_readiness(document: Document, groups: Mapping[Path, Group]) -> None:
             document.caution((*path, "shape", "options", "join_after"), text)
         if ready.port is None or not group.count:
             continue
-        # All providers of a file run their nodes on this machine.
+        provider = checked.providers[group.provider]
+        if provider.kind != "process":
+            if _share_a_host(group, provider):
+                text = f"nodes on the same host cannot all have port {ready.port}"
+                document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
+            continue
         first = ports.setdefault(ready.port, group)
         if group.count > 1:
             text = f"{group.count} nodes on this machine cannot all have port {ready.port}"
@@ -37,10 +42,17 @@ def judge_readiness(document: Document, groups: Mapping[Path, Group]) -> None:
             document.caution((*place, "port"), f"{text}; choose another one")
 
 
+def _share_a_host(group: Group, provider: ProviderEntry) -> bool:
+    """Whether some nodes of the group must use the ports of one host."""
+    if provider.kind == "docker":
+        network = group.network or group.shape.options.get("network") or provider.network
+        return network == "host" and group.count > 1
+    return (provider.slots or 1) > 1 and group.count > len(provider.hosts or ())
+
+
 def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:
     # A key with a fault looks as if it were left out.
-    inside = f"{format_path(place)}."
-    is_whole = not any(fault.path.startswith(inside) for fault in document.faults)
+    is_whole = not document.has_fault(place)
     signs = signs_of(ready)
     if len(signs) > 1:
         document.fault(place, _ONE, " and ".join(signs), hint="a command can check several things")

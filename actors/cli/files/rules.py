@@ -9,6 +9,7 @@ from cluster_reconciler.actors.cli.faults import Path, nearest, quoted
 from cluster_reconciler.actors.cli.files import keys
 from cluster_reconciler.actors.cli.files.addresses import judge_addresses
 from cluster_reconciler.actors.cli.files.document import ODD_SPACE, Document, name_of
+from cluster_reconciler.actors.cli.files.kind_rules import judge_kinds
 from cluster_reconciler.actors.cli.files.readiness import judge_readiness
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.redaction import secret_references
@@ -21,13 +22,14 @@ _ADDRESS = 'host:port with a port up to 65535, such as "127.0.0.1:0" or "[::1]:0
 _REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
 _WRITTEN_OUT = f"this looks like a secret in plain text; put into env {_REFERENCE}"
 _ENV = "below a [[groups]] this is its env; for a group named env write one more [[groups]]"
-_UNREAD = "a process provider reads only options.join_after: its nodes are this machine as it is"
 
 
 def judge(document: Document, checked: keys.Checked) -> None:
     """Add all faults and warnings to the document."""
     file, texts = checked.file, checked.texts
+    judge_kinds(document, checked)
     _judge_names(document, checked)
+    _judge_arguments(document, texts["argument"])
     for key in ("", "command", "output", "start_swactor_command", "join_token_ref"):
         _judge_texts(document, texts[key])
     for path, group in checked.groups.items():
@@ -42,8 +44,8 @@ def judge(document: Document, checked: keys.Checked) -> None:
                 document.fault((*path, short), f"it here or as boot.{key}", "both")
         if isinstance(path[-1], int) and {*group.env} & {"command", "count"}:
             document.caution((*path, "env"), _ENV)
-        _judge_wishes(document, path, group)
-    judge_readiness(document, checked.groups)
+        _judge_join_after(document, path, group)
+    judge_readiness(document, checked)
     judge_addresses(document, checked)
     total = sum(group.count for group in checked.groups.values())
     if total > NODES_MAX:
@@ -52,15 +54,8 @@ def judge(document: Document, checked: keys.Checked) -> None:
 
 
 def _judge_names(document: Document, checked: keys.Checked) -> None:
-    """Check that providers are known, and that names can be those of files and of one thing."""
+    """Check that names can be those of files and of one thing."""
     file, texts = checked.file, checked.texts
-    used = texts["provider"] | {("limits", name): name for name in file.limits}
-    for names, known in (texts["kind"], {"process"}), (used, {"process", *file.providers}):
-        for path, name in names.items():
-            if name not in known:
-                wanted = f"a known provider ({', '.join(sorted(known))})"
-                than = [] if path[0] == "providers" else ["providers"]
-                document.fault(path, wanted, quoted(name), than=than, nearest=nearest(name, known))
     for path, name in texts["containment"].items():
         if name not in keys.CONTAINMENTS:
             wanted = " or ".join(map(quoted, keys.CONTAINMENTS))
@@ -102,6 +97,14 @@ def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
             document.caution(path, "~ and $HOME stay as they are here; write the full path")
 
 
+def _judge_arguments(document: Document, texts: Mapping[Path, str]) -> None:
+    for path, text in texts.items():
+        if secret_references.is_reference(text):
+            _judge_reference(document, path, text)
+        elif value_without_secrets(texts, path) != text:
+            document.caution(path, f"this looks like a secret in plain text; write {_REFERENCE}")
+
+
 def full_reference(file: str, text: str) -> str:
     """Make the path of a `file:` reference absolute.  Other texts stay unchanged.
 
@@ -127,9 +130,8 @@ def _judge_reference(document: Document, place: Path, text: str) -> None:
         document.caution(place, f"leads to nothing here and now: {reason}")
 
 
-def _judge_wishes(document: Document, path: Path, group: keys.Group) -> None:
-    """Check the option that the process provider reads, and warn about keys that it ignores."""
-    shape, boot = group.shape, group.boot
+def _judge_join_after(document: Document, path: Path, group: keys.Group) -> None:
+    shape = group.shape
     if "join_after" in shape.options:
         from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
         from cluster_reconciler.executors.providers import node_spec  # noqa: PLC0415
@@ -139,12 +141,6 @@ def _judge_wishes(document: Document, path: Path, group: keys.Group) -> None:
         except ProviderError:
             place, found = (*path, "shape", "options", "join_after"), shape.options["join_after"]
             document.fault(place, 'a time such as "500ms" or "2s"', quoted(found))
-    unread: list[Path] = [("boot", key) for key in ("ssh_user", "mounts") if getattr(boot, key)]
-    unread += [("shape", key) for key in shape.__struct_fields__[:-1] if getattr(shape, key)]
-    unread += [("shape", "options", key) for key in shape.options if key != "join_after"]
-    for place in unread:
-        meant = nearest(str(place[-1]), ["join_after"])
-        document.caution((*path, *place), 'did you mean "join_after"?' if meant else _UNREAD)
 
 
 def _judge_settings(document: Document, file: keys.ShapeFile) -> None:

@@ -6,6 +6,7 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.cli.faults import Caution, Fault
 from cluster_reconciler.actors.cli.files import keys
 from cluster_reconciler.actors.cli.files.document import Document
+from cluster_reconciler.actors.cli.files.machine_keys import with_machine, without_defaults
 from cluster_reconciler.actors.cli.files.reading import read_document
 from cluster_reconciler.actors.cli.files.rules import full_reference, judge
 from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, RunId, ShapeRefused
@@ -67,16 +68,19 @@ def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
 def _loaded(document: Document, checked: keys.Checked, *, starts: bool) -> LoadedShape | None:
     """Make the result.  If the types of `messages` refuse a value, add a fault and return None."""
     file, groups = checked.file, [_whole(document.file, each) for each in checked.groups.values()]
+    groups = [
+        with_machine(document.file, each, checked.providers[each.provider]) for each in groups
+    ]
     try:
         run_id = _run_id(file, starts=starts)
         shape = ClusterShape(run_id, file.generation, tuple(groups), file.limits).canonical()
     except ShapeRefused as refused:
         document.fault((), "a shape that can run", str(refused))
         return None
-    used = {each.provider: keys.ProviderEntry(each.provider) for each in groups}
+    providers = {name: without_defaults(entry) for name, entry in checked.providers.items()}
     known = file.run_id if file.name else run_id
     return LoadedShape(
-        **asdict(replace(file, run_id=known, providers=used | file.providers)),
+        **asdict(replace(file, run_id=known, providers=providers)),
         file=document.file,
         shape=shape,
         run_id_line=document.line_of(("run_id",)) or document.line_of(("name",)),

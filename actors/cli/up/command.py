@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import sys
-from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -31,9 +30,10 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.plan.reports import UpReport
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.following import Following
+from cluster_reconciler.actors.cli.up.giving_up import Failures
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.cli.up.start_cluster import start_cluster
-from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, EventKind
+from cluster_reconciler.actors.driver.events import EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
@@ -41,12 +41,6 @@ from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
-
-TRIES_MAX = 5
-"""`--once` gives up when a node has failed this many times in the same way."""
-
-MAY_PASS = re.compile("failed: (no heartbeat|its (connection|machine|provider)|it did not) ")
-"""Failures of the network or the provider, which may pass by themselves."""
 
 
 def up(options: Options, output: Output, start: Callable[..., Cluster] = start_cluster) -> int:
@@ -86,8 +80,7 @@ class UpSession:
         """The wait for the present shape."""
         self._gives_up = options.once and options.timeout is None
         self._limit = options.timeout
-        self._failures: Counter[tuple[str, str]] = Counter()
-        """How often each node has failed for each cause."""
+        self._failures = Failures()
         self._signal: signal.Signals | None = None
         """The first signal."""
 
@@ -224,12 +217,8 @@ class UpSession:
             if event.kind is EventKind.FAILED and not has_failed:
                 has_failed = True
                 self._tell_kept_logs(cluster, str(event.node))
-            if self._gives_up and event.kind is EventKind.FAILED and not MAY_PASS.match(event.text):
-                cause = event.text.partition(DETAILS_FOLLOW)[0].partition(" (restart ")[0]
-                way = str(event.node), re.sub(r"\d+", "0", cause)
-                self._failures[way] += 1
-                if self._failures[way] == TRIES_MAX:
-                    self._news.put(partial(self._give_up, cluster, str(event.node), cause))
+            if self._gives_up and (why := self._failures.why_give_up(event)):
+                self._news.put(partial(self._give_up, cluster, str(event.node), why))
         cluster.status()
         raise errors.ClusterError("the cluster has ended by itself")
 
@@ -245,15 +234,12 @@ class UpSession:
             if node.node == name and (folder := node.details.get("logs_when_ended")):
                 self._screen.say(printable(f"any output of {name} is kept in {folder}/{pattern}/"))
 
-    def _give_up(self, cluster: Cluster, name: str, cause: str) -> None:
+    def _give_up(self, cluster: Cluster, name: str, why: str) -> None:
         status = cluster.status()
         given_up = {"waits_for": "nothing, it is given up", "until": None}
         nodes = (replace(n, **given_up) if n.node == name else n for n in status.nodes)
         self._observe(replace(status, nodes=tuple(nodes)))
-        self._failed(
-            f"{name} {cause}\nit failed {TRIES_MAX} times the same way, so `up --once` does not "
-            "restart it again; to go on trying for an hour, add `--timeout 1h`"
-        )
+        self._failed(why)
         sys.exit(exit_codes.NOT_CONVERGED)
 
     # -- interruptions ----------------------------------------------------------------------------

@@ -1,0 +1,62 @@
+"""Gives a plug-in the name of its table, and keeps the secrets of that table out of its errors."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.runtime.takeover import LocksRuns
+from cluster_reconciler.executors import provider
+from cluster_reconciler.executors.machines import Machines
+from cluster_reconciler.executors.provider import ListedLease, ProviderError
+from cluster_reconciler.executors.redaction.secret_references import mask
+from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts, LogicalNodeSpec
+
+_PROTOCOLS = (
+    Machines, provider.Provider, LocksRuns,
+    provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices,
+)  # fmt: skip
+
+
+class PlugInProxy:
+    """Has exactly those methods of a `Provider` or of `Machines` that the plug-in has."""
+
+    def __init__(self, inner: object, kind: str, secrets: Sequence[str]) -> None:
+        self._secrets = secrets
+        self._inner_kind = getattr(inner, "kind", kind)
+        # Real attributes: from Python 3.12 on, `isinstance` with a protocol ignores `__getattr__`.
+        for name in {name for protocol in _PROTOCOLS for name in vars(protocol)}:
+            if not name.startswith("_") and hasattr(inner, name):
+                value = getattr(inner, name)
+                setattr(self, name, partial(self._call, value) if callable(value) else value)
+        self.kind = kind
+
+    def _call(self, method: Callable[..., object], *given: object) -> object:
+        try:
+            answer = method(*(_renamed(each, self.kind, self._inner_kind) for each in given))
+        except Exception as error:
+            text = mask(str(error), self._secrets)
+            if text == str(error):
+                raise
+            if isinstance(error, ProviderError):
+                raise ProviderError(
+                    text, error.error.disposition, error.error.retry_after
+                ) from None
+            # Messages name the type, whose constructor may need other arguments.
+            raise type(type(error).__name__, (Exception,), {})(text) from None
+        return _renamed(answer, self._inner_kind, self.kind)
+
+
+def _renamed(value: object, old: str, new: str) -> object:
+    """The value with another name of its provider.  Wrong values stay, for the checks that follow."""
+    if old == new:
+        return value
+    if isinstance(value, list | tuple):
+        return [_renamed(each, old, new) for each in value]
+    if isinstance(value, LeaseCreated | ListedLease):
+        return replace(value, lease=_renamed(value.lease, old, new))
+    if isinstance(value, LeaseFacts):
+        value = replace(value, destroy_handle=_renamed(value.destroy_handle, old, new))
+    if isinstance(value, LeaseFacts | DestroyHandle | LogicalNodeSpec) and value.provider == old:
+        return replace(value, provider=new)
+    return value
