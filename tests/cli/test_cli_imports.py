@@ -44,6 +44,30 @@ sys.exit(code or " ".join(name for name in {LATE!r} if name in sys.modules))
     assert done.stderr.split() == expected
 
 
+@pytest.mark.parametrize("words", [["up", "--once", "local.toml"], ["validate", "far.toml"]])
+def test_only_up_with_other_machines_imports_their_providers(tmp_path, monkeypatch, words):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    local = '[groups.w]\ncommand = "echo up; exec sleep 60"\nready.output = "up"\n'
+    (tmp_path / "local.toml").write_text(local)
+    far = '[providers]\nssh.hosts = ["a.invalid"]\ndocker.image = "a"'
+    (tmp_path / "far.toml").write_text(local + far)
+    program = f"""
+import sys
+from cluster_reconciler.actors.cli.main import main
+assert main({words!r}) == 0
+print(*sys.modules)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=tmp_path, capture_output=True, text=True, check=True, timeout=60,
+    )  # fmt: skip
+    modules = {name.rpartition(".providers.")[2] for name in done.stdout.splitlines()[-1].split()}
+    heavy = (
+        {"asyncssh", "remote", "docker"} if "up" in words else {"asyncssh", "asyncio", "docker.api"}
+    )
+    assert modules & heavy == set()
+
+
 @pytest.mark.parametrize("folder", ["actors", "executors", "executors/providers/process"])
 def test_a_lazy_package_gives_every_name_that_it_promises_from_where_the_type_checker_sees_it(
     folder, repository

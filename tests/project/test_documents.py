@@ -15,6 +15,7 @@ import pytest
 
 from cluster_reconciler import actors
 from cluster_reconciler.actors.cli import exit_codes, signals
+from cluster_reconciler.actors.cli.files import kinds
 from cluster_reconciler.actors.cli.files.keys import ShapeFile
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import format_duration
@@ -168,6 +169,11 @@ def test_every_key_of_a_shape_file_is_explained():
     text = read("docs/shape-file.md")
     keys = keys_of(msgspec.inspect.type_info(ShapeFile))
     assert len(keys) > 40
+    keys.remove("arguments")  # It stands for the keys of a plug-in.
+    for kind in "ssh", "docker":
+        if f"docs/{kind}.md" in PAGES:
+            assert {*kinds.KEYS[kind]} - {*NAME.findall(read(f"docs/{kind}.md"))} == set()
+        keys -= {*kinds.KEYS[kind]} - {*kinds.KEYS["process"], *kinds.MACHINE_KEYS}
     assert keys - {*re.findall(r"[`[.]([a-z_]+)", text)} == set()
 
     told = dict(re.findall(r"^\| `(\w+)` \| `([^`]+)` \|", text, re.MULTILINE))

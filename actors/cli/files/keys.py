@@ -166,7 +166,7 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
 
 _ONLY_IN_READY = {*messages.ReadyCheck.__struct_fields__} - {"command"}
 
-_NAMED = {Group: "group_id"}
+_NAMED: dict[type, str] = {Group: "group_id"}
 """A key that is the name of its table if it is not given."""
 
 HOME = re.compile(r"^(?:~|\$HOME|\$\{HOME\})(?:/|$)")

@@ -83,21 +83,21 @@ def _judge_value(document: Document, place: Path, value: Any) -> None:  # noqa: 
     elif key == "ssh_config" and (os.path.isdir(value) or not os.path.exists(value)):
         document.fault(place, "a file that exists", quoted(value))
     elif key in kinds.KEYS["docker"] and key != "lost_after":
-        from cluster_reconciler.executors.providers.docker.settings import expected
+        _judge_docker_value(document, place, value)
 
-        is_list = isinstance(value, tuple)
-        inside: dict[str, Path] = {}
-        for path, text in (
-            _entries(document, place, value) if is_list else [(place, as_text(value))]
-        ):
-            full = full_mount(document.file, text) if key == "mounts" else text
-            if wanted := expected(key, full):
-                hint = 'a path beside this file begins with "./"' if key == "mounts" else None
-                document.fault(path, wanted, quoted(text), hint=hint)
-            elif (
-                key == "mounts" and inside.setdefault(full.split(":")[1].rstrip("/"), path) != path
-            ):
-                document.fault(path, "one mount for each path inside", quoted(text))
+
+def _judge_docker_value(document: Document, place: Path, value: Any) -> None:  # noqa: ANN401
+    from cluster_reconciler.executors.providers.docker.settings import expected
+
+    key, is_list = str(place[-1]), isinstance(value, tuple)
+    inside: dict[str, Path] = {}
+    for path, text in _entries(document, place, value) if is_list else [(place, as_text(value))]:
+        full = full_mount(document.file, text) if key == "mounts" else text
+        if wanted := expected(key, full):
+            hint = 'a path beside this file begins with "./"' if key == "mounts" else None
+            document.fault(path, wanted, quoted(text), hint=hint)
+        elif key == "mounts" and inside.setdefault(full.split(":")[1].rstrip("/"), path) != path:
+            document.fault(path, "one mount for each path inside", quoted(text))
 
 
 def _entries(document: Document, place: Path, texts: tuple[str, ...]) -> Iterator[tuple[Path, str]]:

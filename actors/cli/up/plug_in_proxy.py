@@ -48,7 +48,7 @@ class PlugInProxy:
 
 
 def _renamed(value: object, old: str, new: str) -> object:
-    """The value with another name of its provider.  Wrong values stay, for the checks that follow."""
+    """The value with another name of its provider.  Wrong values stay, for later checks."""
     if old == new:
         return value
     if isinstance(value, list | tuple):
