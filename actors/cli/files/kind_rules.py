@@ -82,6 +82,11 @@ def _judge_value(document: Document, place: Path, value: Any) -> None:  # noqa: 
         document.fault(place, "a folder that exists", quoted(value), hint=hint)
     elif key == "ssh_config" and (os.path.isdir(value) or not os.path.exists(value)):
         document.fault(place, "a file that exists", quoted(value))
+    elif key == "address":
+        from cluster_reconciler.messages.addresses import is_host
+
+        if not is_host(value):
+            document.fault(place, "a host name or an IP address without a port", quoted(value))
     elif key in kinds.KEYS["docker"] and key != "lost_after":
         _judge_docker_value(document, place, value)
 

@@ -1,6 +1,6 @@
 """Gives a plug-in the name of its table, and keeps the secrets of that table out of its errors."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -34,6 +34,8 @@ class PlugInProxy:
     def _call(self, method: Callable[..., object], *given: object) -> object:
         try:
             answer = method(*(_renamed(each, self.kind, self._inner_kind) for each in given))
+            if isinstance(answer, Generator):  # It raises only when it is read.
+                answer = [*answer]
         except Exception as error:
             text = mask(str(error), self._secrets)
             if text == str(error):

@@ -38,7 +38,8 @@ def plug_in(name: str, entry: kinds.ProviderEntry, loaded: LoadedShape) -> Provi
         is_provider = any(hasattr(made, method) for method in ("create_lease", "list_leases"))
         protocol: type = Provider if is_provider else Machines
         lacking = _lacking(made, protocol)
-        proxy = PlugInProxy(made, name, secrets)
+        # Messages about a wrong answer name the class.
+        proxy = type(type(made).__name__, (PlugInProxy,), {})(made, name, secrets)
     if lacking:
         needs = f"a {protocol.__name__} needs {', '.join(_members(protocol))}"
         raise ProviderError(f"{kind} has no {', '.join(lacking)}; {needs}")

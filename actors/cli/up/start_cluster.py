@@ -69,7 +69,6 @@ def _process_provider(name: str, given: ProviderEntry, run_name: str) -> Process
         # Two providers in one directory would both manage all machines in it.
         folder = default_state_dir() / "providers" / name
     containment = Containment(given.containment) if given.containment else None
-    address = given.address or "127.0.0.1"
     return ProcessProvider(
-        folder, kind=name, containment=containment, run_name=run_name, address=address
+        folder, kind=name, containment=containment, run_name=run_name, address=given.address
     )
