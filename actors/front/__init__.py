@@ -22,9 +22,9 @@ __all__ = [
     "DriverDied",
     "EventKind",
     "LeftLease",
-    "MachinesProvider",
     "Machine",
     "Machines",
+    "MachinesProvider",
     "NodeStatus",
     "NotConverged",
     "ProcessProvider",
@@ -37,8 +37,8 @@ __all__ = [
     "RunLocked",
     "RunNodeGroupSpec",
     "ShapeRefused",
-    "SshProvider",
     "SshAddress",
+    "SshProvider",
     "StartFailed",
 ]
 

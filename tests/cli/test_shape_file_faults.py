@@ -57,7 +57,7 @@ IN_TOML = {
         "8:1: limits.cloud.in_flight: expected an integer from 1 to 1000000, found 0",
         '11:13: providers.process.state_dir: expected a state_dir of its own, found "/./x", as on line 10'),
     "provider_without_a_kind": (f"{TOML}[providers.big]\n",
-        '7:1: providers.big.kind: expected a known provider (docker, process, ssh), found "big"; a kind of your own is written "module:Class"'),
+        '7:1: providers.big.kind: expected a known provider (docker, process, ssh), found "big"; this table has no kind; add one, such as kind = "ssh"'),
     "token_that_is_not_quoted_back": (
         f'{TOML}[groups.swarm_join]\njoin_token_ref = "ghp_0123456789abcdef"\n',
         f"8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that names none"),

@@ -38,7 +38,7 @@ def test_a_changed_default_replaces_nodes_and_needs_no_new_start():
 
 def test_a_default_that_moves_to_the_group_changes_nothing():
     without_table = read('[groups.w]\nprovider = "docker"\nimage = "a"\ngpus = "1"')
-    plan = plan_report(docker('image = "a"\ngpus = 1'), without_table)
+    plan = plan_report(docker('image = "a"\ngpus = 1.0'), without_table)
     assert plan.valid and not plan.changed
 
 

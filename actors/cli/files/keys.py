@@ -334,8 +334,8 @@ def _plain(kind: type, value: Any, key: str) -> Any:  # noqa: ANN401
         if key in TIMES and (allowed := expected_time(key, duration)):
             raise ValueError(allowed)
         return duration
-    if key == "gpus" and type(value) is int:
-        return described(value)
+    if key == "gpus" and type(value) in {int, float}:
+        return described(value).removesuffix(".0")
     accepted, expected = _KINDS.get(kind, ({dict}, "a table"))
     least, greatest = BOUNDS.get(key, (0, 2**63 - 1))  # For all wire formats.
     if kind in {int, float}:

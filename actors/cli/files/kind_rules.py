@@ -66,6 +66,8 @@ def _judge_known(document: Document, checked: Checked) -> None:
         known = offered if is_kind else {*offered, *file.providers}
         wanted, near = f"a known provider ({', '.join(sorted(known))})", nearest(name, known)
         hint = _OWN_KIND if is_kind and not near else None
+        if hint and path not in document.places:
+            hint = 'this table has no kind; add one, such as kind = "ssh"'
         if ":" in name and not is_kind:
             hint = "write it as the kind of a table [providers.NAME], and NAME here"
         than = [] if is_kind else ["providers"]
