@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from cluster_reconciler.actors.cli.faults import Path, nearest, quoted
+from cluster_reconciler.actors.cli.faults import Path, format_path, nearest, quoted
 from cluster_reconciler.actors.cli.files import kinds
 from cluster_reconciler.actors.cli.files.document import Document
 from cluster_reconciler.actors.cli.files.keys import Checked, Group, full_path
@@ -154,13 +154,21 @@ def _judge_unread(document: Document, path: Path, group: Group, kind: str) -> No
         document.caution((*path, *place), text)
 
 
+def _was_tried(document: Document, key: str, *tables: Path) -> bool:
+    """Whether one of the tables has this key with a fault, or misspelt."""
+    inside = tuple(f"{format_path(table)}." for table in tables)
+    faults = (each for each in document.faults if each.path.startswith(inside))
+    return any(each.nearest == key or each.path.endswith(f".{key}") for each in faults)
+
+
 def _judge_hosts(document: Document, place: Path, entry: ProviderEntry, groups: Groups) -> None:
     from cluster_reconciler.executors.providers.remote.host_names import parse_host
 
     if not entry.hosts:
         table = place[1] if place[0] == "providers" else "ssh"
         hint = f'write hosts = ["gpu1", "me@10.0.0.7:2222"] below [providers.{table}]'
-        document.fault(place, "at least one host", "none", than=["hosts", "host"], hint=hint)
+        if not _was_tried(document, "hosts", place):
+            document.fault(place, "at least one host", "none", hint=hint)
         return
     first: dict[object, Path] = {}
     for path, text in _entries(document, (*place, "hosts"), entry.hosts):
@@ -184,9 +192,10 @@ def _judge_containers(
     from cluster_reconciler.executors.providers.docker.settings import expected, port
 
     for path, group in groups.items():
-        if not (group.image or group.shape.image or entry.image):
+        has_image = group.image or group.shape.image or entry.image
+        if not (has_image or _was_tried(document, "image", path, place)):
             hint = 'write one here or in its provider, such as image = "python:3.12"'
-            document.fault(path, "an image", "none", than=["image"], hint=hint)
+            document.fault(path, "an image", "none", hint=hint)
     nodes = sum(group.count for group in groups.values())
     for number, text in enumerate(entry.ports or ()):
         if nodes > 1 and not expected("ports", text) and (outer := int(port(text)[1] or 0)):
