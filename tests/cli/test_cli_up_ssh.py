@@ -1,0 +1,35 @@
+"""The keys of an ssh provider reach a host with a real sshd."""
+
+from tests.cli.process_kit import up
+from tests.ssh.hosts import Lab
+
+__all__ = ["up"]
+
+FILE = """
+[providers.lab]
+kind = "ssh"
+hosts = ["h0"]
+slots = 2
+copy = "./app"
+ssh_config = "lab/config"
+state_dir = "~/nodes"
+lost_after = "1m"
+
+[groups.w]
+count = 2
+provider = "lab"
+command = "cat word && pwd && exec sleep 600"
+ready.output = "/lab/h0/nodes/"
+"""
+
+
+def test_nodes_run_in_a_copy_of_the_folder_below_the_home_of_the_host(up, tmp_path):
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/word").write_text("copied\n")
+    (tmp_path / "cluster.toml").write_text(FILE)
+    with Lab(tmp_path / "lab") as lab:
+        host = lab.host()
+        done = up("--once", "--logs", "--timeout", "40s", HOME=str(tmp_path), SSH_AUTH_SOCK="")
+        assert done.wait() == 0, done.errors
+        assert done.errors.count("| copied") == 2
+        assert host.processes("sleep") == []
