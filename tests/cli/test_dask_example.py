@@ -1,6 +1,7 @@
 """`examples/dask.toml` with the real Dask."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -11,6 +12,7 @@ import psutil
 import pytest
 
 from tests.cli.process_kit import until, up
+from tests.ssh.hosts import Lab
 
 __all__ = ["up"]
 
@@ -63,3 +65,22 @@ def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up)
     assert {host for host, _ in listening} == {"127.0.0.1"}
     assert_a_job_survives(running, f"127.0.0.1:{port}", tmp_path)
     running.await_nothing_left()
+
+
+def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
+    with Lab(tmp_path / "lab") as lab:
+        # Given hosts with addresses of their own, and the example without its # signs
+        hosts = [lab.isolated_host() for _ in range(3)]
+        text = re.sub(r"(?m)^# (?=\[providers|kind =|hosts =|provider =)", "", example)
+        ours = f'hosts = {[host.name for host in hosts]}\nssh_config = "{lab.config}"'
+        text = re.sub(r"(?m)^hosts = .*", ours, text)
+        text = text.replace("exec dask", f"TMPDIR={tmp_path} exec {sys.executable} -m dask")
+        (tmp_path / "dask.toml").write_text(text)
+
+        running = up("dask.toml", "--logs")
+        running.wait_for("3 nodes are running", "Scheduler at:")
+
+        scheduler = re.search(r"Scheduler at: +tcp://(\S+)", running.out + running.errors)[1]
+        assert scheduler in {f"{host.address}:{port}" for host in hosts}
+        assert_a_job_survives(running, scheduler, tmp_path)
+        assert not any(host.places() for host in hosts)

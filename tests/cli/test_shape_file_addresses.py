@@ -3,7 +3,10 @@
 import pytest
 
 from cluster_reconciler.actors.cli.plan.command import node_lines, plan_report
+from tests.cli.process_kit import up
 from tests.cli.shape_file_kit import read, told
+
+__all__ = ["up"]
 
 FILE = """\
 [groups.scheduler]
@@ -71,3 +74,17 @@ def test_a_plan_says_which_kept_nodes_may_be_restarted():
         "= c-0: kept",
         "    restarted if worker-1 gets another address",
     ]
+
+
+def test_nodes_elsewhere_need_the_address_of_this_machine():
+    text = FILE + 'provider = "lab"\n[providers.lab]\nkind = "ssh"\nhosts = ["a", "b"]\n'
+    [warning] = warned(text)
+    assert 'set address = "HOST" in [providers.process]' in warning
+    assert warned(text + '[providers.process]\naddress = "here.test"\n') == []
+
+
+def test_real_nodes_get_the_address_of_their_provider(tmp_path, up):
+    command = '"echo $TOKEN_SERVER and $CLUSTER_RECONCILER_ADDRESS.; exec sleep 600"'
+    text = FILE.replace('"serve"', command).replace('"work"', command)
+    (tmp_path / "f.toml").write_text(text + '[providers.process]\naddress = "here.test"\n')
+    up("f.toml", "--logs").wait_for("here.test and here.test.")
