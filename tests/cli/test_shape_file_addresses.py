@@ -67,12 +67,12 @@ def test_a_plan_has_the_order_of_the_start():
 
 def test_a_plan_says_which_kept_nodes_may_be_restarted():
     old = FILE + '[groups.c]\ncount = 1\ncommand = "ask"\nenv.W = "address:worker-1"\n'
-    assert "restarted" not in str([*node_lines(plan_report(read(old), read(old)))])
+    assert "restarts" not in str([*node_lines(plan_report(read(old), read(old)))])
     assert [*node_lines(plan_report(read(old), read(old.replace("serve", "serve 2"))))][2:] == [
         "= worker-0..worker-1: kept",
-        "    restarted if scheduler-0 gets another address",
+        "    group worker restarts if scheduler-0 gets another address",
         "= c-0: kept",
-        "    restarted if worker-1 gets another address",
+        "    group c restarts if worker-1 gets another address",
     ]
 
 

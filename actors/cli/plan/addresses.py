@@ -48,7 +48,8 @@ def address_lines(group: GroupPlan, fate: NodeChange) -> Iterator[str]:
         yield printable(f"    started after {', '.join(group.waits_for)}")
     if fate == "kept" and group.may_restart_with:
         names = " or ".join(group.may_restart_with)
-        yield printable(f"    restarted if {names} gets another address")
+        # With the group, because `up --watch` leaves out the line of kept nodes above it.
+        yield printable(f"    group {group.group_id} restarts if {names} gets another address")
 
 
 _NEW = ("added", "replaced")
