@@ -1,5 +1,6 @@
-"""An engine of our own for each module, and providers that use it."""
+"""An engine for each module, and providers that use it.  TEST_ENGINE=podman tests with Podman."""
 
+import os
 from contextlib import ExitStack, closing
 
 import pytest
@@ -22,7 +23,7 @@ def no_settings_of_the_user(monkeypatch, tmp_path):
 @pytest.fixture(scope="module")
 def running_engine():
     """Not for the session: tests elsewhere count the children of this process."""
-    with own_engine() as engine:
+    with own_engine(os.environ.get("TEST_ENGINE", "dockerd")) as engine:
         yield engine
 
 

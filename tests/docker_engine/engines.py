@@ -58,8 +58,8 @@ def children(pid):
 
 
 @cache
-def root_files(shell="busybox"):
-    """A tar of busybox, with this program of the machine as /bin/sh."""
+def root_files(shell="busybox", note=""):
+    """A tar of busybox, with this program of the machine as /bin/sh.  `note` changes its digest."""
     busybox, data = shutil.which("busybox"), io.BytesIO()
     programs = {"bin/busybox": busybox, "bin/sh": shutil.which(shell)}
     needed = subprocess.run(
@@ -69,7 +69,7 @@ def root_files(shell="busybox"):
     names = set(subprocess.check_output([busybox, "--list"], text=True).split()) - {"busybox", "sh"}
     with tarfile.open(fileobj=data, mode="w", dereference=True) as tar:
         folder = tarfile.TarInfo("bin")
-        folder.type, folder.mode = tarfile.DIRTYPE, 0o755
+        folder.type, folder.mode, folder.uname = tarfile.DIRTYPE, 0o755, note
         tar.addfile(folder)
         for name, path in programs.items():
             tar.add(path, name)

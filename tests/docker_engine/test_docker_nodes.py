@@ -98,7 +98,7 @@ def test_a_failure_says_why_and_the_container_is_listed_as_dead(make, command, m
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [
-        ({"mounts": ["/no/such/folder:/a"]}, "change mounts"),
+        ({"mounts": ["/proc/missing:/a"]}, "/proc/missing"),
         ({"network": "missing"}, "docker network ls"),
         ({"gpus": "device=99"}, "the container cannot start"),
         ({"image": ""}, "set image"),

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker import scripts, settings
-from cluster_reconciler.executors.providers.docker.engine import Json
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json
 from cluster_reconciler.executors.providers.node_spec import join_after_of
 from cluster_reconciler.messages import LogicalNodeSpec
 
@@ -19,6 +19,7 @@ NOT_STARTED = frozenset({"created", "configured", "initialized"})
 _ADVICE = {
     "/bin/sh": "use an image that has /bin/sh",
     "device driver": "install the NVIDIA Container Toolkit on the engine's machine, or remove gpus",
+    "nvidia.com/gpu": "Podman needs a CDI file for GPUs; make it with nvidia-ctk, or remove gpus",
     "source path does not exist": "make it on the engine's machine, or change mounts",
     "already allocated": "only one node can have a port of the host; change ports",
     "already in use": "only one program can have a port of the host; change ports",
@@ -94,6 +95,17 @@ def _resources(values: Mapping[str, str]) -> Json:
         key = "Count" if isinstance(gpus, int) else "DeviceIDs"
         found["DeviceRequests"] = [{key: gpus, "Capabilities": [["gpu"]]}]
     return found
+
+
+def for_engine(request: Json, engine: Engine) -> Json:
+    """Podman ignores Docker's request for GPUs without a word.  It takes them as devices."""
+    config = dict(request["HostConfig"])
+    gpus = config.pop("DeviceRequests", None)
+    if not gpus or "Podman" not in str(engine.call("GET /version").get("Components")):
+        return request
+    names = gpus[0].get("DeviceIDs") or range(gpus[0]["Count"]) or ["all"]
+    config["Devices"] = [{"PathOnHost": f"nvidia.com/gpu={name}"} for name in names]
+    return request | {"HostConfig": config}
 
 
 def why_refused(said: str) -> str:

@@ -101,6 +101,8 @@ class Output:
             request, seconds = self._request(follow=follow), None if follow else ANSWER_S
             with send(connection, request, None, seconds) as response:
                 frames, known = Frames(), dict(self._read_to)
+                if self._skips:  # The frames that were counted are not sent again.
+                    known = {stream: (stamp, 0) for stream, (stamp, _) in known.items()}
                 self._skips, self._shown = False, 0
                 while data := response.read1(READ_BYTES):
                     for number, frame in frames.feed(data):

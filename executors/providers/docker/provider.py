@@ -170,7 +170,10 @@ class DockerProvider:
 
     def _make(self, identity: AttemptIdentity, request: Json) -> None:
         try:
-            name = self._ownership.name(identity)
+            name, request = (
+                self._ownership.name(identity),
+                containers.for_engine(request, self._engine),
+            )
             self._engine.call(f"POST /containers/create?name={name}", request)
         except Refused as refused:
             # The name may be taken by an earlier request of ours, which may still be at work.

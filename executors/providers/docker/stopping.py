@@ -1,11 +1,12 @@
 """Ends containers: TERM, the stop time, then KILL."""
 
+from contextlib import suppress
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.containers import runs
-from cluster_reconciler.executors.providers.docker.engine import Engine, Json
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused
 from cluster_reconciler.messages import DEFAULT_STOP_TIME
 
 LEAST_S = 1.5
@@ -30,7 +31,8 @@ class Stops:
         """Returns when no process is left.  Raises ProviderError."""
         container, began, name = found["Id"], monotonic(), "TERM"
         if found["State"].get("Paused"):
-            self._engine.call(f"POST /containers/{container}/unpause")
+            with suppress(Refused):  # An earlier TERM may have done it.
+                self._engine.call(f"POST /containers/{container}/unpause")
         # TERM is repeated, because a first process that has only just started ignores it.  The
         # node's processes get it once.
         while True:

@@ -1,0 +1,174 @@
+"""Slow pulls, broken connections, and a reconciler that ends."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
+from cluster_reconciler.executors.providers.docker import pull
+from tests.docker_engine.docker_kit import IDLE, Node, seconds, shape
+from tests.docker_engine.engines import IMAGE, own_engine, until
+from tests.docker_engine.servers import Registry, Relay, own_sshd, serving
+
+COUNT = "n=0; while :; do echo $((n += 1)); sleep 0.05; done"
+
+
+@pytest.fixture
+def registry(tmp_path):
+    with serving(Registry()) as registry:
+        logins = {registry.host: {"username": "me", "auth": "bWU6d29yZA=="}}
+        (tmp_path / "config.json").write_text(json.dumps({"auths": logins}))
+        yield registry
+
+
+@pytest.fixture
+def relay(engine):
+    with serving(Relay(engine)) as relay:
+        yield relay
+
+
+def test_nodes_share_one_pull_that_no_call_waits_for(make, registry, told, monkeypatch):
+    monkeypatch.setattr(pull, "TELL_EVERY_S", 0)
+    provider = make(image=registry.image)
+    one, other = Node(provider), Node(provider, attempt=2)
+    until(lambda: one.endpoint() or " MB" in told.waiting[one.identity].what)
+    assert (one.endpoint(), len(provider.list_leases(1))) == (None, 2)
+
+    registry.go.set()
+
+    one.start().ready()
+    assert other.endpoint() and not any(told.waiting.values())
+    assert told.lines.count(f"pulling {registry.image}") == 1
+    assert " MB" in told.lines[-2] and told.lines[-1].startswith("pulled ")
+
+
+def test_a_drain_does_not_wait_for_a_pull(make, registry):
+    provider = make(image=registry.image)
+    with Cluster.start(shape(), providers=[provider]) as cluster:
+        until(lambda: provider.list_leases(1))
+
+        cluster.drain(30)
+
+        assert provider.list_leases(1) == []
+
+
+@pytest.mark.proof
+def test_a_pull_may_take_longer_than_every_timeout(make, registry):
+    provider = make(image=registry.image)
+    retry = RetryPolicy(operation_timeout=seconds(2), endpoint_timeout=seconds(4))
+    with Cluster.start(shape(), providers=[provider], retry=retry) as cluster:
+        until(lambda: any(one.identity.attempt > 1 for one in provider.list_leases(1)))
+
+        registry.go.set()
+
+        assert cluster.wait_converged(60).counts.ready == 1
+
+
+def test_a_pull_without_a_login_says_what_to_do(make, registry, tmp_path):
+    (tmp_path / "config.json").write_text("{}")
+
+    with pytest.raises(ProviderError, match=r"/app cannot be pulled: .*`docker login`"):
+        Node(make(image=registry.image)).start()
+
+
+@pytest.mark.parametrize("state", ["cut", pytest.param("silent", marks=pytest.mark.proof)])
+def test_a_node_outlasts_a_break_and_no_line_is_lost(relay, make, told, state):
+    ready = ReadyCheck(command="true", every=seconds(0.1), failures=1)
+    node = Node(make(host=relay.host), COUNT, ready=ready).start().ready().prints("2")
+
+    relay.state = state
+    assert until(lambda: told.waiting[node.identity]).unreachable
+    assert "does not answer" in until(lambda: told.warnings.get("engine of docker"))
+    relay.state, count = "open", len(node.lines) + 5
+
+    until(lambda: not told.waiting[node.identity] and not any(told.warnings.values()))
+    lines = node.prints(str(count)).lines.copy()
+    assert lines == [str(n + 1) for n in range(len(lines))]
+    assert node.reasons == []
+
+
+def test_a_container_that_hears_nobody_stops_and_says_so_later(relay, make, engine):
+    Node(make(unattended=600)).start().ready().provider.close()
+    node = Node(make(host=relay.host, lost_after=1)).start().ready()
+
+    relay.state = "cut"
+    until(lambda: not engine.containers(ended=False))
+    assert node.reasons == []
+    relay.state = "open"
+
+    assert "raise lost_after" in node.reason()
+
+
+@pytest.mark.proof
+def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine):
+    provider = make(lost_after=3)
+    paused, other = (Node(provider, attempt=n).start().ready() for n in (1, 2))
+
+    engine.api.pause(paused.name)
+
+    assert "it is paused" in paused.reason()
+    paused.destroy()
+    assert (other.reasons, len(engine.containers(ended=False))) == ([], 1)
+
+
+def test_a_new_provider_attaches_and_its_close_ends_the_node(make, engine, tmp_path):
+    command, ready = f"echo >>/t/starts; echo up; seq 200; {IDLE}", ReadyCheck(output="up")
+    first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
+    Node(first, command, ready=ready).start().ready()
+    first.close()
+
+    Node(make(), command, ready=ready).start().ready().prints("200").provider.close()
+
+    until(lambda: not engine.containers(ended=False))
+    assert (tmp_path / "starts").read_text() == "\n"
+
+
+def test_containers_end_with_a_killed_reconciler(engine, repository):
+    program = (
+        "import os; from cluster_reconciler import DockerProvider\n"
+        "from tests.docker_engine.docker_kit import Node\n"
+        f"Node(DockerProvider(host={engine.host!r}, image={IMAGE!r}, lost_after=600)).start().ready()\n"
+        "os.kill(os.getpid(), 9)"
+    )
+
+    assert (
+        subprocess.run([sys.executable, "-c", program], cwd=repository, check=False).returncode
+        == -9
+    )
+
+    until(lambda: [one["State"] for one in engine.containers()] == ["exited"])
+
+
+def test_an_engine_is_reached_by_ssh_if_its_key_is_known(make, engine, tmp_path, monkeypatch):
+    with own_sshd(tmp_path):
+        monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+        host = f"ssh://box{engine.socket}"
+        node = Node(make(host=host), COUNT).start().ready().prints("1")
+        assert node.endpoint().host == "127.0.0.1"
+        node.destroy()
+
+        (tmp_path / "known").unlink()
+
+        with pytest.raises(ProviderError, match="Host key verification failed; check that `ssh"):
+            make(host=host).list_leases(1)
+
+
+def test_a_node_reaches_another_at_its_endpoint():
+    with own_engine(own_network=True) as engine:
+        engine.api.create_network("ours")
+        with closing(
+            DockerProvider(host=engine.host, image=IMAGE, network="ours", ports=["80"])
+        ) as provider:
+            server = Node(provider, "httpd -f", ready=ReadyCheck(port=80))
+            host = server.endpoint().host
+            server.start().ready()
+
+            Node(
+                provider, f"echo GET / | nc {host} 80 >/dev/null && echo reached; {IDLE}", attempt=2
+            ).start().prints("reached")
+
+            assert engine.api.port(server.name, 80)
