@@ -111,7 +111,7 @@ class OwnEngine:
         self.api.close()
 
 
-def _command(program, folder):
+def _command(program, folder, own_network):
     if program == "podman":
         return (
             f"podman --root {folder}/data --runroot {folder}/run --tmpdir {folder}/tmp "
@@ -120,7 +120,7 @@ def _command(program, folder):
         ).split()
     return (
         f"dockerd -H unix://{folder}/sock --data-root {folder}/data --exec-root {folder}/run "
-        f"--pidfile {folder}/pid --bridge=none --iptables=false --ip-forward=false "
+        f"--pidfile {folder}/pid {'' if own_network else '--bridge=none'} --iptables=false --ip-forward=false "
         f"--storage-driver vfs --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent /{folder.name}"
     ).split()
 
@@ -128,7 +128,7 @@ def _command(program, folder):
 @contextmanager
 def own_engine(program="dockerd", *, own_network=False):
     """Containers need `network="host"` to reach anything.  With `own_network` the engine sees no
-    network of this machine, and may make bridges."""
+    network of this machine, and has its default bridge."""
     need(program, "busybox", "unshare")
     unshare = ["unshare", "--pid", "--mount-proc", "--kill-child", *["--net"] * own_network]
     # In /tmp, because the path of a socket must be short.
@@ -141,9 +141,16 @@ def own_engine(program="dockerd", *, own_network=False):
         (folder / "conf").write_text(
             '[containers]\ndefault_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]\n'
         )
+        (folder / "registries").write_text(
+            '[[registry]]\nlocation = "127.0.0.1"\ninsecure = true\n'
+        )
+        files = {
+            "CONTAINERS_CONF": f"{name}/conf",
+            "CONTAINERS_REGISTRIES_CONF": f"{name}/registries",
+        }
         process = subprocess.Popen(
-            [*unshare, "sh", "-ec", _APART, "sh", *_command(program, folder)],
-            env={"PATH": os.environ["PATH"], "HOME": name, "CONTAINERS_CONF": f"{name}/conf"},
+            [*unshare, "sh", "-ec", _APART, "sh", *_command(program, folder, own_network)],
+            env={"PATH": os.environ["PATH"], "HOME": name, **files},
             cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
         )  # fmt: skip
         try:

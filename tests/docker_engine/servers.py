@@ -114,10 +114,11 @@ class _Answer(BaseHTTPRequestHandler):
 
     def do_GET(self):
         data = self.do_HEAD()
-        self.wfile.write(data[: len(data) // 2])
-        if data is self.server.layer:
-            self.server.go.wait()
-        self.wfile.write(data[len(data) // 2 :])
+        sent = self.wfile.write(data[: len(data) // 2])
+        # Engines tell of progress only when bytes arrive.
+        while data is self.server.layer and not self.server.go.wait(0.05):
+            sent += self.wfile.write(data[sent : sent + 1])
+        self.wfile.write(data[sent:])
 
 
 @contextmanager

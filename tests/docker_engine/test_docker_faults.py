@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from contextlib import closing
@@ -11,7 +12,7 @@ import pytest
 from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
 from cluster_reconciler.executors.providers.docker import pull
 from tests.docker_engine.docker_kit import IDLE, Node, seconds, shape
-from tests.docker_engine.engines import IMAGE, own_engine, until
+from tests.docker_engine.engines import IMAGE, own_engine, root_files, until
 from tests.docker_engine.servers import Registry, Relay, own_sshd, serving
 
 COUNT = "n=0; while :; do echo $((n += 1)); sleep 0.05; done"
@@ -172,3 +173,19 @@ def test_a_node_reaches_another_at_its_endpoint():
             ).start().prints("reached")
 
             assert engine.api.port(server.name, 80)
+
+
+def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):
+    log, command = tmp_path / "log", ["up", "examples/docker.toml", "--logs"]
+    with own_engine(own_network=True) as engine, log.open("w") as out:
+        engine.add_image("busybox:1.37", root_files())
+        monkeypatch.setenv("DOCKER_HOST", engine.host)
+        program = [sys.executable, "-m", "cluster_reconciler"]
+        with subprocess.Popen(program + command, cwd=repository, stdout=out, stderr=out) as up:
+            try:
+                until(lambda: up.poll() is not None or "converged: " in log.read_text())
+            finally:
+                up.send_signal(signal.SIGINT)
+
+        assert (up.returncode, engine.containers()) == (-signal.SIGINT, []), log.read_text()
+        assert log.read_text().count(" hello\n") >= 2
