@@ -1,3 +1,5 @@
+"""A lab of hosts, and a user whose home is empty."""
+
 from contextlib import ExitStack
 from datetime import timedelta
 

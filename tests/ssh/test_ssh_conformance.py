@@ -1,3 +1,5 @@
+"""The laws of a provider hold on a real sshd."""
+
 import pytest
 
 from cluster_reconciler import DesiredNodeShape, SshProvider
