@@ -66,6 +66,7 @@ class Agent:
     def on_begin(self, request: Message) -> Message:
         """Take the settings, and say what this machine is."""
         self._places = Places(request["state_dir"])
+        self._places.root = request["root"] or self._places.root  # It may have been renamed.
         self._reconciler.silence = request["silence"]
         self._after_hang_up = request["after_hang_up"]
         address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])
@@ -129,7 +130,9 @@ class Agent:
         def unpack() -> None:
             # Children that read the descriptor would share its position.
             file: Any = mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
-            with tarfile.open(fileobj=file, mode="r|gz") as archive:
+            with self._places.in_use(request["name"]), tarfile.open(
+                fileobj=file, mode="r|gz"
+            ) as archive:
                 # It is the user's own folder, and its links may lead anywhere.
                 archive.extraction_filter = lambda member, _path: member
                 archive.extractall(work)  # noqa: S202

@@ -4,6 +4,7 @@
     ROOT/NAME/place.json  its tags and slot
     ROOT/NAME/start.json  which start its keeper belongs to
     ROOT/NAME/held        locked by each agent that wants the place
+    ROOT/NAME/busy        locked while files are unpacked or removed
     ROOT/ended/NAME/      the logs of a node that has failed
 
 A place is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash or a
@@ -132,7 +133,9 @@ class Places:
                 os.makedirs(ended, 0o700, exist_ok=True)
                 for log in (one for one in os.listdir(folder) if one.endswith(".log")):
                     os.replace(os.path.join(folder, log), os.path.join(ended, log))
-        _remove_tree(os.path.join(folder, "work"))  # Its record goes last.
+        with suppress(FileNotFoundError), self.in_use(name):
+            _remove_tree(os.path.join(folder, "work"))  # Its record goes last.
+            os.unlink(os.path.join(folder, PLACE_FILE))
         _remove_tree(folder)
         with suppress(OSError):
             self._sweep()
@@ -148,8 +151,15 @@ class Places:
                 _remove_tree(path)
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
-        lock = _lock(os.path.join(self.root, "lock"), fcntl.LOCK_EX)
+    def in_use(self, name: str) -> Iterator[None]:
+        """Wait until nobody else works on its files.  Raises FileNotFoundError if it is gone."""
+        with self._locked(os.path.join(name, "busy")):
+            os.stat(os.path.join(self.root, name, PLACE_FILE))
+            yield
+
+    @contextmanager
+    def _locked(self, file: str = "lock") -> Iterator[None]:
+        lock = _lock(os.path.join(self.root, file), fcntl.LOCK_EX)
         try:
             yield
         finally:

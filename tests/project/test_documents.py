@@ -171,8 +171,7 @@ def test_every_key_of_a_shape_file_is_explained():
     assert len(keys) > 40
     keys.remove("arguments")  # It stands for the keys of a plug-in.
     for kind in "ssh", "docker":
-        if f"docs/{kind}.md" in PAGES:
-            assert {*kinds.KEYS[kind]} - {*NAME.findall(read(f"docs/{kind}.md"))} == set()
+        assert {*kinds.KEYS[kind]} - {*NAME.findall(read(f"docs/{kind}.md"))} == set()
         keys -= {*kinds.KEYS[kind]} - {*kinds.KEYS["process"], *kinds.MACHINE_KEYS}
     assert keys - {*re.findall(r"[`[.]([a-z_]+)", text)} == set()
 

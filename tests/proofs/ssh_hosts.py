@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from cluster_reconciler import Cluster, ReadyCheck, SshProvider
 from cluster_reconciler.executors.node.machine import stat
 from tests.process.process_kit import wait_until
+from tests.proofs.command_line import parser_of
 from tests.ssh.hosts import Lab
 from tests.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, states, workers
 
@@ -107,8 +108,11 @@ def power(lab):
 
 
 if __name__ == "__main__":
+    parser = parser_of(__doc__)
+    parser.add_argument("parts", nargs="*")
+    parts = parser.parse_args().parts
     for proof in (cost, many, partition, power):
-        if proof.__name__ in (sys.argv[1:] or [proof.__name__]):
+        if proof.__name__ in (parts or [proof.__name__]):
             with tempfile.TemporaryDirectory() as folder, Lab(folder) as made:
                 os.environ["XDG_STATE_HOME"] = folder
                 proof(made)

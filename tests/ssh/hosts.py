@@ -160,7 +160,7 @@ class Host:
 
     def hang_up(self):
         """End the present logins, as a restart of a jump host does."""
-        _kill([pid for pid in descendants(self.sshd.pid) if read(pid, "comm").startswith(b"sshd")])
+        _kill([pid for pid in descendants(self.sshd.pid) if b"@notty" in read(pid, "cmdline")])
 
     def logins(self):
         return self.log.read_text().count("Accepted publickey")

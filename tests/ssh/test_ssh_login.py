@@ -3,6 +3,7 @@
 import socket
 import subprocess
 import tempfile
+import threading
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from cluster_reconciler.executors.providers.remote import hosts, ssh
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from tests.process.process_kit import wait_until
 from tests.ssh.hosts import free_port, new_key, run
-from tests.ssh.ssh_kit import first, workers
+from tests.ssh.ssh_kit import first, restarts, workers
 
 
 def refusal(start, **settings):
@@ -50,7 +51,7 @@ def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, 
 
 
 @pytest.mark.parametrize("only", ["yes", "no"])
-def test_a_key_with_a_passphrase_comes_from_the_agent(lab, start, monkeypatch, only):
+def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch, only):
     lab.host()
     lab.configure(f"IdentitiesOnly {only}")
     with (
@@ -60,7 +61,9 @@ def test_a_key_with_a_passphrase_comes_from_the_agent(lab, start, monkeypatch, o
         try:
             wait_until(Path(short, "a").exists, "the agent listens")
             monkeypatch.setenv("SSH_AUTH_SOCK", f"{short}/a")
-            run("ssh-add", lab.key)
+            others = [Path(short, f"key{number}") for number in range(7)]
+            assert all(map(new_key, others))
+            run("ssh-add", *others, lab.key)
             run("ssh-keygen", "-p", "-a", "1", "-N", "a passphrase", "-f", lab.key)
 
             assert start(workers(1)).wait_converged(30).counts.ready == 1
@@ -68,7 +71,14 @@ def test_a_key_with_a_passphrase_comes_from_the_agent(lab, start, monkeypatch, o
             agent.terminate()
 
 
-@pytest.mark.parametrize("way", ["ProxyJump h0", "ProxyCommand ssh -F {} -W %h:%p h0"])
+@pytest.mark.parametrize(
+    "way",
+    [
+        "ProxyJump h0",
+        "ProxyJump h0\nConnectTimeout 1m # a slow line",
+        "ProxyCommand ssh -F {} -W %h:%p h0",
+    ],
+)
 def test_a_jump_host_is_used(lab, start, way):
     jump, target = lab.host(), lab.host()
     lab.configure(way.format(lab.config))
@@ -88,6 +98,14 @@ def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
     assert "h0: host key: its key SHA256:" in said and "h1: host key: jump host h0: its" in said
     assert f"not in known_hosts; run `ssh -F {lab.config} h0 true`" in said
     assert jump.logins() == 0
+
+
+@pytest.mark.parametrize("file", ["none", "/dev/null"])
+def test_settings_that_keep_no_keys_do_not_turn_the_check_off(lab, start, file):
+    lab.host()
+    lab.config.write_text(f"UserKnownHostsFile {file}\n{lab.config.read_text()}")
+
+    assert "remove UserKnownHostsFile" in refusal(start)
 
 
 def test_a_changed_key_is_refused(lab, start, tmp_path):
@@ -140,3 +158,24 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
                 cluster, EventKind.WARNING, silent
             )
             assert first(cluster, EventKind.WARNING, "h0").startswith("h0: login: no ")
+
+    wait_until(lambda: not any("links" in one.name for one in threading.enumerate()), "threads end")
+
+
+def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatch, impatient):
+    host, tries, real = lab.host(), [], socket.getaddrinfo
+    lab.config.write_text(f"HostName localhost\nAddressFamily inet\n{lab.config.read_text()}")
+    cluster = start(workers(1))
+    cluster.wait_converged(30)
+
+    def unknown_at_first(*given, **named):
+        tries.append(given)
+        if len(tries) < 20:
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+        return real(*given, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown_at_first)
+    host.hang_up()
+
+    assert first(cluster, EventKind.PROGRESS) == "h0 answers again"
+    assert (len(tries) >= 20, len(host.processes("sleep")), restarts(cluster)) == (True, 1, 0)

@@ -4,11 +4,13 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from cluster_reconciler import EventKind, ReadyCheck, SshProvider
+from cluster_reconciler.executors.node.places import Places
 from tests.process.process_kit import SLEEP, STUBBORN, wait_until
 from tests.ssh.ssh_kit import (
     assert_clean,
@@ -94,12 +96,12 @@ def test_a_stop_gives_time_to_save_and_ends_daemons(lab, start):
     assert_clean([host])
 
 
-def test_two_reconcilers_never_take_the_same_place(lab, start, tmp_path, monkeypatch):
+def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeypatch):
     host = lab.host()
     ours = start(workers(3), slots=4)
+    ours.wait_converged(30)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another"))
     theirs = start(workers(3), slots=4)
-    ours.wait_converged(30)
 
     assert "all places are taken on h0" in first(theirs, EventKind.RETRY)
     await_commands([host], [4])
@@ -108,6 +110,29 @@ def test_two_reconcilers_never_take_the_same_place(lab, start, tmp_path, monkeyp
     ours.close()
     theirs.wait_converged(30)
     await_commands([host], [3])
+
+
+def test_of_many_claims_at_once_each_slot_goes_to_one(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    agents = {f"n{number}": Places(str(tmp_path)) for number in range(40)}
+
+    with ThreadPoolExecutor(40) as threads:
+        slots = list(threads.map(lambda name: agents[name].claim(name, {}, 20), agents))
+    for name, agent in agents.items():
+        agent.release(name)
+
+    assert sorted(slot for slot in slots if slot is not None) == list(range(20))
+
+
+def test_a_stop_while_a_copy_is_unpacked_leaves_nothing(lab, start, tmp_path):
+    host = lab.host()
+    for number in range(2000):
+        (tmp_path / f"app/{number}").mkdir(parents=True)
+
+    with start(workers(1), copy=tmp_path / "app"):
+        wait_until(lambda: any((place / "work").exists() for place in host.places()), "it unpacks")
+
+    assert_clean([host])
 
 
 def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):

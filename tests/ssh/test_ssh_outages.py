@@ -93,3 +93,15 @@ def test_a_drain_names_the_node_on_a_silent_host_and_ends_it_later(lab, start):
     hosts[0].plug(True)
     cluster.close()
     assert_clean(hosts)
+
+
+def test_a_host_that_is_renamed_keeps_its_node(lab, start):
+    host = lab.isolated_host()
+    cluster = start(workers(1, f"hostname renamed && {SLEEP}"))
+    cluster.wait_converged(30)
+
+    host.hang_up()
+
+    assert first(cluster, EventKind.PROGRESS) == "h0 answers again"
+    cluster.close()
+    assert_clean([host])

@@ -7,7 +7,7 @@ from cluster_reconciler.messages.boot import PORT_MAX
 
 _HOST = re.compile(
     r"(?:ssh://)?(?:(?P<user>\w[\w.@\\-]*)@)?"
-    r"(?:(?:(?P<name>\w[\w.+-]*)|\[(?P<v6>[\w.%]*:[\w:.%]+)\])(?::(?P<port>[0-9]{1,5}))?"
+    r"(?:(?:(?P<name>\w[\w.+-]*)|\[(?P<v6>[\w:.%]+)\])(?::(?P<port>[0-9]{1,5}))?"
     r"|(?P<bare>[0-9a-fA-F]*:[0-9a-fA-F]*:[\w:.%]*))"
 )
 

@@ -36,6 +36,7 @@ probably dead then; if it is not, this is enough to connect again."""
 PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 4.0, 300.0
 """Between two tries.  Hosts ban those who often fail to log in."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
+_CHECK = "check the machine and its network"
 
 
 class Settings(Struct, frozen=True):
@@ -143,15 +144,16 @@ class Link:
             except Fault as raised:
                 fault = raised
             except Exception as error:  # noqa: BLE001 - the next try must still come
-                fault = Fault(Phase.CONNECTION, f"it broke: {str(error) or repr(error)}")
+                fault = Fault(Phase.CONNECTION, f"it broke ({str(error) or repr(error)}); {_CHECK}")
             logger.debug("{}: {}", self.name, fault)
             if self.down_since > began + self.silence:
                 pause = 0.1
             self._note(fault)
             await asyncio.sleep(pause)
+            # Nodes stop unless they are reached in time, and a broken VPN takes names away too.
+            can_wait = fault.lasts and not self.listeners and fault.phase is not Phase.NAME
             pause = min(
-                max(pause, 1.0 * fault.lasts) * 2,
-                LASTING_PAUSE_MAX_S if fault.lasts else PAUSE_MAX_S,
+                max(pause * 2, 2.0 * can_wait), LASTING_PAUSE_MAX_S if can_wait else PAUSE_MAX_S
             )
 
     def _note(self, fault: Fault | None) -> None:
@@ -167,6 +169,7 @@ class Link:
         self._send({
             "t": "begin", "id": 0, "state_dir": self.settings.state_dir, "silence": self.silence,
             "after_hang_up": max(HANG_UP_S, self.settings.unattended),
+            "root": self.machine.get("root"),
         })  # fmt: skip
         work = self._read(channel), self._ping(), self._read_errors(channel)
         tasks = reading, pinging, errors = [asyncio.create_task(one) for one in work]
@@ -178,7 +181,7 @@ class Link:
                 await asyncio.wait([errors], timeout=0.5)
                 return self._no_python(has_ended=reading.done())
             cause = "it was closed" if reading.done() else f"no answer for {self.silence:g} s"
-            self.fault = Fault(Phase.CONNECTION, f"{cause}; check the machine and its network")
+            self.fault = Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
             return self.fault
         finally:
             for task in tasks:

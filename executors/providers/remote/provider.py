@@ -9,6 +9,7 @@ from time import monotonic
 from msgspec import Struct
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine, Machines
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -23,7 +24,7 @@ from cluster_reconciler.executors.providers.node_spec import join_after_of, node
 from cluster_reconciler.executors.providers.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.link import Settings, happens
+from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Node, Session
 from cluster_reconciler.executors.providers.run_lock import RunLock
@@ -150,6 +151,7 @@ class MachinesProvider:
         except Exception:
             if self._slots is not None:  # A rented machine must go, whatever happens on it.
                 raise
+        self._forget(identity)  # First, because the end of its machine is no fault to warn of.
         order = self._orders.get(identity)
         # "No such machine" proves nothing about one that has never been seen.
         is_hidden = (
@@ -158,7 +160,6 @@ class MachinesProvider:
         if not self._machines.destroy(handle.lease_id) or is_hidden:
             return False
         self._orders.pop(identity, None)
-        self._forget(identity)
         return True
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
@@ -234,6 +235,7 @@ class MachinesProvider:
             raise ProviderError("a command or variable is no text; write it in UTF-8") from None
         folder = options.get("copy", self._copy)
         archive = self._archives.of(_full(folder)) if folder else None
+        _warn_of_loopback(session, node.link)
         started = Session(context, node.link.name, spec, digest_of(session.boot), archive)
         self._links.run(node.start(started))
 
@@ -280,6 +282,14 @@ class MachinesProvider:
         """The machines stay.  Their nodes go on for `unattended`."""
         self._links.close()
         self._machines.close()
+
+
+def _warn_of_loopback(session: BootstrapSessionSpec, link: Link) -> None:
+    loopback = ("127.", "::1")
+    for named, host in session.addresses:
+        if host.startswith(loopback) and not link.peer_host.startswith(loopback):
+            advice = "name its machine by an address of the network"
+            logger.warning("{} cannot reach {} = {}; {}", link.name, named, host, advice)
 
 
 def _full(path: Path | str) -> str:

@@ -2,11 +2,14 @@
 
 import asyncio
 import os
+import re
 import shlex
 import socket
+import subprocess
+import tempfile
 import warnings
 from collections.abc import AsyncIterator, Iterable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from cluster_reconciler.executors.machines import SshAddress
@@ -21,6 +24,9 @@ LOGIN_S = 15.0
 """From the look-up of the name to the end of the login, unless `ConnectTimeout` is longer."""
 JUMPS_MAX = 8
 _KEY_FILES = ("~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa")
+_USED = re.compile(
+    r"hostname|hostkeyalias|port |user|globalknown|identit|certif|proxy[cj]|connectt.*\d"
+)
 
 
 class Dialer:
@@ -59,7 +65,7 @@ class Dialer:
         """asyncssh can jump by itself, but then an error does not say which host it is about."""
         login = _Login(address, self._config, self._first_keys)
         try:
-            jumps = await asyncio.to_thread(login.prepare)
+            jumps = await asyncio.to_thread(login.prepare, opened)
             if depth > JUMPS_MAX:
                 raise ValueError("ProxyJump leads in a circle")
         except (OSError, ValueError) as error:
@@ -92,20 +98,27 @@ class _Login(asyncssh.SSHClient):
         self._seconds = LOGIN_S
         self._host, self._port, self._user = address.host, 22, ""
         self._is_connected = self._has_begun_login = self._has_known_key = False
-        self._offered = ""
+        self._offered = self._agent = ""
+        self._keys: list[asyncssh.SSHKeyPair] = []
+        self._public: list[bytes] = []
+        self._only_these = self._saves_keys = False
 
-    def prepare(self) -> list[SshAddress]:
+    def prepare(self, opened: ExitStack) -> list[SshAddress]:
         """Read settings and keys, and return the jump hosts.  Unlike asyncssh, and like `ssh`, skip
         files that are missing.  Raises OSError or ValueError."""
-        read = asyncssh.SSHClientConnectionOptions(
-            **self._options, client_keys=None, agent_identities=None
-        )
+        try:
+            read = self._read_settings()
+        except ValueError:
+            if not self._let_ssh_read(opened):
+                raise
+            read = self._read_settings()
         config: Any = read.config
         address = self._address
         self._host, self._port, self._user = read.host, read.port, read.username
         self._seconds = max(LOGIN_S, config.get("ConnectTimeout") or 0)
         files = [address.key_file] if address.key_file else config.get("IdentityFile", _KEY_FILES)
-        keys, public = _keys(files, _existing(config.get("CertificateFile", ())))
+        self._keys, self._public = _keys(files, _existing(config.get("CertificateFile", ())))
+        self._saves_keys = config.get("UserKnownHostsFile") not in ([], ["/dev/null"])
         known: Any = _known_hosts(config)
         if address.host_key is not None:
             known = [asyncssh.import_public_key(address.host_key)], [], []
@@ -114,25 +127,57 @@ class _Login(asyncssh.SSHClient):
         else:
             port = None if self._port == 22 else self._port
             self._has_known_key = bool(known.match(read.host_key_alias or self._host, "", port)[0])
-        # A server hangs up after six keys, so those of a full agent must not come first.
-        only_these = config.get("IdentitiesOnly") or address.key_file
+        self._only_these = bool(config.get("IdentitiesOnly") or address.key_file)
+        agent = (config.get("IdentityAgent", "SSH_AUTH_SOCK") or "").removeprefix("$")
+        self._agent = os.path.expanduser(agent) if "/" in agent else os.environ.get(agent, "")
         self._options.update(
-            known_hosts=known,
-            client_keys=keys,
-            client_certs=[],
-            agent_identities=public if only_these else None,
+            known_hosts=known, client_certs=[], agent_identities=None, agent_path=None
         )
         return [parse_host(jump) for jump in (config.get("ProxyJump") or "").split(",") if jump]
+
+    def _read_settings(self) -> asyncssh.SSHClientConnectionOptions:
+        return asyncssh.SSHClientConnectionOptions(
+            **self._options, client_keys=None, agent_identities=None
+        )
+
+    def _let_ssh_read(self, opened: ExitStack) -> bool:
+        """asyncssh refuses some files that `ssh` takes, for a comment behind a value for example.
+        Then `ssh` prints this host's settings in a plain form.  False: it cannot."""
+        config = self._config or os.path.expanduser("~/.ssh/config")
+        words = ["ssh", "-G", "-F", config, *shlex.split(self._typed("ssh"))[1:]]
+        try:
+            done = subprocess.run(
+                words, input="", capture_output=True, text=True, timeout=LOGIN_S, check=True
+            )
+        except (OSError, subprocess.SubprocessError):
+            return False
+        file = opened.enter_context(tempfile.TemporaryFile("w+"))  # noqa: SIM115
+        file.writelines(line for line in done.stdout.splitlines(True) if _USED.match(line))
+        file.flush()
+        self._options["config"] = [f"/proc/self/fd/{file.fileno()}"]
+        return True
+
+    async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
+        """A server hangs up after six keys, so the named ones come before the agent's others."""
+        held: list[asyncssh.SSHKeyPair] = []
+        if self._agent:
+            with suppress(OSError, ValueError):
+                agent = await opened.enter_async_context(asyncssh.connect_agent(self._agent))
+                held += await agent.get_keys()
+        named = [key for key in held if key.key_public_data in self._public]
+        keys = [*named, *self._keys, *([] if self._only_these else held)]
+        return [*{key.public_data: key for key in keys}.values()]
 
     async def connect(
         self, through: asyncssh.SSHClientConnection | None
     ) -> asyncssh.SSHClientConnection:
         """Raises Fault."""
         try:
-            async with asyncio.timeout(self._seconds):
+            async with asyncio.timeout(self._seconds), AsyncExitStack() as opened:
                 return await asyncssh.connect(
                     **self._options, tunnel=through, client_factory=lambda: self,
                     connect_timeout=None, keepalive_interval=0, agent_forwarding=False,
+                    client_keys=await self._keys_in_order(opened) or None,
                 )  # fmt: skip
         except (OSError, ValueError, asyncssh.Error) as error:
             raise self._fault(error) from error
@@ -168,6 +213,9 @@ class _Login(asyncssh.SSHClient):
         if isinstance(error, asyncssh.PermissionDenied):
             advice = f"run `{self._typed('ssh-copy-id')}`, or `ssh-add` for a key with a passphrase"
             return Fault(Phase.LOGIN, f"no key is accepted for {self._user}; {advice}", lasts=True)
+        if "authentication failures" in cause:
+            text = "too many keys were tried; name the right one as IdentityFile in ~/.ssh/config"
+            return Fault(Phase.LOGIN, text, lasts=True)
         if self._has_begun_login:
             return Fault(Phase.LOGIN, f"{cause}; see whether `{ssh}` works")
         if self._is_connected:
@@ -182,7 +230,10 @@ class _Login(asyncssh.SSHClient):
         if self._has_known_key:
             advice = f"if it was installed anew, `{ssh}` says how to remove the old one"
             return f"{key} differs from the one in known_hosts; {advice}"
-        return f"{key} is not in known_hosts; run `{ssh} true`, compare the key and answer yes"
+        first = "" if self._saves_keys else "remove UserKnownHostsFile from its settings, then "
+        return (
+            f"{key} is not in known_hosts; {first}run `{ssh} true`, compare the key and answer yes"
+        )
 
     def _typed(self, program: str) -> str:
         """The command line by which a person reaches this host."""
