@@ -18,7 +18,7 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 `create_lease` or `start_bootstrap` the reconciler assumes that something may exist, and looks for
 it.  An answer of a wrong type counts as such an exception.
 
-More methods are optional: see `DescribesNodes`, `LimitsStopTime` and `GivesNotices`.
+More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes` and `GivesNotices`.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
 `close()` releases the lock, or raise an exception that names the holder.
 """
@@ -139,6 +139,8 @@ class ListedLease(Struct, frozen=True, gc=False):
     state: LeaseState = LeaseState.LIVE
     detail: str = ""
     """Shown to people: where the lease is, and since when."""
+    digest: str = ""
+    """`digest_of` the spec that it was made for, if the machine carries that."""
 
 
 class Provider(Protocol):
@@ -244,6 +246,28 @@ class LimitsStopTime(Protocol):
 
         `setting` names the timeout, for a warning.  Keep the latest limit of each; the shortest
         counts.  Return at once: this may run beside any other call.
+        """
+
+
+@runtime_checkable
+class KeepsNodes(Protocol):
+    """Optional: a provider whose nodes the next process of a run can take over.
+
+    Its listings have digests.  Its `start_bootstrap` attaches to a command that runs already, and
+    reports its stage and its join again; one that was started with another `boot` is reported lost.
+    """
+
+    @property
+    def unattended(self) -> timedelta:
+        """For how long its nodes go on without a reconciler."""
+
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """What is known of an attempt of an earlier process, before any other call for it.
+
+        Its node may run.  If its machine does not answer, it is not absent for that reason.
+        Without a `lease_id` no command was started.  Return at once.
         """
 
 

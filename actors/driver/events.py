@@ -23,6 +23,7 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.messages import (
     ClusterShape,
+    HostEndpoint,
     LogicalNodeId,
     NodeAttemptId,
     NodeGroupId,
@@ -134,7 +135,9 @@ def node_events(
     if record is was:
         return events
     if record.ready and not was.ready:
-        text = f"running (restart {restarts})" if restarts else "running"
+        at_host = record.connection
+        text = f"running at {at_host.host}" if type(at_host) is HostEndpoint else "running"
+        text += f" (restart {restarts})" if restarts else ""
         return [*events, ClusterEvent(at, _READY, node_id, attempt, text)]
     if record.stage is not was.stage and record.stage is not FAILED:
         kind, text = _GONE if record.stage is DESTROYED else (_STAGE, STAGES[record.stage])

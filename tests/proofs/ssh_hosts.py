@@ -108,7 +108,7 @@ def power(lab):
 
 
 if __name__ == "__main__":
-    parser = parser_of(__doc__)
+    parser = parser_of(".ssh_hosts", __doc__)
     parser.add_argument("parts", nargs="*")
     parts = parser.parse_args().parts
     for proof in (cost, many, partition, power):

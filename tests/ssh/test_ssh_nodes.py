@@ -29,6 +29,7 @@ def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
     with start(workers(24), slots=20) as cluster:
         cluster.wait_converged(60)
         await_commands(hosts, [12, 12])
+        assert first(cluster, EventKind.READY) == "running at 127.0.0.1"
 
     assert [host.logins() for host in hosts] == [1, 1]
     assert_clean(hosts)
