@@ -111,9 +111,9 @@ class Trial:
         self.identities.add(identity)
         return identity
 
-    def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> Call:
-        """Begin a creation."""
-        spec = LogicalNodeSpec(
+    def spec(self, identity: AttemptIdentity, boot: BootSpec) -> LogicalNodeSpec:
+        """What the attempt's machine is made for."""
+        return LogicalNodeSpec(
             identity.run_id,
             identity.node,
             NodeGroupId(identity.node.rpartition("-")[0]),
@@ -122,7 +122,10 @@ class Trial:
             self.subject.shape,
             boot,
         )
-        call = self.begin("create_lease", identity, spec)
+
+    def order(self, identity: AttemptIdentity, boot: BootSpec = BOOT) -> Call:
+        """Begin a creation."""
+        call = self.begin("create_lease", identity, self.spec(identity, boot))
         self.orders.append((identity, call))
         return call
 
@@ -233,7 +236,7 @@ def _as_provider(made: object) -> Provider:
     if hasattr(made, "create_lease"):
         return cast("Provider", made)
     if hasattr(made, "create"):
-        return MachinesProvider(cast("Machines", made))
+        return MachinesProvider(cast("Machines", made), unattended=timedelta(minutes=5))
     raise TypeError(
         f"the fixture has made a {type(made).__name__}; make a Provider, or a Machines with "
         "create, list, address and destroy"

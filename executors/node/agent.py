@@ -92,11 +92,15 @@ class Agent:
     def on_attach(self, request: Message) -> Message:
         """Attach to the node's keeper if one runs, and say what its folder knows."""
         name, places = request["name"], self._places
-        if (keeper := places.connect(name)) is not None:
+        keeper, start = places.connect(name), places.read(name, START_FILE)
+        fits = start.get("digest") in {None, request["digest"]}
+        if keeper is not None and not fits:
+            keeper.close()  # Its reports would show the node as ready.
+        elif keeper is not None:
             limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
             self._relay(name, keeper.detach()).send(encoded(request["hello"]) + encoded(limit))
-        start, state = places.read(name, START_FILE), places.read(name, STATE_FILE)
-        return {"runs": keeper is not None, "start": start, "state": state}
+        state = places.read(name, STATE_FILE)
+        return {"runs": keeper is not None, "fits": fits, "start": start, "state": state}
 
     def on_start(self, request: Message) -> None:
         """Start a keeper.  The answer comes when it can be reached, and so can be stopped."""

@@ -85,6 +85,7 @@ class Places:
                     return None
                 taken[name] = next(n for n in itertools.count() if n not in taken.values())
                 os.makedirs(self.folder(name), 0o700, exist_ok=True)
+                tags = {**self.read(name, PLACE_FILE).get("tags", {}), **tags}
                 self.write(name, PLACE_FILE, {"tags": tags, "slot": taken[name]})
             self.release(name)
             self._held[name] = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)

@@ -7,6 +7,7 @@ Run ids are small numbers that users choose.  Without an owner in name and tags,
 import re
 from collections.abc import Mapping
 from hashlib import sha256
+from pathlib import Path
 
 import msgspec
 
@@ -51,6 +52,10 @@ class Ownership:
             return identity if tags[OWNER] == self.owner else None
         except (KeyError, ValueError):
             return None
+
+    def file_of_run(self, run_id: RunId, name: str) -> Path:
+        """A path beside the run's lock, for a note to its next process."""
+        return self._locks / f"{name}-{run_id}"
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes.  Raises RunHeld or ProviderError."""

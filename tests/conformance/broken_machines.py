@@ -45,8 +45,8 @@ def finds_another_handle(p, real, identity):
 
 
 @breaks("a_second_create_gives_the_same_machine", "create_lease")
-def always_creates(p, real, identity, spec):
-    return LeaseCreated(p.make(identity).lease)
+def creates_again(p, real, identity, spec):
+    return LeaseCreated(p.make(identity).lease) if p.machine(identity) else real(identity, spec)
 
 
 @breaks("two_attempts_never_share_a_machine", "name")
@@ -110,7 +110,8 @@ def lists_from_memory(p, real, run):
 
 @breaks("a_new_object_reaches_the_old_machines", "lookup_endpoint")
 def reaches_from_memory(p, real, identity, lease):
-    return real(identity, lease) if is_own(p, identity) else LeaseAbsent()
+    is_known = is_own(p, identity) or identity in p.expected
+    return real(identity, lease) if is_known else LeaseAbsent()
 
 
 @breaks("a_new_object_destroys_the_old_machines", "destroy_lease")

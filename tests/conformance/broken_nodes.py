@@ -5,8 +5,8 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.provider import LeaseState, ProviderError, Stream
-from cluster_reconciler.messages import BootstrapFailed, SwactorJoined
+from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Stream
+from cluster_reconciler.messages import BootstrapFailed, LeaseFacts, SwactorJoined
 from tests.conformance.cloud import breaks
 
 
@@ -179,3 +179,23 @@ def passes_secrets_as_arguments(p, real, boot, context):
 @breaks("a_description_is_text_without_secrets", "describe_node")
 def describes_the_environment(p, real, identity):
     return {"env": str([one.context.env for one in p.sessions(identity)])}
+
+
+@breaks("a_listing_has_the_digest", "list_leases")
+def lists_no_digest(p, real, run):
+    return [replace(one, digest="") for one in real(run)]
+
+
+@breaks("an_expected_machine_may_be_gone", "list_leases")
+def believes_the_earlier_process(p, real, run):
+    return real(run) or [ListedLease(who, LeaseFacts(p.kind, m)) for who, m in p.expected.items()]
+
+
+@breaks("a_running_node_is_taken_over", "attach")
+def starts_the_command_again(p, real, session, context):
+    p.launch(session.boot, context)
+
+
+@breaks("a_node_with_another_boot_is_lost", "fits")
+def attaches_to_any_command(p, real, session, boot):
+    return True

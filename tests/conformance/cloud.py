@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 from cluster_reconciler.executors.conformance import Subject
 from cluster_reconciler.executors.provider import ListedLease, ProviderError, Stream
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapFailed,
@@ -79,6 +80,7 @@ class Cloud:
         self.time, self.timers, self.ids = 0.0, [], count(1)
         self.machines, self.sessions, self.locks = {}, [], set()
         self.ever, self.most, self.objects = {}, 0, []
+        self.digests = {}
 
     def later(self, seconds, action):
         self.timers.append((self.time + seconds, action))
@@ -103,9 +105,11 @@ class Cloud:
 class Lawful:
     kind = "simulated"
     settle_time = timedelta(seconds=2 * LAG)
+    unattended = timedelta(hours=1)
 
     def __init__(self, cloud):
         self.cloud, self.closed = cloud, False
+        self.expected = {}
         cloud.objects.append(self)
 
     def every(self):
@@ -130,7 +134,11 @@ class Lawful:
         cloud.most = max(cloud.most, len(cloud.machines))
         return machine
 
+    def expect(self, identity, spec, lease_id):
+        self.expected[identity] = lease_id
+
     def create_lease(self, identity, spec):
+        self.cloud.digests[identity] = digest_of(spec)
         return LeaseCreated((self.machine(identity) or self.make(identity)).lease)
 
     def find_lease(self, identity):
@@ -141,9 +149,14 @@ class Lawful:
         return EndpointLookup(LocalEndpoint("here")) if self.machine(identity) else LeaseAbsent()
 
     def list_leases(self, run):
-        return [ListedLease(m.identity, m.lease) for m in self.shown() if m.identity.run_id == run]
+        return [
+            ListedLease(m.identity, m.lease, digest=self.cloud.digests.get(m.identity, ""))
+            for m in self.shown()
+            if m.identity.run_id == run
+        ]
 
     def destroy_lease(self, identity, handle):
+        self.expected.pop(identity, None)
         for session in getattr(self.cloud.machines.pop(handle.lease_id, None), "sessions", []):
             session.alive = False
         return True
@@ -151,7 +164,20 @@ class Lawful:
     def start_bootstrap(self, spec, context):
         if not self.machine(context.identity):
             raise ProviderError("no such machine")
-        self.launch(spec.boot, context)
+        running = [one for one in self.sessions(context.identity) if one.alive]
+        if not running or context.identity not in self.expected:
+            self.launch(spec.boot, context)
+        elif self.fits(running[-1], spec.boot):
+            self.attach(running[-1], context)
+        else:
+            context.lost("another boot")
+
+    def fits(self, session, boot):
+        return session.boot.env == boot.env
+
+    def attach(self, session, context):
+        session.context, session.id = context, context.session_id
+        context.report(SwactorJoined(session.id, "a node"))
 
     def launch(self, boot, context):
         session = Session(self.cloud, boot, context)

@@ -9,6 +9,8 @@ from cluster_reconciler.executors.conformance import LAWS, Subject, check
 from tests.docker_engine.engines import IMAGE, own_engine
 
 ALWAYS = [
+    "a_listing_has_the_digest",
+    "a_node_with_another_boot_is_lost",
     "a_lost_reply_is_adopted",
     "a_second_create_gives_the_same_machine",
     "a_listing_has_no_other_run",
@@ -24,7 +26,7 @@ OTHERS = [pytest.param(law, marks=pytest.mark.proof) for law in LAWS if law not 
 
 
 def subject(engine):
-    make = partial(DockerProvider, host=engine.host, image=IMAGE, network="host")
+    make = partial(DockerProvider, host=engine.host, image=IMAGE, network="host", unattended=60)
     return Subject(make, DesiredNodeShape(options={"join_after": "0.1"}), quiet_time=0.3)
 
 

@@ -10,4 +10,6 @@ class TestSshHosts(ProviderLaws):
     @pytest.fixture
     def subject(self, lab):
         hosts, soon = [lab.host().name], DesiredNodeShape(options={"join_after": "0.2"})
-        return Subject(lambda: SshProvider(hosts, slots=3, ssh_config=lab.config), soon, 20, 0.3)
+        return Subject(
+            lambda: SshProvider(hosts, slots=3, unattended=60, ssh_config=lab.config), soon, 20, 0.3
+        )

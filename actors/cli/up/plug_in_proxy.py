@@ -14,7 +14,7 @@ from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts,
 
 _PROTOCOLS = (
     Machines, provider.Provider, LocksRuns,
-    provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices,
+    provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
 )  # fmt: skip
 
 

@@ -26,6 +26,7 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
@@ -37,7 +38,7 @@ from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_k
 from cluster_reconciler.executors.providers.docker.watch import Watch
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.node_spec import node_spec
-from cluster_reconciler.executors.providers.ownership import Ownership
+from cluster_reconciler.executors.providers.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -120,6 +121,16 @@ class DockerProvider:
         """Zero: an engine shows a container at once, and refuses a second one of its name."""
         return timedelta(0)
 
+    @property
+    def unattended(self) -> timedelta:
+        """See `KeepsNodes`.  A container that outlives us also waits for `lost_after`."""
+        return timedelta(seconds=self._unattended and self._alone_max)
+
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """Does nothing: labels have a container's times, and a silent engine is an error."""
+
     def send_notices_to(self, notices: Notices) -> None:
         """See `GivesNotices`."""
         with self._lock:
@@ -146,7 +157,7 @@ class DockerProvider:
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Start the container, or begin to pull its image."""
-        tags = self._ownership.tags(identity)
+        tags = self._ownership.tags(identity) | {DIGEST: digest_of(spec)}
         request = containers.describe(spec, *self._settings, tags, self._alone_max)
         image = request["Image"]
         try:
@@ -190,18 +201,21 @@ class DockerProvider:
             found = self._inspect(identity)
         if found is None:
             return None
-        self._watch(identity, found["Id"])
-        return HostEndpoint(self._address or containers.own_address(found) or self._engine_host())
+        self._watch(identity, found)
+        return HostEndpoint(self._host_of(found))
 
-    def _watch(self, identity: AttemptIdentity, container: str) -> Watch:
+    def _host_of(self, found: Json) -> str:
+        return self._address or containers.own_address(found) or self._engine_host()
+
+    def _watch(self, identity: AttemptIdentity, found: Json) -> Watch:
         with self._lock:
             if self._closed:
                 raise NoAnswer("the Docker provider is closed; make another one")
             if identity not in self._watches:
                 if not self._unattended:
-                    self._guard.hold(container)
+                    self._guard.hold(found["Id"])
                 times, waits = (self._lost_after, self._alone_max), partial(self._waits, identity)
-                self._watches[identity] = Watch(self._engine, container, *times, waits)
+                self._watches[identity] = Watch(self._engine, found, *times, waits)
             return self._watches[identity]
 
     def _inspect(self, identity: AttemptIdentity) -> Json | None:
@@ -262,8 +276,10 @@ class DockerProvider:
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """The run's containers, and the leases that wait for an image."""
         listed = {
-            identity: ListedLease(identity, self._lease(identity), detail="its image is pulled")
-            for identity in self._pending.copy()
+            identity: self._listed(
+                identity, pending.request, LeaseState.LIVE, "its image is pulled"
+            )
+            for identity, pending in self._pending.copy().items()
             if identity.run_id == run_id
         }
         labels = [f"{key}={value}" for key, value in self._ownership.tags_of_run(run_id).items()]
@@ -273,8 +289,11 @@ class DockerProvider:
                 is_dead = one["State"] in containers.ENDED | containers.NOT_STARTED
                 state = LeaseState.DEAD if is_dead else LeaseState.LIVE
                 detail = f"a container at {self._engine.location.url}, {one['Status']}"
-                listed[identity] = ListedLease(identity, self._lease(identity), state, detail)
+                listed[identity] = self._listed(identity, one, state, detail)
         return list(listed.values())
+
+    def _listed(self, who: AttemptIdentity, one: Json, state: LeaseState, text: str) -> ListedLease:
+        return ListedLease(who, self._lease(who), state, text, one["Labels"].get(DIGEST, ""))
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """See `DescribesNodes`."""
@@ -300,8 +319,9 @@ class DockerProvider:
         if not spec["command"]:
             image = self._engine.call(f"GET /images/{found['Image']}/json")
             spec["command"] = containers.command_of(image, session.boot.args)
-        started = Session(self._engine, found, spec, context)
-        self._watch(identity, found["Id"]).begin(started)
+        spec["env"].setdefault("CLUSTER_RECONCILER_ADDRESS", self._host_of(found))
+        started = Session(self._engine, found, spec, context, digest_of(session.boot))
+        self._watch(identity, found).begin(started)
 
     def _start_again(self, identity: AttemptIdentity, found: Json) -> Json:
         """The container has ended with its last session."""

@@ -7,6 +7,7 @@ shell, which lives as long as its connection.  They share these files, which are
   stop time in hundredths.
 - `job`: the commands with their environment.  It is emptied when it has been read.
 - `stage`: idle, given, verify-N, port, running.
+- `boot`: the digest of what the job was made from.
 - `code`: the job's exit code.
 - `ready`, `stopping`: they exist or not.
 
@@ -91,6 +92,7 @@ cr_kill() {{
 STAGE = f"""read cr_answer <{FOLDER}/stage || cr_answer=idle
 [ -e {FOLDER}/ready ] && cr_answer=ready
 [ -e {FOLDER}/code ] && cr_answer=ended"""
+BOOT = f"read cr_answer <{FOLDER}/boot"
 NOTE_READY = f"echo >{FOLDER}/ready"
 END_CHECK = "cr_kill $!; wait"
 
@@ -116,7 +118,7 @@ def check(command: str, env: Mapping[str, str]) -> str:
     return f'wait; {{ {run}; echo "{MARK}checked $?"; }} &'
 
 
-def start(spec: Spec) -> str:
+def start(spec: Spec, digest: str) -> str:
     """Gives the job to the first process, unless it has one.  Raises ProviderError."""
     lines = [f": >{FOLDER}/job", "trap - INT QUIT", "exec 2>&3", _exports(spec["env"])]
     for number, line in enumerate(spec["verify"]):
@@ -131,7 +133,7 @@ def start(spec: Spec) -> str:
     job = "\n".join(["{", *lines, f"exec /bin/sh -c {quote(spec['command'])}", "}"])
     if "\0" in job:
         raise ProviderError("a command or variable of the node has a NUL character; remove it")
-    write = f"umask 77; printf '%s\\n' {quote(job)} >{FOLDER}/job"
+    write = f"umask 77; echo {digest} >{FOLDER}/boot; printf '%s\\n' {quote(job)} >{FOLDER}/job"
     return f"[ -e {FOLDER}/stage ] || ({write}; echo given >{FOLDER}/stage; kill -USR1 1)"
 
 

@@ -37,12 +37,12 @@ class Session:
     """The container's thread calls it.  Any thread may call `repeat`."""
 
     def __init__(
-        self, engine: Engine, container: Json, spec: Spec, context: BootstrapContext
+        self, engine: Engine, container: Json, spec: Spec, context: BootstrapContext, digest: str
     ) -> None:
         """Raises ProviderError."""
         self.spec, self.context = spec, context
         self.output = Output(engine, container, spec, context)
-        self._start = scripts.start(spec)
+        self._start, self._digest = scripts.start(spec, digest), digest
         self._mask = Mask(spec["secrets"])
         self._began = monotonic()
         self._has_joined = self._has_warned = False
@@ -50,7 +50,9 @@ class Session:
 
     def run(self, shell: Shell) -> str:
         """Returns why the node has to end.  Raises OSError when the shell ends."""
-        stage = shell.ask(f"{self._start}\n{scripts.STAGE}")
+        if shell.ask(f"{self._start}\n{scripts.BOOT}") not in {"", self._digest}:
+            return "it was started with another command or environment"
+        stage = shell.ask(scripts.STAGE)
         self.output.follow(was_ready=stage == "ready")
         if stage != "ready":
             if fault := self._until_running(shell) or self._until_ready(shell):
@@ -70,7 +72,7 @@ class Session:
     def _until_running(self, shell: Shell) -> str | None:
         self._report(BootstrapStage.BOOT_CHECKING)
         before, since, limit = "", monotonic(), self.spec["verify_time"]
-        while (stage := shell.ask(scripts.STAGE)) != "running":
+        while (stage := shell.ask(scripts.STAGE)) not in {"running", "ready"}:
             if stage != before:
                 before, since = stage, monotonic()
             if stage.startswith("verify") and monotonic() - since > limit:

@@ -11,8 +11,8 @@ from time import monotonic
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.docker import scripts
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection
-from cluster_reconciler.executors.providers.docker.containers import runs
-from cluster_reconciler.executors.providers.docker.engine import Engine, NoAnswer
+from cluster_reconciler.executors.providers.docker.containers import STOP_TIME, runs
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer
 from cluster_reconciler.executors.providers.docker.session import Session
 from cluster_reconciler.executors.providers.docker.shell import Shell
 
@@ -26,13 +26,15 @@ class Watch:
     def __init__(
         self,
         engine: Engine,
-        container: str,
+        found: Json,
         lost_after: float,
         alone_max: float,
         waits: Callable[[Wait | None], None],
     ) -> None:
         """The container stops by itself when it has not heard us for `alone_max` seconds."""
-        self.container = container
+        self.container: str = found["Id"]
+        self._stop_time = float(found["Config"]["Labels"][STOP_TIME])
+        """Counts without a session: an earlier process may have started the command."""
         self.session: Session | None = None
         self._engine, self._waits = engine, waits
         self._lost_after, self._alone_max = lost_after, alone_max
@@ -104,7 +106,7 @@ class Watch:
             return self.session.run(shell) if self.session else None
 
     def _beat(self) -> str:
-        stop_time = self.session.spec["stop_time"] if self.session else 0
+        stop_time = self.session.spec["stop_time"] if self.session else self._stop_time
         return scripts.beat(secrets.token_hex(4), math.ceil(self._alone_max), stop_time)
 
     def _look(self, fault: str) -> str | None:

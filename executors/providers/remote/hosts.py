@@ -5,7 +5,7 @@ listed as they were last seen.
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -13,15 +13,28 @@ from functools import cached_property
 from pathlib import Path
 
 from cluster_reconciler.executors.machines import Machine, SshAddress
+from cluster_reconciler.executors.node.logs import replace_file
 from cluster_reconciler.executors.node.protocol import Place
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.ownership import NODE
-from cluster_reconciler.executors.providers.remote.host_names import parse_host
+from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from cluster_reconciler.executors.providers.remote.link import Link, Unreachable
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.provider import LOST_AFTER, MachinesProvider
-from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape, DestroyHandle
+from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    DesiredNodeShape,
+    DestroyHandle,
+    Disposition,
+    EndpointLookup,
+    LeaseAbsent,
+    LeaseCreated,
+    LeaseFacts,
+    LogicalNodeSpec,
+    RunId,
+)
 
 FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
 """The start waits so long for the first host, and then so long for each further one."""
@@ -59,6 +72,46 @@ class SshProvider(MachinesProvider):
             state_dir=state_dir, lost_after=lost_after, unattended=unattended, run_name=run_name,
         )  # fmt: skip
 
+    def lock_run(self, run_id: RunId) -> RunLock:
+        """Also read for how long nodes of earlier processes go on: a silent host cannot tell."""
+        lock = super().lock_run(run_id)
+        with suppress(OSError, ValueError):
+            self._earlier_orphan_after = float(self._note(run_id).read_text())
+        self._save_orphan_after(run_id)
+        return lock
+
+    def _note(self, run_id: RunId) -> Path:
+        return self._ownership.file_of_run(run_id, "unattended")
+
+    def _save_orphan_after(self, run_id: RunId) -> None:
+        longest = max(self._earlier_orphan_after, self._settings.orphan_after)
+        replace_file(str(self._note(run_id)), str(longest).encode())
+
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """Its place is listed until its host says that there is none."""
+        super().expect(identity, spec, lease_id)
+        if lease_id is not None:
+            with suppress(ValueError):  # Another kind of provider had this name.
+                self._links.run(self._hosts.expect(lease_id, self._tags(identity)))
+
+    def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
+        """Also forget the time of earlier processes when none of their nodes is left."""
+        if self._earlier_orphan_after and not self._expected:
+            self._earlier_orphan_after = 0.0
+            self._save_orphan_after(identity.run_id)
+        return super().create_lease(identity, spec)
+
+    def lookup_endpoint(
+        self, identity: AttemptIdentity, lease: LeaseFacts
+    ) -> EndpointLookup | LeaseAbsent:
+        """A node on a host that has left the list is replaced as soon as it can be stopped."""
+        found, host = super().lookup_endpoint(identity, lease), lease.lease_id.rpartition("/")[0]
+        if isinstance(found, EndpointLookup) and found.endpoint and host not in self._hosts.names:
+            raise ProviderError(f"{host} is not in `hosts` any more", Disposition.ATTEMPT_ENDING)
+        return found
+
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Also note where a node has never become ready: the fault may be that host's."""
         session = self._session(identity)
@@ -84,9 +137,12 @@ class Hosts:
     ) -> None:
         self.failures: Counter[tuple[str, str]] = Counter()
         """By node and host."""
+        self.names = set(map(host_text, addresses))
         self._addresses, self._slots, self._links = addresses, slots, links
         self._places: dict[Link, dict[str, Place]] = {}
         """Of all runs, as last seen."""
+        self._expected: dict[Link, set[str]] = defaultdict(set)
+        self._seen: set[Link] = set()
         self._claiming: Counter[Link] = Counter()
         self._last_host: dict[str, Link] = {}
 
@@ -108,9 +164,22 @@ class Hosts:
         self._links().run(self._forget(machine))
         return True
 
+    async def expect(self, machine: str, tags: dict[str, str]) -> None:
+        """Its host may have left the list.  Raises ValueError for what is no id of a place."""
+        host, _, name = machine.rpartition("/")
+        if (link := self._link(parse_host(host))) not in self._seen:
+            self._places[link][name] = {"tags": tags, "slot": 0, "alive": True}
+        self._expected[link].add(name)
+
+    def _link(self, address: SshAddress) -> Link:
+        link = next((one for one in self._places if one.address == address), None)
+        self._places.setdefault(link := link or self._links().take(address), {})
+        return link
+
     @cached_property
     def _connecting(self) -> asyncio.Task[None]:
-        self._places = {self._links().take(address): {} for address in self._addresses}
+        for address in self._addresses:
+            self._link(address)
         return asyncio.create_task(self._await_hosts())
 
     async def _await_hosts(self) -> None:
@@ -130,7 +199,10 @@ class Hosts:
         """Read its places again, and return whether that has worked."""
         with suppress(ProviderError, TimeoutError):
             async with asyncio.timeout(LISTING_S):
-                self._places[link] = (await link.ask("list"))["places"]
+                places = (await link.ask("list"))["places"]
+                if link in self._places:
+                    self._places[link] = places
+                self._seen.add(link)
                 return True
         return False
 
@@ -141,7 +213,7 @@ class Hosts:
             raise ProviderError(_some([link.trouble() for link in self._places]))
         found = {
             # A host may be in the list under two names.
-            (link.machine["boot"], link.machine["root"], name): Machine(
+            (link.machine.get("boot", link), link.machine.get("root"), name): Machine(
                 f"{link.name}/{name}", name, place["tags"], place["alive"] or not link.up.is_set()
             )
             for link, places in self._places.items()
@@ -152,7 +224,8 @@ class Hosts:
 
     async def _create(self, name: str, tags: dict[str, str]) -> str:
         await self._connecting
-        node, left, faults, full = tags[NODE], [*self._places], [], []
+        node, faults, full = tags[NODE], [], []
+        left = [link for link in self._places if link.name in self.names]
 
         def rank(link: Link) -> tuple[int, ...]:
             """A node returns to its host, so that its address stays.  New ones are spread."""
@@ -198,7 +271,9 @@ class Hosts:
         for link, places in self._places.items():
             if link.name == host:
                 is_unknown = name not in places and not await self._look(link)
-                return parse_host(host) if is_unknown or name in self._places[link] else None
+                return (
+                    parse_host(host) if is_unknown or name in self._places.get(link, ()) else None
+                )
         return None
 
     async def _forget(self, machine: str) -> None:
@@ -206,6 +281,10 @@ class Hosts:
         for link, places in self._places.items():
             if link.name == host:
                 places.pop(name, None)
+                if host not in self.names and not self._expected[link] & places.keys():
+                    del self._places[link]
+                    await self._links().give_back(link)
+                return
 
 
 def _some(texts: Sequence[str], between: str = ". ") -> str:

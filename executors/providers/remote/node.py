@@ -11,17 +11,19 @@ from contextlib import suppress
 from datetime import timedelta
 from time import monotonic
 
+from msgspec import Struct
+
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.node.command import DETAILS
 from cluster_reconciler.executors.node.protocol import Hello, Spec, State
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
 from cluster_reconciler.executors.providers.keeper_reports import KeeperReports
 from cluster_reconciler.executors.providers.ownership import OWNER
-from cluster_reconciler.executors.providers.remote.archive import Archive
+from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links
-from cluster_reconciler.messages import AttemptIdentity, SwactorJoined
-from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME
+from cluster_reconciler.messages import AttemptIdentity, Disposition, SwactorJoined
+from cluster_reconciler.messages.boot import KILL_TIME
 
 RECONNECT_S = 3.0
 """How long a stop waits for a connection that is just being made."""
@@ -31,10 +33,10 @@ class Session(KeeperReports):
     """One start of a node.  To be attached to its ready keeper is its membership."""
 
     def __init__(
-        self, context: BootstrapContext, host: str, spec: Spec, digest: str, archive: Archive | None
+        self, context: BootstrapContext, host: str, spec: Spec, digest: str, copy: str
     ) -> None:
         super().__init__(context)
-        self.spec, self.digest, self.archive = spec, digest, archive
+        self.spec, self.digest, self.copy = spec, digest, copy
         self.key = uuid.uuid4().hex
         """Stands in the node's folder, so a start whose answer was lost is not made again."""
         self.was_heard = self.has_joined = False
@@ -56,6 +58,13 @@ class Session(KeeperReports):
         super().fail(cause + where + follows + details)
 
 
+class Earlier(Struct, frozen=True):
+    """What an earlier process may have told a node's keeper, in seconds."""
+
+    stop_time: float
+    orphan_after: float
+
+
 class Node:
     """Belongs to the links' thread.  Methods raise ProviderError."""
 
@@ -68,13 +77,16 @@ class Node:
         name: str,
         tags: Mapping[str, str],
         slots: int | None,
-        is_new: bool,
+        archives: Archives,
+        earlier: Earlier | None,
     ) -> None:
-        """`is_new`: this process has made its machine, so nothing runs there yet."""
+        """Without `earlier` this process has made its machine, so nothing runs there yet."""
         self.link, self.name = link, name
         self.session: Session | None = None
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
-        self._may_run = not is_new
+        self._archives, self._may_run = archives, earlier is not None
+        self._stop_time = earlier.stop_time if earlier else 0.0
+        self._orphan_after = max(link.settings.orphan_after, earlier.orphan_after if earlier else 0)
         self._following: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         self._detached = asyncio.Event()
@@ -85,6 +97,7 @@ class Node:
         if self.session is not None and self._may_run and self.session.reason is None:
             raise ProviderError(f"the command of {self._identity} still runs: cancel it first")
         self.session, self._refusal = session, None
+        self._stop_time = max(self._stop_time, session.spec["stop_time"])
         self.link.listeners[self.name] = self._take
         self._following = asyncio.create_task(self._follow(session))
 
@@ -128,10 +141,8 @@ class Node:
     def _stopped_at(self) -> float:
         """When its keeper has stopped it, if the machine stays silent.  First the agent, and then
         the keeper has to notice the silence."""
-        link, session = self.link, self.session
-        stop_time = session.spec["stop_time"] if session else DEFAULT_STOP_TIME.total_seconds()
-        orphaned_at = link.down_since + 2 * link.silence + link.settings.orphan_after
-        return orphaned_at + stop_time + KILL_TIME.total_seconds()
+        orphaned_at = self.link.down_since + 2 * self.link.silence + self._orphan_after
+        return orphaned_at + self._stop_time + KILL_TIME.total_seconds()
 
     def _take(self, report: Message) -> None:
         if report["t"] == "closed":
@@ -140,6 +151,7 @@ class Node:
             # It may come from a late request on an old connection.  The next attach shows it.
             self._refusal = report.get("reason") or report["error"]
         elif self.session is not None:
+            self._orphan_after = self.link.settings.orphan_after
             self.session.take(report)
 
     async def _follow(self, session: Session) -> None:
@@ -158,29 +170,35 @@ class Node:
         self.waits(None)
 
     async def _await_machine(self) -> None:
+        while not self.link.up.is_set():
+            await happens(self.link.up, await self.show_silence())
+
+    async def show_silence(self) -> float:
+        """Show it as unreachable, and return the seconds left.  Raises when it is given up."""
         link = self.link
-        while not link.up.is_set():
-            until = self._stopped_at() if self._may_run else link.down_since + link.silence
-            if monotonic() >= until:
-                silent = _time(monotonic() - link.down_since)
-                raise ProviderError(f"{link.name} has not answered for {silent}: {link.fault}")
-            self.waits(Wait(f"an answer of {link.name}", until - monotonic(), unreachable=True))
-            await happens(link.up, until - monotonic())
+        until = self._stopped_at() if self._may_run else link.down_since + link.silence
+        if (seconds := until - monotonic()) <= 0:
+            silent = f"{link.name} has not answered for {_time(monotonic() - link.down_since)}"
+            raise ProviderError(f"{silent}: {link.fault or 'no login'}", Disposition.ATTEMPT_ENDING)
+        self.waits(Wait(f"an answer of {link.name}", seconds, unreachable=True))
+        return seconds
 
     async def _attach(self, session: Session) -> bool:
         """False: it has not been started.  Raises ProviderError if it has ended."""
         link = self.link
         found = await link.ask(
             "attach", name=self.name, hello=self._hello(session),
-            orphan_after=link.settings.orphan_after,
+            orphan_after=link.settings.orphan_after, digest=session.digest,
         )  # fmt: skip
         start = found["start"]
         if found["runs"]:
             self._may_run = True
-            if start.get("digest", session.digest) != session.digest:
+            if not found["fits"]:
                 raise ProviderError("it was started with another command or environment")
             return True
         if not session.was_heard and start.get("key") != session.key:
+            if start:  # A keeper that was killed has left its processes.
+                await link.ask("stop", name=self.name)
             return False
         has_booted = start.get("boot", link.machine["boot"]) != link.machine["boot"]
         unknown = "its machine has restarted" if has_booted else "its keeper has ended"
@@ -192,8 +210,10 @@ class Node:
         slot = (await link.ask("claim", name=self.name, tags=self._tags, slots=self._slots))["slot"]
         if slot is None:
             raise ProviderError("another run has taken its place")
-        if session.archive is not None:
-            await session.archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
+        if session.copy:
+            self.waits(Wait(f"the packing of {session.copy}"))
+            archive = await self._archives.of(session.copy)
+            await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
         own = {"CLUSTER_RECONCILER_SLOT": str(slot), "CLUSTER_RECONCILER_ADDRESS": link.peer_host}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
         start = {

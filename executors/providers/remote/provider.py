@@ -26,9 +26,10 @@ from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
-from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Node, Session
+from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node, Session
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.messages import (
+    DEFAULT_STOP_TIME,
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
@@ -63,6 +64,7 @@ class MachinesProvider:
 
     _slots: int | None = None
     """How many nodes share a host.  None: a node has its machine alone, and ends with it."""
+    _earlier_orphan_after = 0.0
 
     def __init__(
         self,
@@ -85,21 +87,32 @@ class MachinesProvider:
         self._machines = CheckedMachines(machines)
         self.kind = ProviderKind(kind or str(getattr(machines, "kind", "machines")))
         self.settle_time = self._machines.settle_time
-        settings = Settings(
+        self.unattended = duration("unattended", unattended)
+        self._settings = Settings(
             python,
             _full(ssh_config) if ssh_config else None,
             os.fspath(state_dir) if state_dir else None,
             duration("lost_after", lost_after, above=timedelta(0)).total_seconds(),
-            duration("unattended", unattended).total_seconds(),
+            self.unattended.total_seconds(),
         )
         self._copy, self._run_name = _full(copy) if copy else "", run_name
         self._ownership = Ownership(self.kind)
-        self._links = Links(settings, are_booted=self._slots is not None)
+        self._links = Links(self._settings, are_booted=self._slots is not None)
         self._archives = Archives()
         self._orders: dict[AttemptIdentity, _Order] = {}
+        self._expected: dict[AttemptIdentity, LogicalNodeSpec | None] = {}
         self._nodes: dict[AttemptIdentity, Node] = {}
 
     # -- leases -----------------------------------------------------------------------------------
+
+    def expect(
+        self,
+        identity: AttemptIdentity,
+        spec: LogicalNodeSpec | None,
+        lease_id: str | None,  # noqa: ARG002 - a service also lists machines that are silent
+    ) -> None:
+        """See `KeepsNodes`."""
+        self._expected[identity] = spec
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """See `Provider`."""
@@ -136,12 +149,21 @@ class MachinesProvider:
         if not found.alive:
             raise ProviderError("its machine has stopped", Disposition.ATTEMPT_ENDING)
         if node is not None and node.session is None:
-            if self._slots is not None and identity in self._orders:  # Another host may be free.
-                raise ProviderError(node.link.trouble(), Disposition.ATTEMPT_ENDING)
-            if node.link.fault is not None and node.link.fault.lasts:
-                raise ProviderError(node.link.trouble())
-            node.waits(Wait(f"a login to {node.link.trouble().partition(';')[0]}"))
+            self._show_no_login(node, is_new=identity in self._orders)
         return EndpointLookup()
+
+    def _show_no_login(self, node: Node, *, is_new: bool) -> None:
+        """Raises ProviderError if waiting does not help."""
+        link = node.link
+        if self._slots is None:
+            if link.fault is not None and link.fault.lasts:
+                raise ProviderError(link.trouble())
+            what = f"a login to {link.trouble().partition(';')[0]}"
+            node.waits(Wait(what, unreachable=not is_new))
+        elif is_new:  # Another host may be free.
+            raise ProviderError(link.trouble(), Disposition.ATTEMPT_ENDING)
+        else:
+            self._links.run(node.show_silence())
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Stop the node, then destroy its machine."""
@@ -160,6 +182,7 @@ class MachinesProvider:
         if not self._machines.destroy(handle.lease_id) or is_hidden:
             return False
         self._orders.pop(identity, None)
+        self._expected.pop(identity, None)
         return True
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
@@ -171,12 +194,17 @@ class MachinesProvider:
             if not machine.alive and (node := self._nodes.get(identity)) is not None:
                 self._links.run(node.machine_has_stopped())
             state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
-            listed.append(ListedLease(identity, LeaseFacts(self.kind, machine.id), state))
+            lease, digest = LeaseFacts(self.kind, machine.id), machine.tags.get(DIGEST, "")
+            listed.append(ListedLease(identity, lease, state, digest=digest))
         return listed
 
-    def _tags(self, identity: AttemptIdentity) -> dict[str, str]:
+    def _spec(self, identity: AttemptIdentity) -> LogicalNodeSpec | None:
         order = self._orders.get(identity)
-        return self._ownership.tags(identity) | ({DIGEST: digest_of(order.spec)} if order else {})
+        return order.spec if order else self._expected.get(identity)
+
+    def _tags(self, identity: AttemptIdentity) -> dict[str, str]:
+        spec = self._spec(identity)
+        return self._ownership.tags(identity) | ({DIGEST: digest_of(spec)} if spec else {})
 
     def _find(self, identity: AttemptIdentity) -> Machine | None:
         """If there are two, the regular listing names the other one."""
@@ -209,9 +237,12 @@ class MachinesProvider:
         return self._nodes.get(identity)
 
     async def _new_node(self, identity: AttemptIdentity, address: Address) -> Node:
+        stop_time = spec.boot.stop_time if (spec := self._spec(identity)) else DEFAULT_STOP_TIME
+        earlier = Earlier(stop_time.total_seconds(), self._earlier_orphan_after)
         return Node(
             self._links, self._links.take(address), identity, name=self._ownership.name(identity),
-            tags=self._tags(identity), slots=self._slots, is_new=identity in self._orders,
+            tags=self._tags(identity), slots=self._slots, archives=self._archives,
+            earlier=None if identity in self._orders else earlier,
         )  # fmt: skip
 
     def _forget(self, identity: AttemptIdentity) -> None:
@@ -225,8 +256,7 @@ class MachinesProvider:
         node = self._node(context.identity, session.lease_id)
         if node is None:
             raise ProviderError("its machine has no address any more")
-        order = self._orders.get(context.identity)
-        options = order.spec.shape.options if order else {}
+        options = known.shape.options if (known := self._spec(context.identity)) else {}
         try:
             spec = node_spec(
                 session, context, run_name=self._run_name, join_after=join_after_of(options)
@@ -234,9 +264,9 @@ class MachinesProvider:
         except UnicodeError:  # Its text shows the value, perhaps a secret.
             raise ProviderError("a command or variable is no text; write it in UTF-8") from None
         folder = options.get("copy", self._copy)
-        archive = self._archives.of(_full(folder)) if folder else None
+        copy = _full(folder) if folder else ""
         _warn_of_loopback(session, node.link)
-        started = Session(context, node.link.name, spec, digest_of(session.boot), archive)
+        started = Session(context, node.link.name, spec, digest_of(session.boot), copy)
         self._links.run(node.start(started))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:

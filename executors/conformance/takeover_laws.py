@@ -1,0 +1,70 @@
+"""The laws of `KeepsNodes`.  A failure shows the law's docstring."""
+
+from datetime import timedelta
+from unittest import SkipTest
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.conformance.subject import require
+from cluster_reconciler.executors.conformance.trial import STAY, Lease, Trial
+from cluster_reconciler.executors.provider import KeepsNodes
+from cluster_reconciler.executors.providers.digest import digest_of
+
+
+def law_a_listing_has_the_digest(trial: Trial) -> None:
+    """By the digest the next process tells whether a machine still fits."""
+    _unattended(trial)
+    lease = trial.machine()
+    found, wanted = trial.listed(lease).digest, digest_of(trial.spec(lease.identity, lease.boot))
+    require(found == wanted, f"list_leases gives the digest {found!r}, not {wanted!r}")
+
+
+def law_an_expected_machine_may_be_gone(trial: Trial) -> None:
+    """What the earlier process knew counts only while the service does not answer."""
+    _unattended(trial)
+    lease = trial.machine()
+    trial.destroy(lease)
+    trial.unlisted(lease)
+    _restart(trial, lease)
+    trial.until(lambda: not trial.entries(lease.identity), "a destroyed machine is listed again")
+
+
+def law_a_running_node_is_taken_over(trial: Trial) -> None:
+    """A restart of the reconciler must not restart a healthy node."""
+    lease = _left_running(trial)
+    trial.joined(node := trial.start(lease, {"LAW_TEXT": "second"}))
+    trial.subject.sleep(trial.subject.quiet_time)
+    require(not node.printed("got second"), "the command was started again")
+    require(not node.is_lost(), f"the node is lost after the takeover: {node.losses}")
+
+
+def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
+    """It would go on with an old address of another node."""
+    lease = _left_running(trial)
+    node = trial.start(replace(lease, boot=replace(lease.boot, env={"LAW_PEER": "moved"})))
+    trial.until(lambda: node.losses or node.joins(), "the node is not reported as lost")
+    require(not node.joins(), "the node has joined although it was started with another boot")
+
+
+def _unattended(trial: Trial) -> timedelta:
+    if not isinstance(trial.provider, KeepsNodes):
+        raise SkipTest("the provider is no KeepsNodes, which is optional")
+    return trial.provider.unattended
+
+
+def _restart(trial: Trial, lease: Lease) -> None:
+    trial.use_new_object(close_old=True)
+    spec = trial.spec(lease.identity, lease.boot)
+    trial.call("expect", lease.identity, spec, lease.facts.lease_id)
+
+
+def _left_running(trial: Trial) -> Lease:
+    """`context.env` is no part of `boot`, so it can tell two starts apart."""
+    if not _unattended(trial):
+        raise SkipTest("its nodes end with the provider; make it with an `unattended` of a minute")
+    lease = trial.machine(boot=trial.boot(f'printf "got %s\\n" "$LAW_TEXT"; {STAY}'))
+    trial.joined(trial.start(lease, {"LAW_TEXT": "first"}))
+    _restart(trial, lease)
+    if not trial.entries(lease.identity):
+        raise SkipTest("a new object does not list the machine; mend that first")
+    return lease
