@@ -40,4 +40,5 @@ def stop_allowance(node: ManagedNode) -> timedelta:
 def join_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
     """A new deadline for the join."""
     deadline, more = deadline_after(now, retry.join_timeout, retry), start_allowance(node)
-    return ProgressDeadline(JOIN, later(deadline, more) if more else deadline)
+    at = later(deadline, more) if more else deadline
+    return ProgressDeadline(JOIN, max(at, node.attach_until or at))

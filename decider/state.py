@@ -128,6 +128,9 @@ class ManagedNode(Struct, frozen=True, gc=False):
     group's places for repairs, until it is ready again or anything of it fails."""
     addresses: Addresses = ()
     """What its command is told of the nodes that it names; fixed by the attempt's first start."""
+    attach_until: datetime | None = None
+    """The node was ready under an earlier process, and is not attached yet.  It probably runs, so
+    until then neither a timeout nor a start that fails ends the attempt."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):

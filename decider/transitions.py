@@ -155,6 +155,7 @@ def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
         retry=replace(node.retry, next_effect_at=kept_wait),
         progress=None,
         deleting_since=now,
+        attach_until=None,
         cancel_deadline=later(later(now, retry.cancel_timeout), stop_allowance(node)),
         under_repair=is_lost(node),
     )

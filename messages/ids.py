@@ -38,3 +38,13 @@ class AttemptIdentity(Struct, frozen=True, order=True, gc=False):
 
     def __str__(self) -> str:
         return f"run {self.run_id}, node {self.node}, attempt {self.attempt}"
+
+
+def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
+    """The slot in which a second machine of a node is removed.  No shape has such an id."""
+    return LogicalNodeId(f"{node}~{attempt}")
+
+
+def identity_in(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
+    """How its provider knows the attempt in this slot, which may be a `surplus_id`."""
+    return AttemptIdentity(run_id, LogicalNodeId(slot.removesuffix(f"~{attempt}")), attempt)

@@ -118,7 +118,7 @@ class Driver:
         self._wake: datetime | None = None
         """When the next pass is due if no message comes before."""
         self._changes = ClusterChanges()
-        self._draining = False
+        self.draining = False
 
     # -- the mailbox ------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class Driver:
             self._outputs.append(Tell(RunPass()))
 
     def _offer(self, shape: ClusterShape) -> None:
-        if self._draining:
+        if self.draining:
             raise ShapeRefused("the cluster is stopping: it takes no new shape")
         offered = accepted_offer(shape, self.desired, self._providers)
         if offered is None:
@@ -200,7 +200,7 @@ class Driver:
         accepted = self.desired.shape
         if accepted.groups:
             self._offer(replace(accepted, generation=accepted.generation + 1, groups=()))
-        self._draining = True
+        self.draining = True
         return self.desired.shape.generation
 
     def status(self, now: datetime) -> ClusterStatus:

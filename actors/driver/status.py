@@ -137,6 +137,8 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     requeue_at: datetime | None
     warnings: tuple[str, ...] = ()
     """Problems that belong to no single node, such as a failed pass or leftover machines."""
+    unattended: timedelta | None = None
+    """How long nodes go on without a reconciler: the least that their providers name, if any."""
 
 
 _OPERATIONS = {

@@ -6,6 +6,7 @@ Only looks whether the needed methods exist; it calls none of them.
 from collections.abc import Iterable
 from pathlib import Path
 
+from cluster_reconciler.actors.runtime.store import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to
@@ -38,6 +39,14 @@ def refuse_wrong_parts(retry: object, swarm: object, trace: object) -> None:
             refuse_wrong_kind(name, value, kind)
     if swarm is not None:
         refuse_unlike("swarm", swarm, SwarmSource)
+
+
+def checked_store(store: RunStore | Path) -> RunStore:
+    """Raises ValueError."""
+    if isinstance(store, RunStore):
+        return store
+    refuse_wrong_kind("store", store, Path)
+    return RunStore(store)
 
 
 def refuse_wrong_kind(name: str, value: object, kind: type) -> None:

@@ -4,8 +4,9 @@ Messages from other threads go through here into the driver's mailbox.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -15,6 +16,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.driver.inherited import inherit
+from cluster_reconciler.actors.runtime.closing import close_within, report_actors, report_calls
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
@@ -22,12 +25,13 @@ from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
+from cluster_reconciler.actors.runtime.run_record import RunRecord
+from cluster_reconciler.actors.runtime.store_writer import StoreWriter
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
-from cluster_reconciler.actors.runtime.takeover import Takeover
+from cluster_reconciler.actors.runtime.takeover import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_time import WallTime
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.clock import SystemClock
-from cluster_reconciler.actors.system.describe import OPERATIONS, one_line
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
 from cluster_reconciler.actors.system.timers import ThreadTimers
@@ -37,8 +41,6 @@ from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import said
-from cluster_reconciler.executors.operations.ledger import RunningOperation
 from cluster_reconciler.executors.provider import GivesNotices, ListedLease, Provider, Stream
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -55,12 +57,10 @@ from cluster_reconciler.messages import (
     SwactorId,
     SwactorJoined,
 )
+from cluster_reconciler.messages.ids import identity_in
 
 CLOSE_TIMEOUT = timedelta(seconds=1.5)
 """Together with the rest of `Cluster.close` this stays within two seconds."""
-
-RUNNING_NAMED = 5
-"""How many unfinished calls are named when a cluster is closed; the others are counted."""
 
 
 class Settings(Struct, frozen=True):
@@ -90,20 +90,9 @@ class Assembly:
         self._settings = settings
         self.clock = SystemClock()
         self._wall = WallTime(self.clock)
+        resumed, now = takeover.resumed, self.clock.now()
         # First, because it may fail, and nothing has been started yet.
-        self._trace = (
-            TraceWriter(
-                settings.trace,
-                shape=shape,
-                policy=settings.retry,
-                started_at=self.clock.now(),
-                first_attempt=takeover.first_attempt,
-                providers=[provider.kind for provider in providers],
-                check_invariants=settings.check_invariants,
-            )
-            if settings.trace is not None
-            else None
-        )
+        self._trace = self._open_trace(shape, now)
         self._system = ActorSystem(f"run-{shape.run_id}", self.clock)
         self._timers = ThreadTimers(self.clock)
         self.subscriptions = Subscriptions(shown=self._wall.event)
@@ -135,6 +124,7 @@ class Assembly:
             output=self._output,
             dropped=self._faults.dropped,
         )
+        self._writer = self._resume(resumed, now) if resumed else None
         self.host.connect(self.actor, self.driver, self._executors, self._trace)
         self._lock = threading.Lock()
         self._warnings: dict[str, str] = {
@@ -143,6 +133,34 @@ class Assembly:
         }
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened)
+
+    def _open_trace(self, shape: ClusterShape, now: datetime) -> TraceWriter | None:
+        settings, resumed = self._settings, self._takeover.resumed
+        if settings.trace is None:
+            return None
+        return TraceWriter(
+            settings.trace,
+            shape=shape,
+            policy=settings.retry,
+            started_at=now,
+            first_attempt=self._takeover.first_attempt,
+            providers=[provider.kind for provider in self._providers],
+            check_invariants=settings.check_invariants,
+            inherited=resumed.first.inherited if resumed else None,
+        )
+
+    def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:
+        inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
+        record = RunRecord(self.driver, resumed.first)
+        writer = StoreWriter(resumed.store, record, resumed.aside, partial(self._warn, "store"))
+        self.actor.changed = writer.look
+        self._executors.inherited, self._executors.before = resumed.first.leases, writer.before
+        return writer
+
+    def flush(self) -> None:
+        """Wait, for a short time at most, until the stored file is up to date."""
+        if self._writer is not None:
+            self._writer.flush()
 
     def begin(self) -> None:
         """Start everything; the first pass is queued."""
@@ -154,6 +172,10 @@ class Assembly:
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
+        if self._writer is not None and (resumed := self._takeover.resumed) is not None:
+            for text in resumed.warnings:
+                self._warn(text, text)
+            self._writer.start()
         self.actor.start_contained()
         for check in self._lease_checks.values():
             check.start()
@@ -178,7 +200,7 @@ class Assembly:
             )
             self._lease_checks[kind] = check
             for lease in self._takeover.leftovers:
-                if lease.identity not in remaining:
+                if lease.identity not in remaining and self._takeover.resumed is None:
                     check.ended(lease.identity, lease.lease.lease_id)
 
     def _schedule_tick(self) -> None:
@@ -221,7 +243,7 @@ class Assembly:
 
     def _known_leases(self, kind: ProviderKind) -> Known:
         return {
-            AttemptIdentity(node.record.run_id, node_id, node.attempt): (
+            identity_in(node.record.run_id, node_id, node.attempt): (
                 node.record.lease.lease_id if node.record.lease and is_live(node) else None
             )
             for node_id, node in self.state().nodes.items()
@@ -233,6 +255,8 @@ class Assembly:
     def _handled(self, message: object) -> None:
         """Called after each message, in the driver's thread."""
         self.host.handled(message)
+        if self._writer is not None:  # The executors' answers may have changed more.
+            self._writer.look(self.driver.touched)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
 
     def _reply(self, message: ExecutorResult | NodeObserved) -> None:
@@ -247,7 +271,7 @@ class Assembly:
         node = self.driver.state.nodes.get(result.node)
         if node is not None and node.attempt == result.operation.attempt and node.record.lease:
             record = node.record
-            identity = AttemptIdentity(record.run_id, result.node, node.attempt)
+            identity = identity_in(record.run_id, result.node, node.attempt)
             self._lease_checks[record.desired.provider].ended(identity, node.record.lease.lease_id)
 
     def _observed(self, identity: AttemptIdentity, observation: NodeObservation) -> None:
@@ -307,12 +331,13 @@ class Assembly:
         steps: list[Callable[[], object]] = [
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
-            lambda: _report_calls(self._executors.close(left(0.3))),
-            lambda: _report_actors(self._system.stop(left(0.5))),
+            lambda: report_calls(self._executors.close(left(0.3))),
+            lambda: report_actors(self._system.stop(left(0.5))),
             self.host.news.close,
+            lambda: self._writer.close(left(0.5).total_seconds()) if self._writer else None,
             lambda: self._over.settle(left(0.2).total_seconds()),
             lambda: self._swarm.close(left(0.5)),
-            *(lambda provider=provider: _close_within(provider, left()) for provider in providers),
+            *(lambda provider=provider: close_within(provider, left()) for provider in providers),
             self.subscriptions.close,
             *(lock.close for lock in self._takeover.locks),
         ]
@@ -332,32 +357,28 @@ class Assembly:
             raise interrupted
 
 
-def _report_calls(running: Iterable[RunningOperation]) -> None:
-    """One warning for all of them."""
-    named = [f"{one.identity.node} ({OPERATIONS[one.kind]})" for one in running]
-    if not named:
-        return
-    more = f", and {len(named) - RUNNING_NAMED} more" if len(named) > RUNNING_NAMED else ""
-    logger.warning(
-        "the run ends with unfinished work: {}{}", ", ".join(named[:RUNNING_NAMED]), more
-    )
-
-
-def _report_actors(names: Sequence[str]) -> None:
-    """No warning: they wait in the calls that were reported already."""
-    if names:
-        logger.debug("closed before these actors had ended: {}", ", ".join(names))
-
-
-def _close_within(provider: Provider, timeout: timedelta) -> None:
-    def run() -> None:
-        try:
-            provider.close()
-        except BaseException as error:  # noqa: BLE001 - the other providers must be closed too
-            logger.warning("provider {} could not close: {}", provider.kind, one_line(said(error)))
-
-    thread = threading.Thread(target=run, name=f"close-{provider.kind}", daemon=True)
-    thread.start()
-    thread.join(timeout.total_seconds())
-    if thread.is_alive():
-        logger.warning("provider {} has not closed within {}: left alone", provider.kind, timeout)
+@contextmanager
+def assembled(
+    shape: ClusterShape,
+    providers: Sequence[Provider],
+    swarm: SwarmSource | None,
+    takeover: Takeover,
+    settings: Settings,
+) -> Iterator[Assembly]:
+    """The parts of a start.  If it fails, all but the providers is closed again."""
+    listener: SwarmListener | None = None
+    assembly: Assembly | None = None
+    try:
+        if swarm is None:
+            swarm = listener = SwarmListener()
+        assembly = Assembly(shape, providers, swarm, takeover, settings)
+        yield assembly
+    except BaseException:
+        with suppress(Exception):  # The first error is the one to raise.
+            if assembly is not None:
+                assembly.end(close_providers=False)
+            elif listener is not None:
+                listener.close(CLOSE_TIMEOUT)
+        for lock in takeover.locks:
+            lock.close()
+        raise

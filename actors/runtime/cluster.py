@@ -24,10 +24,11 @@ from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, Upda
 from cluster_reconciler.actors.driver.status import ClusterStatus, described
 from cluster_reconciler.actors.runtime.arguments import (
     checked_providers,
+    checked_store,
     refuse_wrong_kind,
     refuse_wrong_parts,
 )
-from cluster_reconciler.actors.runtime.assembly import CLOSE_TIMEOUT, Assembly, Settings
+from cluster_reconciler.actors.runtime.assembly import Assembly, Settings, assembled
 from cluster_reconciler.actors.runtime.drain_time import (
     default_limit,
     fit_stops_to_calls,
@@ -44,8 +45,11 @@ from cluster_reconciler.actors.runtime.errors import (
     left_unknown,
     possibly_left,
 )
+from cluster_reconciler.actors.runtime.first_state import Found
+from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
+from cluster_reconciler.actors.runtime.store import RunStore
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
-from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
+from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
 from cluster_reconciler.executors.log import logger
@@ -92,6 +96,10 @@ class Cluster:
         """Use `start`."""
         self.leftovers: tuple[ListedLease, ...] = takeover.leftovers
         """Leases of an earlier process of this run, as they were found at the start."""
+        self.found = takeover.resumed.first.found if takeover.resumed else Found()
+        """What a start with a `store` does with them; `str` gives one line."""
+        self._left = takeover.resumed.left if takeover.resumed else ()
+        self._unattended = {p.kind: t for p in providers if (t := unattended_of(p)) is not None}
         self._assembly = assembly
         self._actor = assembly.actor
         self._driver = assembly.driver
@@ -126,6 +134,7 @@ class Cluster:
         lease_check: timedelta | float = LEASE_CHECK,
         reclaim_leftovers: bool = False,
         debug_invariants: bool = False,
+        store: RunStore | Path | None = None,
     ) -> Self:
         """Start a cluster, which then creates the nodes of the shape.
 
@@ -140,6 +149,7 @@ class Cluster:
             lease_check: how often providers are asked whether the leases still exist.
             reclaim_leftovers: end leases of an earlier process also when they are still in use.
             debug_invariants: check the state after each message; slow.
+            store: a file with which the next process takes the nodes over.
 
         Raises ShapeRefused, RunLocked, StartFailed, ValueError for an argument that can't work, or
         OSError for the trace or the listener.  Everything that was started is then stopped, the
@@ -162,25 +172,14 @@ class Cluster:
             duration("lease_check", lease_check, above=timedelta(0)),
             debug_invariants,
         )
-        takeover = take_over(providers, shape.run_id, reclaim=reclaim_leftovers)
-        listener: SwarmListener | None = None
-        assembly: Assembly | None = None
-        try:
-            if swarm is None:
-                swarm = listener = SwarmListener()
-            assembly = Assembly(shape, providers, swarm, takeover, settings)
+        if store is None:
+            takeover = take_over(providers, shape.run_id, reclaim=reclaim_leftovers)
+        else:
+            takeover = resume(providers, shape, checked_store(store))
+        with assembled(shape, providers, swarm, takeover, settings) as assembly:
             cluster = cls(assembly, providers, takeover, drain_timeout, policy.seed)
             cluster._actor.watch(cluster._driver_died)
             assembly.begin()
-        except BaseException:
-            with suppress(Exception):  # The first error is the one to raise.
-                if assembly is not None:
-                    assembly.end(close_providers=False)
-                elif listener is not None:
-                    listener.close(CLOSE_TIMEOUT)
-            for lock in takeover.locks:
-                lock.close()
-            raise
         logger.info("run {}: started; seed of its random waits: {}", shape.run_id, policy.seed)
         return cluster
 
@@ -223,6 +222,7 @@ class Cluster:
             in_time = self._wait_converged(generation, left)
             status = self.status()  # A node may have been lost since the last pass.
             if in_time and status.converged:
+                self._assembly.flush()
                 return status
             if not in_time:
                 raise NotConverged(status)
@@ -234,7 +234,10 @@ class Cluster:
         assert isinstance(status, ClusterStatus), f"the driver answered {type(status)}"
         warnings = (*status.warnings, *self._assembly.warnings())
         nodes = described(status, self._providers) if details else status.nodes
-        return self._assembly.notices.added_to(replace(status, nodes=nodes, warnings=warnings))
+        used = {node.provider for node in nodes} & self._unattended.keys()
+        unattended = min((self._unattended[kind] for kind in used), default=None)
+        status = replace(status, nodes=nodes, warnings=warnings, unattended=unattended)
+        return self._assembly.notices.added_to(status)
 
     def events(self, *, past: bool = False) -> Iterator[ClusterEvent]:
         """The events from this call on, until the cluster is closed; with `past` also earlier ones.
@@ -250,7 +253,7 @@ class Cluster:
         """Every lease that exists or may exist, also one of this run that only its provider knows.
         Works also after DriverDied."""
         own = possibly_left(self._assembly.state(), self._assembly.host.sent())
-        return (*own, *map(left_unknown, self._assembly.unknown_leases()))
+        return (*own, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
 
     def drain_timeout(self) -> timedelta:
         """How long a drain would wait now: the `drain_timeout` of `start` if one was given, or else
@@ -340,7 +343,10 @@ class Cluster:
         try:
             self._refuse_if_over()
             self._actor.tell(Asked(message, question))
-            return question.result(ASK_TIMEOUT.total_seconds())
+            answer = question.result(ASK_TIMEOUT.total_seconds())
+            if not isinstance(message, StatusQuery):
+                self._assembly.flush()  # What is accepted must outlast a kill.
+            return answer
         except FutureTimeout:
             question.cancel()
             raise ClusterError(

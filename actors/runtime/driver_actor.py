@@ -37,6 +37,8 @@ class DriverActor(ContainedActor):
         self._wall = wall
         self.note: Callable[[ClusterEvent], None] = self.ring.add
         """Remember an event behind the message that caused it."""
+        self.changed: Callable[[set[LogicalNodeId]], None] | None = None
+        """Gets the nodes that a message has changed, before any effect or answer leaves."""
         self.broken: InvariantBroken | None = None
         """The latest invariant that was broken, if invariants are checked."""
         self.raised: str | None = None
@@ -49,6 +51,8 @@ class DriverActor(ContainedActor):
         now = self.delivery.at  # The trace has it too, so that a replay comes to the same state.
         try:
             outputs = self._driver.handle(message, now)
+            if self.changed is not None:
+                self.changed(self._driver.touched)
             if type(message) is Asked and self._wall is not None:
                 outputs = [_shown(output, self._wall) for output in outputs]
             carry_out(outputs, self._driver, now, self._host)

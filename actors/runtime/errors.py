@@ -12,7 +12,6 @@ from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import (
-    AttemptIdentity,
     LogicalNodeId,
     NodeAttemptId,
     NodeIntent,
@@ -20,6 +19,7 @@ from cluster_reconciler.messages import (
     OperationKind,
     ProviderKind,
 )
+from cluster_reconciler.messages.ids import identity_in
 
 NAMED_MAX = 20
 """How many nodes one error names; the others are counted."""
@@ -158,7 +158,7 @@ def _left_of(
         attempt=node.attempt,
         provider=record.desired.provider,
         lease_id=record.lease.lease_id if record.lease is not None else None,
-        identity=str(AttemptIdentity(record.run_id, node_id, node.attempt)),
+        identity=str(identity_in(record.run_id, node_id, node.attempt)),
         certain=record.lease is not None,
         detail="; ".join(filter(None, (error, _known_of(node, ages)))),
     )

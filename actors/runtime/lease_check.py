@@ -10,7 +10,7 @@ it needs a direct look as the second witness.
 """
 
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from time import monotonic
@@ -238,7 +238,7 @@ class LeaseCheck:
         self._named({lease.lease.provider for lease in leases})
         for identity in verdict.missing:
             self._tell_missing(identity, f"provider {kind} does not list its machine any more")
-        nodes = _some([identity.node for identity in verdict.disputed])
+        nodes = some_of([identity.node for identity in verdict.disputed])
         text = f"provider {kind} does not list machines whose nodes go on: {nodes}"
         self._warn(f"dispute with {kind}", text if nodes else None)
 
@@ -290,16 +290,24 @@ class LeaseCheck:
             return
         known = {**before, **self._known()}
         with self._lock:
-            ended = {identity: lease_id for _, identity, lease_id in self._ended}
+            ended = {(identity, lease_id) for _, identity, lease_id in self._ended}
             ended_at = {identity: at for at, identity, _ in self._ended}
+            # The only machine of an attempt may be the ended one under another name.
+            machines = Counter(lease.identity for lease in leases)
+            ended_too = {identity for identity in ended_at if machines[identity] == 1}
+            others = [x for x in leases if _key(x) not in ended and x.identity not in ended_too]
             self._unknown.take_in(asked_at, known, leases)
-            self._show(self._unknown.name(_others(leases, ended)))
+            self._show(self._unknown.name(others))
         if self._is_newest():
             self._warn(f"last listing of {self._provider.kind}", None)
-        late = [lease for lease in _others(leases, known) if lease.identity in ended]
+        late = [lease for lease in _others(leases, known) if lease.identity in ended_at]
         self._warn_late(late)  # Before the looks, which may hang.
         for lease in late:
-            if self._has_stayed(lease, ended_at[lease.identity], deadline):
+            if (
+                self._has_stayed(lease, ended_at[lease.identity], deadline)
+                if _key(lease) in ended
+                else lease.identity in ended_too and self._finds(lease)
+            ):
                 with self._lock:
                     self._show(self._unknown.name([lease]))
         self._warn_late(late)
@@ -330,7 +338,7 @@ class LeaseCheck:
 
     def _warn_late(self, leases: Sequence[ListedLease]) -> None:
         kind, named = self._provider.kind, set(map(_key, self.unknown))
-        late = _some([one.lease.lease_id for one in leases if _key(one) not in named])
+        late = some_of([one.lease.lease_id for one in leases if _key(one) not in named])
         text = f"provider {kind} still lists machines that it has ended; see that they go: {late}"
         if self._is_newest():
             self._warn(f"ended machines of {kind}", text if late else None)
@@ -354,7 +362,7 @@ class LeaseCheck:
         return (
             f"provider {self._provider.kind} lists {counted(len(self.unknown), 'machine')} of this "
             "run that no node has; end them there, unless another program uses the run: "
-            f"{_some([f'{one.lease.lease_id} ({one.identity})' for one in self.unknown])}"
+            f"{some_of([f'{one.lease.lease_id} ({one.identity})' for one in self.unknown])}"
         )
 
     def _run(self) -> None:
@@ -362,7 +370,8 @@ class LeaseCheck:
             self.check_once()
 
 
-def _some(things: Sequence[object]) -> str:
+def some_of(things: Sequence[object]) -> str:
+    """The first few by name, and how many more there are."""
     named = ", ".join(one_line(str(thing)) for thing in things[:NAMED_MAX])
     more = len(things) - NAMED_MAX
     return f"{named} and {more} more" if more > 0 else named

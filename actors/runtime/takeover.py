@@ -1,17 +1,27 @@
 """Locks the run at a start, and finds the leases of an earlier process.
 
-Leases that their provider calls dead are ended; the others only on request.
+Leases that their provider calls dead are ended; the others only on request.  A run that has a
+store takes them over instead: see `resuming.py`.
 """
 
 import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
+from time import monotonic
 from typing import Protocol, TypeVar, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed, named_leftover
+from cluster_reconciler.actors.runtime.errors import (
+    LeftLease,
+    RunLocked,
+    StartFailed,
+    named_leftover,
+)
+from cluster_reconciler.actors.runtime.first_state import FirstState
+from cluster_reconciler.actors.runtime.store import RunStore
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import WrongType, checked_listing
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
@@ -38,6 +48,18 @@ class LocksRuns(Protocol):
         """Lock the run.  Raises an exception that names the process that has the lock."""
 
 
+class Resumed(Struct, frozen=True):
+    """What a start with a store has found."""
+
+    store: RunStore
+    first: FirstState
+    aside: Path | None
+    """Where the file is kept, if it was refused."""
+    warnings: tuple[str, ...]
+    left: tuple[LeftLease, ...]
+    """The machines of providers that this start lacks."""
+
+
 class Takeover(Struct, frozen=True):
     """The leases of an earlier process, and the locks of this one."""
 
@@ -48,6 +70,7 @@ class Takeover(Struct, frozen=True):
     remaining: tuple[ListedLease, ...]
     """Those that were not ended."""
     locks: tuple[RunLock, ...]
+    resumed: Resumed | None = None
 
 
 def take_over(
@@ -63,7 +86,7 @@ def take_over(
     try:
         for provider in providers:
             if isinstance(provider, LocksRuns):
-                locks += [_lock(provider, run_id)]
+                locks += [lock_of(provider, run_id)]
         leftovers: list[tuple[Provider, ListedLease]] = []
         for provider in providers:
             listing = partial(checked_listing, provider, run_id)
@@ -87,7 +110,8 @@ def take_over(
     )
 
 
-def _lock(provider: LocksRuns, run_id: RunId) -> RunLock:
+def lock_of(provider: LocksRuns, run_id: RunId) -> RunLock:
+    """Raises RunLocked."""
     try:
         return provider.lock_run(run_id)
     except Exception as error:
@@ -119,9 +143,15 @@ def _reclaimed(
 
 
 def _within(timeout: timedelta, provider: Provider, what: str, call: Callable[[], T]) -> T:
-    """The answer of the call.  It runs in a daemon thread, since it may hang."""
+    return begin_call(timeout, f"provider {provider.kind}", what, call)()
+
+
+def begin_call(timeout: timedelta, who: str, what: str, call: Callable[[], T]) -> Callable[[], T]:
+    """Begin the call in a daemon thread, since it may hang.  Returns the function that waits for
+    its answer, or raises StartFailed."""
     answers: list[T] = []
     errors: list[BaseException] = []
+    deadline = monotonic() + timeout.total_seconds()
 
     def run() -> None:
         try:
@@ -129,20 +159,22 @@ def _within(timeout: timedelta, provider: Provider, what: str, call: Callable[[]
         except BaseException as error:  # noqa: BLE001 - raised below
             errors.append(error)
 
-    thread = threading.Thread(target=run, name=f"takeover-{provider.kind}", daemon=True)
+    def answer() -> T:
+        thread.join(max(0.0, deadline - monotonic()))
+        if errors:
+            error = errors[0]
+            if isinstance(error, WrongType):
+                raise StartFailed(
+                    f"{who} could not {what}: it answered with a wrong value, expected {error}"
+                )
+            said = str(error) if isinstance(error, Exception) else repr(error)
+            raise StartFailed(f"{who} could not {what}: {said}") from error
+        if not answers:
+            raise StartFailed(f"{who} did not {what} within {timeout.total_seconds():g} s")
+        return answers[0]
+
+    thread = threading.Thread(
+        target=run, name=f"takeover-{who.rsplit(maxsplit=1)[-1]}", daemon=True
+    )
     thread.start()
-    thread.join(timeout.total_seconds())
-    if errors:
-        error = errors[0]
-        if isinstance(error, WrongType):
-            raise StartFailed(
-                f"provider {provider.kind} could not {what}: it answered with a wrong value, "
-                f"expected {error}"
-            )
-        said = str(error) if isinstance(error, Exception) else repr(error)
-        raise StartFailed(f"provider {provider.kind} could not {what}: {said}") from error
-    if not answers:
-        raise StartFailed(
-            f"provider {provider.kind} did not {what} within {timeout.total_seconds():g} s"
-        )
-    return answers[0]
+    return answer

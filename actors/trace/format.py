@@ -16,6 +16,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.actors.driver.inherited import Inherited
 from cluster_reconciler.actors.driver.interfaces import UpdateRetry
 from cluster_reconciler.actors.trace.marks import NodeMarks, PlanMark
 from cluster_reconciler.decider import RetryPolicy
@@ -73,6 +74,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """Whether the driver checked its invariants and raised if one was broken."""
     check_machines: bool = False
     """Whether the driver refused a machine that another node had; version 0.1.0 did not."""
+    inherited: Inherited | None = None
+    """What the driver took over from an earlier process."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

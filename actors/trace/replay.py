@@ -16,6 +16,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent
+from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.system.mailbox import correlate
 from cluster_reconciler.actors.trace.differences import (
@@ -109,11 +110,13 @@ class Replay:
             check_plans=not quick,
             check_machines=header.check_machines,
         )
+        if header.inherited is not None:
+            inherit(self._driver, header.inherited, header.started_at, header.policy)
         self.sequence = 0
         """Of the latest message."""
         self.messages = self.passes = self.effects = self.defects = 0
         """How many were replayed; a defect is an exception that the driver raised."""
-        self._seen: dict[LogicalNodeId, ManagedNode] = {}
+        self._seen: dict[LogicalNodeId, ManagedNode] = dict(self._driver.state.nodes)
         """The nodes after the latest line."""
         self.compared = 0
         """Lines whose state was compared: those with a digest."""

@@ -29,6 +29,7 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.inherited import Inherited
 from cluster_reconciler.actors.driver.interfaces import UpdateRetry
 from cluster_reconciler.actors.system.log import traceback_text
 from cluster_reconciler.actors.system.mailbox import MailboxRecord
@@ -107,6 +108,7 @@ class TraceWriter:
         providers: the providers that a shape may name; None: any.
         check_invariants: whether the driver checks its invariants.
         redact: called with each shape and message; what it returns is written instead.
+        inherited: what the driver took over from an earlier process; written as it is.
 
     Raises:
         OSError: the file cannot be opened, or it is there already and is no trace.
@@ -123,6 +125,7 @@ class TraceWriter:
         providers: Iterable[str] | None = None,
         check_invariants: bool = False,
         redact: Callable[[object], object] | None = None,
+        inherited: Inherited | None = None,
     ) -> None:
         self.path = path
         self._redact = redact
@@ -157,6 +160,7 @@ class TraceWriter:
             providers=None if providers is None else tuple(sorted(providers)),
             check_invariants=check_invariants,
             check_machines=True,
+            inherited=inherited,
         )
         _encode_into(header, self._line)
         self._chain.close(self._line)

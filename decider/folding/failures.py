@@ -48,6 +48,7 @@ def fail_attempt(
         ),
         progress=None,
         kept=(),
+        attach_until=None,
         under_repair=False,
     )
 
@@ -146,7 +147,7 @@ def _wait_over(node: ManagedNode, retry: RetryPolicy) -> str:
     )
 
 
-def endpoint_progress(now: datetime, retry: RetryPolicy) -> ProgressDeadline:
+def endpoint_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
     """A new deadline for the endpoint."""
     at = deadline_after(now, retry.endpoint_timeout, retry)
-    return ProgressDeadline(ProgressWait.ENDPOINT, at)
+    return ProgressDeadline(ProgressWait.ENDPOINT, max(at, node.attach_until or at))

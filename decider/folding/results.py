@@ -110,7 +110,7 @@ def _lease_created(
     if not is_live(node):
         stage, progress = node.record.stage, node.progress
     elif outcome.endpoint is None:
-        stage, progress = NodeStage.LEASE_CREATED, endpoint_progress(now, retry)
+        stage, progress = NodeStage.LEASE_CREATED, endpoint_progress(node, now, retry)
     else:
         stage, progress = ENDPOINT_KNOWN, None
     record = replace(node.record, lease=outcome.lease, connection=outcome.endpoint, stage=stage)
@@ -254,7 +254,7 @@ def fold_failure(
     if not error.not_run and progress_is_due(node, now):
         # The wait is over as well: count one failure, not two.
         return fail_progress(_with_last_error(node, error), now, retry)
-    starts = kind is OperationKind.START_BOOTSTRAP
+    starts = kind is OperationKind.START_BOOTSTRAP and due(node.attach_until, now)
     if not error.not_run and ((ends and kind in _ACQUIRING) or (starts and not may_exist)):
         return fail_attempt(node, error.reason, now, retry, error.retry_after)
     return count_failure(node, error.reason, now, retry, error.retry_after)

@@ -129,6 +129,7 @@ def become_ready(node: ManagedNode, now: datetime) -> ManagedNode:
         retry=_NO_FAILURES,
         progress=None,
         ready_at=now,
+        attach_until=None,
         failures_before_ready=node.retry.consecutive_failures,
         under_repair=False,
     )

@@ -84,6 +84,10 @@ class Carrier:
         self._destroy_requested_at: datetime | None = None
         """When the end of the lease was requested for the first time."""
 
+    def inherit(self, lease: LeaseFacts | None) -> None:
+        """An earlier process has made this lease; None: it may have made one."""
+        self.lease = Holding(unresolved=True) if lease is None else Holding(LeaseCreated(lease))
+
     def carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
         """The outcome of the command.
 

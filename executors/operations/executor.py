@@ -53,12 +53,14 @@ from cluster_reconciler.messages import (
     Disposition,
     EffectError,
     ExecutorResult,
+    LeaseFacts,
     NodeAttemptId,
     NodeObserved,
     OperationId,
     PlannedEffect,
     RunId,
 )
+from cluster_reconciler.messages.ids import identity_in
 
 
 def _no_output(_identity: AttemptIdentity, _stream: Stream, _number: int, _line: str) -> None:
@@ -100,6 +102,10 @@ class Executors:
         self._ticket = ticket
         self._output = output
         self._dropped = dropped
+        self.inherited: dict[NodeAttemptId, LeaseFacts | None] = {}
+        """The attempts of an earlier process, with their leases as far as they are known."""
+        self.before: Callable[[PlannedEffect], None] = lambda _effect: None
+        """Called in the thread of each operation before it runs.  It may block."""
         self._session_ids = SessionIds()
         self._changed = threading.Condition(threading.Lock())
         """Its lock guards everything below.  It is notified when an operation ends."""
@@ -229,7 +235,7 @@ class Executors:
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
         """The attempt of the effect, which may be new."""
-        identity = AttemptIdentity(self._run_id, effect.node, effect.operation.attempt)
+        identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:
             raise SubmissionRefused(
                 f"{effect.operation} of {effect.node}: the executors are closed"
@@ -262,6 +268,8 @@ class Executors:
         carrier = Carrier(
             identity, provider, route.settle_time, self._now, self._session_ids, listener
         )
+        if identity.attempt in self.inherited:
+            carrier.inherit(self.inherited.pop(identity.attempt))
         return Attempt(identity, carrier, OperationLedger())
 
     def _withdraw(self, operation: OperationId) -> bool:
@@ -339,6 +347,7 @@ class Executors:
             worker.stop()
 
     def _result(self, attempt: Attempt, effect: PlannedEffect) -> ExecutorResult:
+        self.before(effect)
         try:
             outcome = attempt.carrier.carry_out(effect.command)
         except CallFailed as failed:

@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler.actors import DrainIncomplete
 from cluster_reconciler.actors.runtime import lease_check as checks
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.process.process_kit import wait_until
 from tests.runtime.cluster_kit import identity, nodes, started
@@ -168,3 +169,18 @@ def test_a_huge_error_is_cut():
         cluster.drain()
         [warning] = cluster.status().warnings
     assert (len(warning) < 3000, warning.isprintable()) == (True, True)
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_machines_that_a_refused_create_has_made_are_all_left_and_none_is_called_ended(times):
+    def make_and_refuse(_call, effect):
+        effect()
+        raise ProviderError("try later")
+
+    provider = MemoryProvider(settle_time=60)
+    provider.script.create("g-0").play(make_and_refuse, times)
+    cluster = started(provider)
+
+    assert len(left_by(cluster.drain)) == times
+    assert "has ended" not in str(cluster.status().warnings)
+    cluster.close(drain=False)

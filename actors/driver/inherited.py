@@ -1,0 +1,65 @@
+"""The attempts that a driver takes over from an earlier process.
+
+Each begins as a create whose outcome is unknown.  See "Taking over" in docs/design.md.
+"""
+
+from datetime import datetime, timedelta
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.decider import BeginDelete, ManagedNode, RetryPolicy, later, transitions
+from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, RetryState
+from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, OperationId
+from cluster_reconciler.messages.addresses import Addresses
+
+
+class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
+    """One attempt of an earlier process."""
+
+    attempt: NodeAttemptId
+    spec: LogicalNodeSpec
+    ending: bool = False
+    """It is deleted, whatever the shape says."""
+    addresses: Addresses = ()
+    attach_time: timedelta | None = None
+    """See `ManagedNode.attach_until`.  None: it was not ready."""
+    started_at: datetime | None = None
+
+
+class Inherited(Struct, frozen=True, omit_defaults=True):
+    """What a driver begins with, beside its shape.  A trace has it in its header."""
+
+    nodes: tuple[InheritedNode, ...] = ()
+    restarts: dict[LogicalNodeId, int] = {}
+
+
+def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
+    """Call it before the driver's first pass."""
+    for one in inherited.nodes:
+        node_id = one.spec.logical_node_id
+        wanted = driver.desired.nodes.get(node_id)
+        # The decider is faster with the shape's own object.
+        spec = wanted if wanted is not None and wanted == one.spec else one.spec
+        driver.state.nodes[node_id] = _first_node(one, spec, now, retry)
+    driver.restarts.update(inherited.restarts)
+
+
+def _first_node(
+    one: InheritedNode, spec: LogicalNodeSpec, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    fresh = transitions.fresh_node(one.attempt, spec, min(one.started_at or now, now))
+    create = OperationId(one.attempt, FIRST_SEQUENCE)
+    node = replace(
+        fresh,
+        record=replace(fresh.record, stage=LEASE_REQUESTED),
+        next_operation_sequence=FIRST_SEQUENCE + 1,
+        retry=RetryState(ambiguous_operation=create, ambiguous_since=now),
+    )
+    if one.ending:
+        ending = transitions.apply(node, BeginDelete(spec.logical_node_id, one.attempt), now, retry)
+        assert ending is not None, "only a Reap removes a node"
+        return ending
+    until = None if one.attach_time is None else later(now, one.attach_time)
+    return replace(node, addresses=one.addresses, attach_until=until)

@@ -1,0 +1,177 @@
+"""The file in which a run keeps what the next process needs to take over.
+
+It is one JSON object: a version, a checksum and the `Stored`.  A new field with a default needs no
+new version.
+"""
+
+import fcntl
+import os
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+from typing import Annotated, Any
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.picklable import PicklableError
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LeaseFacts,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeAttemptId,
+    ShapeError,
+)
+from cluster_reconciler.messages.addresses import Addresses
+
+VERSION = 1
+
+
+class StoreRefused(PicklableError):
+    """The file cannot be read, is damaged, or is of a newer version."""
+
+
+class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
+    """An attempt that has a machine, or may have one."""
+
+    node: LogicalNodeId
+    attempt: NodeAttemptId
+    spec: int
+    """A key of `Stored.specs`."""
+    lease: LeaseFacts | None = None
+    ready: bool = False
+    ending: bool = False
+    """It has failed or is being deleted."""
+    addresses: Addresses = ()
+    started_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+
+
+class Stored(Struct, frozen=True):
+    """What the file says."""
+
+    shape: ClusterShape
+    """The last one that was accepted.  After a drain has begun it has no groups."""
+    next_attempt: int = 1
+    """Higher than every attempt so far."""
+    draining: bool = False
+    """A drain has begun.  It is complete if there are no attempts."""
+    attempts: tuple[StoredAttempt, ...] = ()
+    specs: dict[int, LogicalNodeSpec] = {}
+    """Those of the attempts, without the node's id, so that a group needs only one."""
+    restarts: dict[LogicalNodeId, int] = {}
+    notes: dict[str, Any] = {}
+    """See `RunStore.note`."""
+
+    def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
+        """What the attempt was made for."""
+        return spec_for(attempt.node, self.specs[attempt.spec])
+
+
+def spec_for(node: LogicalNodeId, spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    """The same spec for another node."""
+    join = replace(spec.swarm_join, expected_logical_node_id=node)
+    return replace(spec, logical_node_id=node, swarm_join=join)
+
+
+class _Versioned(Struct):
+    version: int
+
+
+class _File(_Versioned):
+    checksum: int
+    run: msgspec.Raw
+
+
+def encoded(stored: Stored) -> bytes:
+    """The content of the file."""
+    run = msgspec.json.encode(stored)
+    return msgspec.json.encode(_File(VERSION, crc32(run), msgspec.Raw(run))) + b"\n"
+
+
+def decoded(content: bytes, name: object) -> Stored:
+    """Raises StoreRefused, which calls the file by this name."""
+    try:
+        if (version := msgspec.json.decode(content, type=_Versioned).version) > VERSION:
+            raise StoreRefused(
+                f"{name} was written by a newer release: it has format {version}, "
+                f"and this program reads format {VERSION}"
+            )
+        file = msgspec.json.decode(content, type=_File)
+        if crc32(file.run) != file.checksum:
+            raise StoreRefused(f"{name} is damaged: its checksum does not fit")
+        stored = msgspec.json.decode(file.run, type=Stored)
+        stored.shape.canonical()
+    except (msgspec.MsgspecError, UnicodeError, RecursionError, ShapeError) as error:
+        raise StoreRefused(f"{name} is damaged: {error}") from None
+    if any(attempt.spec not in stored.specs for attempt in stored.attempts):
+        raise StoreRefused(f"{name} is damaged: it lacks the description of a node")
+    return stored
+
+
+class RunStore:
+    """The file of one run.  Anyone may read it; the cluster that is started with it writes it."""
+
+    def __init__(self, path: Path | str) -> None:
+        self.path = Path(path).absolute()
+        self.notes: dict[str, Any] = {}
+        """What was noted through this object."""
+        self.noted: Callable[[], object] = lambda: None
+        """Set by the cluster, to write the file."""
+
+    def read(self) -> Stored | None:
+        """None: there is no file.  Raises StoreRefused."""
+        try:
+            return decoded(self.path.read_bytes(), self.path)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise StoreRefused(f"{self.path} cannot be read: {error.strerror}") from None
+
+    def note(self, key: str, value: object) -> None:
+        """Keep a JSON value of the caller's in `Stored.notes`.  While a cluster runs, this waits
+        for the disk for a short time; before, it is written at the start.  Raises TypeError."""
+        self.notes.update(msgspec.json.decode(msgspec.json.encode({key: value})))
+        self.noted()
+
+    def lock(self) -> ExitStack:
+        """Keep other clusters away until the result is closed.  Raises BlockingIOError.  A disk
+        that cannot give a lock stops nothing."""
+        with ExitStack() as held:
+            try:
+                self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
+                descriptor = os.open(f"{self.path}.lock", os.O_RDWR | os.O_CREAT, 0o600)
+                held.callback(os.close, descriptor)
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                if isinstance(error, BlockingIOError):
+                    raise
+            return held.pop_all()
+
+    def place_aside(self) -> Path:
+        """An unused name for a file that was refused."""
+        names = (Path(f"{self.path}.refused-{number}") for number in count(1))
+        return next(name for name in names if not os.path.lexists(name))
+
+    def write(self, stored: Stored) -> None:
+        """Replace the file, so that a crash leaves the old or the new one.  Raises OSError."""
+        self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        new = Path(f"{self.path}.new")
+        new.unlink(missing_ok=True)
+        try:
+            with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                file.write(encoded(stored))
+                file.flush()
+                os.fsync(file.fileno())
+            new.replace(self.path)
+        except OSError:
+            new.unlink(missing_ok=True)
+            raise
+        folder = os.open(self.path.parent, os.O_RDONLY)
+        with suppress(OSError):  # Some file systems cannot do it for a folder.
+            os.fsync(folder)
+        os.close(folder)
