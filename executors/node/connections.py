@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import select
+import signal
 import socket
 import time
 from contextlib import suppress
@@ -19,9 +21,21 @@ if TYPE_CHECKING:
 SOCKET = "sock"
 """Relative to the node's folder, because a socket's path has at most 108 bytes."""
 HELLO_S = 6.0
+BEAT_MIN_S = 0.01
+LOOK_S = 1.0
+"""How often a keeper that is alone looks whether its socket is still there."""
 MESSAGE_BYTES_MAX = 64 * 1024
 BYTES_A_SECOND = 256 * 1024
 """Output is passed on no faster, after a first MiB: a reconciler reads many nodes."""
+
+
+def wake_on_input(descriptor: int) -> None:
+    """Have the kernel send CONT when input comes or ends: a keeper that somebody has paused must
+    still end its node."""
+    with suppress(AttributeError, OSError):  # Only Linux can.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGCONT)
+        fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_ASYNC)
 
 
 class Connection:
@@ -38,6 +52,7 @@ class Connection:
         self.unsent = b""
         self._loop, self._reads, self._writes, self._handle = loop, reads, writes, handle
         self._unread = b""
+        self._beat_every = self._beat_at = NEVER
         self._heard_at = time.monotonic()
         os.set_blocking(reads, False)
         os.set_blocking(writes, False)
@@ -73,6 +88,11 @@ class Connection:
             self._loop.watch(self._writes, self.send, select.POLLOUT)
         else:
             self._loop.forget(self._writes, select.POLLOUT)
+
+    def beat(self, seconds: float) -> None:
+        """Send an empty line so often, to a reader that says nothing until it wants something."""
+        self._beat_every, self._beat_at = max(BEAT_MIN_S, seconds), 0.0
+        wake_on_input(self._reads)
 
     def pause(self, is_paused: bool) -> None:
         """Stop reading, or go on."""
@@ -114,7 +134,10 @@ class Connection:
             if now >= self._heard_at + self.silence:
                 self.was_silent = True
                 self.close()
-        return self._heard_at + self.silence - now
+        if now >= self._beat_at:
+            self._beat_at = now + self._beat_every
+            self.send(b"" if self.unsent else b"\n")
+        return min(self._heard_at + self.silence, self._beat_at) - now
 
 
 class Attachment:
@@ -155,6 +178,15 @@ class Attachment:
 
         self._loop.watch(listener.fileno(), accept)
 
+    def is_out_of_reach(self) -> bool:
+        """Whether nobody is attached, and nobody can attach any more."""
+        try:
+            if self.alone_since < NEVER:
+                os.lstat(SOCKET)
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+        return False
+
     def send_state(self) -> None:
         """Report the state, behind the output that came before it."""
         if self._attached is not None:
@@ -180,6 +212,8 @@ class Attachment:
             self._attach(connection, message)
         elif message["t"] == "orphan_after":
             self.orphan_after = float(message["seconds"])
+        elif message["t"] == "beat":
+            connection.beat(float(message["seconds"]))
 
     def _attach(self, connection: Connection, hello: Hello) -> None:
         owner, epoch, position = str(hello["owner"]), int(hello["epoch"]), int(hello["position"])
@@ -206,6 +240,7 @@ class Attachment:
             self._next_output_at = max(self._next_output_at, earliest) + pause
         if attached is None or not attached.is_open:
             self.alone_since = min(self.alone_since, now)
+            return LOOK_S
         return NEVER
 
     def _send_output(self, connection: Connection) -> int:

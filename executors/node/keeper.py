@@ -175,6 +175,8 @@ class Keeper:
             raise Over(f"its keeper {how_it_ended(-self._loop.stop_signal)}")
         if time.monotonic() >= self._orphaned_at():
             raise Over(f"no reconciler was attached for {self.attachment.orphan_after:g} s")
+        if self.attachment.is_out_of_reach():  # The next reconciler would start it a second time.
+            raise Over("its keeper's socket was removed while no reconciler was attached")
         if self._command is not None and self._command.has_ended():
             self._fail(self._command.cause())
 

@@ -16,6 +16,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
+from cluster_reconciler.executors.node.connections import wake_on_input
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.keeper import Keeper
 from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded
@@ -91,7 +92,7 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
     keeper = Keeper(spec, loop, processes)
     if spec["orphan_after"] > 0:  # Otherwise the node ends with its first connection.
         keeper.attachment.listen()
-    _wake_on_input()
+    wake_on_input(0)
     first = keeper.attachment.connect(os.dup(0), os.dup(1))
     _release_stdio()
     first.send(b"\n")  # A login script may have left its line unfinished.
@@ -108,15 +109,6 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
     if parent is not None:
         loop.watch(parent, sys.exit)
     keeper.live()
-
-
-def _wake_on_input() -> None:
-    """Have the kernel send CONT when input comes or ends: a keeper that somebody has paused must
-    still end its node."""
-    with suppress(AttributeError, OSError):  # Only Linux can.
-        fcntl.fcntl(0, fcntl.F_SETSIG, signal.SIGCONT)
-        fcntl.fcntl(0, fcntl.F_SETOWN, os.getpid())
-        fcntl.fcntl(0, fcntl.F_SETFL, fcntl.fcntl(0, fcntl.F_GETFL) | os.O_ASYNC)
 
 
 def _release_stdio() -> None:

@@ -5,6 +5,7 @@ After that, standard input and output are the first connection.  If the node may
 can be made to the socket `sock` in the node's folder:
 
     to the keeper     a `Hello`; then {"t": "ping"}, or {"t": "orphan_after", "seconds": ...};
+                      {"t": "beat", "seconds": ...}, which asks for an empty line so often;
                       {"t": "stop"}, which needs no hello
     from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
                       {"t": "warning", "text": ...};
@@ -22,6 +23,10 @@ Login scripts may print before the keeper does: ignore lines that are no JSON.  
 from __future__ import annotations
 
 from typing import Any, Literal, TypedDict
+
+VERSION = 1
+"""Later releases attach to this one's keepers.  Both sides ignore unknown keys and, after the
+hello, unknown messages.  Any other change needs a new version; hello and stop must stay."""
 
 Stage = Literal["verifying", "running", "ready", "stopping", "ended"]
 

@@ -25,6 +25,7 @@ from cluster_reconciler.messages import (
     DestroyHandle,
     LocalEndpoint,
     LogicalNodeSpec,
+    SwactorJoined,
     SwarmJoinSpec,
 )
 
@@ -73,6 +74,11 @@ class Node:
     def said(self):
         return [text for stream, _, text in self.lines if stream is Stream.STDOUT]
 
+    def observe(self, report):
+        self.observed.append(report)
+        if isinstance(report, SwactorJoined):
+            self.joined.set()
+
     def pids(self):
         """The pid of keeper and command, as far as they have started."""
         path = self.directory / "processes.json"
@@ -111,7 +117,7 @@ class Node:
 class Ground:
     """A provider, a swarm listener, and the nodes that were started."""
 
-    def __init__(self, state_dir, containment):
+    def __init__(self, state_dir, containment, unattended=0):
         self.state_dir = state_dir
         self.nodes = {}
         self.swarm = SwarmListener(heartbeat=timedelta(milliseconds=100))
@@ -120,7 +126,11 @@ class Ground:
             lambda identity, reason: self.nodes[identity].left.append(reason),
         )
         self.provider = ProcessProvider(
-            state_dir, containment=containment, join_after=0.05, verify_timeout=10
+            state_dir,
+            containment=containment,
+            join_after=0.05,
+            verify_timeout=10,
+            unattended=unattended,
         )
 
     def node(self, name="n-0", attempt=1):
@@ -149,7 +159,7 @@ class Ground:
                 node.session_id,
                 dict(spec.env) if resolved is None else resolved,
                 self.swarm.ticket(node.identity),
-                node.observed.append,
+                node.observe,
                 node.losses.append,
                 lambda *line: node.lines.append(line),
             ),
@@ -174,6 +184,6 @@ class Ground:
         self.provider.close()
         self.swarm.close(timedelta(seconds=1))
         for node in self.nodes.values():
-            for pid in node.processes():  # Only a failed test leaves any.
+            for pid in node.processes():  # Of unattended nodes, or of a failed test.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

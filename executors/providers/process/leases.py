@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.providers.process.ended import EndedLogs
 from cluster_reconciler.executors.providers.process.files import (
@@ -29,6 +30,7 @@ from cluster_reconciler.executors.providers.process.processes import (
     ProcessIdentity,
     boot_id,
     identify,
+    kill_lease,
     machine_name,
 )
 from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
@@ -42,13 +44,15 @@ class LeaseRecord(Struct, frozen=True):
 
     identity: AttemptIdentity
     owner: ProcessIdentity
-    """The reconciler process that made it.  The node's processes end with that one."""
+    """The reconciler process that made it."""
     created_at: datetime
     options: dict[str, str] = {}
     instance: str = ""
     """The id of the provider object that made it.  One process may have several."""
     machine: str = ""
     """Where it was made: several machines may share a home folder.  Empty in version 0.1.0."""
+    digest: str = ""
+    """Of the spec that it was made for.  Empty in version 0.1.0."""
 
     @property
     def is_elsewhere(self) -> bool:
@@ -73,19 +77,21 @@ class LeaseDirectories:
     def _run(self, run_id: RunId) -> Path:
         return self.state_dir / f"run-{run_id}"
 
-    def create(self, identity: AttemptIdentity, options: dict[str, str]) -> Path:
+    def create(self, identity: AttemptIdentity, options: dict[str, str], digest: str) -> Path:
         """Make the lease's directory, unless it exists."""
         path = self.path(identity)
         if self.read(path) is not None:
             return path
         try:
-            self._make(path, identity, options)
+            self._make(path, identity, options, digest)
         except OSError:
             remove_tree(path)  # No listing would show half a lease.
             raise
         return path
 
-    def _make(self, path: Path, identity: AttemptIdentity, options: dict[str, str]) -> None:
+    def _make(
+        self, path: Path, identity: AttemptIdentity, options: dict[str, str], digest: str
+    ) -> None:
         self.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         for directory in (path.parent, path, path / "work"):
             # One by one, because `parents=True` would ignore the mode.
@@ -93,7 +99,7 @@ class LeaseDirectories:
         owner = identify(own_pid())
         assert owner is not None, "this process is not alive"
         record = LeaseRecord(
-            identity, owner, datetime.now(UTC), options, self._instance, machine_name()
+            identity, owner, datetime.now(UTC), options, self._instance, machine_name(), digest
         )
         data = msgspec.json.encode(record)
         temporary = path / f"identity.json.{os.getpid()}"
@@ -173,8 +179,8 @@ class LeaseDirectories:
     def _sweep(self, run_id: RunId) -> None:
         """Clean up after a killed process, while the run is locked.
 
-        Half leases are removed, and folders that a node has damaged are moved to `ended`.  Nothing
-        runs there and no listing shows them, but a new attempt may need their names.
+        Half leases are removed, and folders that a node has damaged are moved to `ended`.  No
+        listing shows them, so what still runs there is killed.  A new attempt may need their names.
         """
         run = self._run(run_id)
         regain(run)
@@ -190,6 +196,7 @@ class LeaseDirectories:
         regain(path)
         if self.read(path) is not None:
             return
+        kill_lease(str(path), KILL_S)
         if path.is_dir() and not os.path.lexists(path / "identity.json"):
             remove_tree(path)
         else:

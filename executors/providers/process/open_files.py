@@ -12,6 +12,8 @@ from cluster_reconciler.executors.provider import ProviderError
 
 FILES_A_NODE = 3
 """The connection to its keeper, a pidfd, and its connection to the swarm."""
+FILES_A_KEPT_NODE = 2
+"""A node that is taken over is in no swarm."""
 SPARE = 32
 """Kept free for starts, listings and the host program."""
 RAISED = 65_536
@@ -37,14 +39,14 @@ class OpenFiles:
             )
             self.callers_limit = self.callers_limit or soft
 
-    def reserve(self, provider: Hashable, node: Hashable) -> None:
+    def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_A_NODE) -> None:
         """Count the node's files from now on.  Raises ProviderError if they do not fit: a node that
         got only some of them would fail, and hold what the others need.  Raises OSError."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         with self._lock:
             if not self._nodes:
                 self._others = len(os.listdir("/proc/self/fd"))
-            fit = max(1, (limit - self._others - SPARE) // FILES_A_NODE)
+            fit = max(1, (limit - self._others - SPARE) // files)
             if limit >= 0 and len(self._nodes) >= fit and (provider, node) not in self._nodes:
                 raise ProviderError(
                     f"the limit of {limit} open files has room for {fit} node{'s' * (fit > 1)}; "

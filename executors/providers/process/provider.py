@@ -1,21 +1,20 @@
 """The process provider: each node is a group of processes on this machine.
 
 A lease is a directory.  A bootstrap session is a keeper with the user's command.  The
-nodes end when this process ends, and the next process finds their directories.  Works on Linux
-only, because it reads /proc.
+nodes end with this process, or `unattended` later, and the next process finds their directories.
+Works on Linux only, because it reads /proc.
 
 See "The process provider" in docs/design.md.
 """
 
 import os
-import threading
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -23,26 +22,27 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.node_spec import join_after_of
+from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
     LeaseRecord,
 )
-from cluster_reconciler.executors.providers.process.node_spec import HELLO, local_spec
-from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
+from cluster_reconciler.executors.providers.process.node_spec import local_spec
+from cluster_reconciler.executors.providers.process.open_files import FILES_A_KEPT_NODE, OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import (
     boot_id,
     is_alive,
     kill_lease,
     processes_of_lease,
 )
-from cluster_reconciler.executors.providers.process.reader import Reader
-from cluster_reconciler.executors.providers.process.session import Session
+from cluster_reconciler.executors.providers.process.sessions import Sessions
 from cluster_reconciler.executors.providers.process.spawning import (
     Containment,
     Launcher,
 )
-from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS, Stops
+from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, expanded
 from cluster_reconciler.messages import (
@@ -69,7 +69,7 @@ _open_instances: set[str] = set()
 
 
 class ProcessProvider:
-    """See `executors.provider.Provider`.  Safe for threads."""
+    """See `executors.provider.Provider` and `KeepsNodes`.  Safe for threads."""
 
     def __init__(
         self,
@@ -81,6 +81,7 @@ class ProcessProvider:
         containment: Containment | None = None,
         run_name: str = "",
         address: str | None = None,
+        unattended: timedelta | float = 0,
     ) -> None:
         """Make a provider.  Durations are timedeltas or seconds.
 
@@ -88,9 +89,11 @@ class ProcessProvider:
         `shape.options["join_after"]` replaces it for a group.  `verify_timeout` is for groups
         without `verify_time`.  `containment` is the best that the machine allows if None.  Nodes
         find `run_name` in their environment.  `address` is the host name or IP address at which
-        other nodes reach this machine; None: 127.0.0.1.  Raises ProviderError.
+        other nodes reach this machine; None: 127.0.0.1.  Nodes go on for `unattended` after this
+        provider has ended, and the next one can take them over.  Raises ProviderError.
         """
-        self._launcher = Launcher(containment)
+        launcher = Launcher(containment)
+        self._unattended = duration("unattended", unattended)
         join_after = duration("join_after", join_after)
         verify_timeout = duration("verify_timeout", verify_timeout, above=timedelta(0))
         root = expanded(state_dir) if state_dir is not None else default_state_dir()
@@ -113,12 +116,7 @@ class ProcessProvider:
         self._join_after = join_after
         self._verify_timeout = verify_timeout
         self._run_name = run_name
-        self._lock = threading.Lock()
-        self._sessions: dict[AttemptIdentity, Session] = {}
-        """The latest session of each lease that exists."""
-        self._reader = Reader()
-        self._stops = Stops()
-        self._closed = False
+        self._sessions = Sessions(kind, launcher, self._unattended)
 
     @property
     def kind(self) -> ProviderKind:
@@ -131,20 +129,30 @@ class ProcessProvider:
         return timedelta(0)
 
     @property
+    def unattended(self) -> timedelta:
+        """See `KeepsNodes`."""
+        return self._unattended
+
+    @property
     def ended_dir(self) -> Path:
         """Where the logs of ended leases are kept for a while."""
         return self._leases.ended.folder
 
     # -- leases -----------------------------------------------------------------------------------
 
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """Does nothing, because this machine always answers."""
+
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Make the attempt's directory."""
-        self._refuse_if_closed()
+        self._sessions.refuse_if_closed()
         join_after_of(spec.shape.options, self._join_after)
         self._refuse_if_elsewhere(identity, Disposition.ATTEMPT_ENDING)
         try:
             OPEN_FILES.reserve(self._instance, identity)
-            path = self._leases.create(identity, spec.shape.options)
+            path = self._leases.create(identity, spec.shape.options, digest_of(spec))
         except (OSError, UnicodeError) as error:
             OPEN_FILES.release(self._instance, identity)
             raise ProviderError(
@@ -176,22 +184,19 @@ class ProcessProvider:
         """End all processes of the node, then remove its directory."""
         self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
         path = self._leases.path(identity)
-        with self._lock:
-            session = self._sessions.get(identity)
-        if session is not None and not self._stops.end(session):
+        session = self._sessions.get(identity)
+        if session is not None and not self._sessions.stops.end(session):
             return False
         if self._leases.has(path):
             record = self._leases.read(path)
-            # The processes of our own session have ended.  A lease from another process may still
-            # have some.
-            if session is None and record is not None and not kill_lease(str(path), KILL_SECONDS):
-                return False
             try:
+                # A lease from another process may still have processes.
+                if session is None and record and not self._sessions.end_leftover(identity, path):
+                    return False
                 self._leases.remove(path)
-            except OSError as error:
+            except (OSError, RuntimeError) as error:
                 raise ProviderError(f"the node's folder cannot be removed: {error}") from error
-        with self._lock:
-            self._sessions.pop(identity, None)
+        self._sessions.forget(identity)
         OPEN_FILES.release(self._instance, identity)
         return True
 
@@ -204,19 +209,20 @@ class ProcessProvider:
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """Every directory of the run.
 
-        A lease is dead if the provider that made it has ended or was closed, because its node has
-        ended with it.
+        A lease is dead if the provider that made it has ended or was closed, and no keeper has
+        outlived that.
         """
-        return [
-            ListedLease(
-                record.identity,
-                self._created(path).lease,
-                LeaseState.LIVE if _is_held(record) else LeaseState.DEAD,
-                f"{path}, made by process {record.owner.pid} at {record.created_at:%F %T} UTC"
-                + f" on {record.machine}" * record.is_elsewhere,
-            )
-            for path, record in self._leases.listing(run_id)
-        ]
+        return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
+
+    def _listed(self, path: Path, record: LeaseRecord) -> ListedLease:
+        detail = f"{path}, made by process {record.owner.pid} at {record.created_at:%F %T} UTC"
+        detail += f" on {record.machine}" * record.is_elsewhere
+        session = self._sessions.get(record.identity)
+        is_live = (session is not None and not session.ended.is_set()) or _is_held(record)
+        if not is_live and (start := kept.read_start(path)) and not (is_live := start.runs()):
+            detail = f"{kept.why_ended(path, start)}; {detail}"
+        state = LeaseState.LIVE if is_live else LeaseState.DEAD
+        return ListedLease(record.identity, self._created(path).lease, state, detail, record.digest)
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against other processes.  Raises RunHeld or ProviderError."""
@@ -251,21 +257,24 @@ class ProcessProvider:
     # -- sessions ---------------------------------------------------------------------------------
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node's keeper and send it the spec."""
-        self._refuse_if_closed()
+        """Start the node's keeper, or attach to the one that an earlier provider has left."""
+        self._sessions.refuse_if_closed()
         path = self._leases.path(context.identity)
         record = self._leases.read(path)
         if record is None:
             raise ProviderError(f"the node's folder is gone: there is no {path}")
+        self._refuse_if_elsewhere(context.identity, Disposition.ATTEMPT_ENDING)
         self._refuse_a_second(context.identity)
+        address = self._address or LOOPBACK
         try:
             spec = local_spec(
                 session, context, path, run_name=self._run_name,
                 join_after=join_after_of(record.options, self._join_after),
-                verify_timeout=self._verify_timeout, address=self._address or LOOPBACK,
+                verify_timeout=self._verify_timeout, address=address,
             )  # fmt: skip
-            keeper = self._launcher.start(str(path))
-            self._add(Session(keeper, context, str(path), spec["stop_time"]))
+            order = kept.Order(digest_of(session.boot), address, spec["stop_time"])
+            if not self._take_over(record, context, order):
+                self._sessions.start(path, context, spec, order)
         except UnicodeError as error:
             # No repr of the error: it shows the text, perhaps a secret.
             raise ProviderError(
@@ -273,36 +282,29 @@ class ProcessProvider:
             ) from None
         except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
-        spec["owner_pidfd"] = keeper.owner_pidfd
-        keeper.write(self._launcher.program + encoded(spec) + encoded(HELLO))
 
-    def _add(self, session: Session) -> None:
-        try:
-            with self._lock:
-                self._refuse_if_closed()
-                self._reader.add(session)
-                self._sessions[session.context.identity] = session
-        except BaseException:
-            session.keeper.discard()
-            raise
-
-    def _refuse_if_closed(self) -> None:
-        if self._closed:
-            raise ProviderError(
-                f"the {self._kind} provider is closed: make another one to start nodes"
-            )
+    def _take_over(self, record: LeaseRecord, context: BootstrapContext, order: kept.Order) -> bool:
+        """False: no command of an earlier provider runs there, or will."""
+        identity, path = record.identity, self._leases.path(record.identity)
+        if self._sessions.get(identity) is not None:
+            return False
+        OPEN_FILES.reserve(self._instance, identity, FILES_A_KEPT_NODE)
+        start = kept.read_start(path)
+        if start and self._sessions.attach(path, context, start, start.misfit(order)):
+            return True
+        if not _is_held(record) and not kill_lease(str(path), KILL_SECONDS):
+            raise _do_not_end(str(path))
+        return False
 
     def _refuse_a_second(self, identity: AttemptIdentity) -> None:
         """Raises ProviderError if a session runs: two would share a directory and a swarm token."""
-        with self._lock:
-            session = self._sessions.get(identity)
+        session = self._sessions.get(identity)
         if session is not None and not session.ended.is_set():
             raise ProviderError(f"the command of {identity} still runs: cancel its session first")
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """See `Provider`.  The sessions of an earlier process have ended with it."""
-        with self._lock:
-            session = self._sessions.get(identity)
+        """See `Provider`.  An earlier process's node has no session until it is attached."""
+        session = self._sessions.get(identity)
         if session is None:
             return None
         session.repeat()
@@ -319,28 +321,27 @@ class ProcessProvider:
         session_id: BootstrapSessionId,
     ) -> None:
         """End all processes of the node, by TERM and then by KILL."""
-        with self._lock:
-            session = self._sessions.get(identity)
+        session = self._sessions.get(identity)
         if session is None or session.context.session_id != session_id:
             return
-        if not self._stops.end(session):
-            raise ProviderError(
-                f"some processes of the node do not end: {processes_of_lease(session.directory)}"
-            )
+        if not self._sessions.stops.end(session):
+            raise _do_not_end(session.directory)
+        with suppress(OSError):
+            kept.forget_start(Path(session.directory))
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
         """See `LimitsStopTime`.  A node still gets 1.5 s after TERM."""
-        self._stops.limit(limit.total_seconds(), setting)
+        self._sessions.stops.limit(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and files.  Nodes that still run are ended."""
-        with self._lock:
-            self._closed = True
-            sessions = list(self._sessions.values())
+        """Release threads and files.  Nodes that still run are killed, or go on `unattended`."""
         _open_instances.discard(self._instance)
-        self._stops.end_now(sessions)
-        self._reader.close(1.0)
+        self._sessions.close()
         OPEN_FILES.release_all(self._instance)
+
+
+def _do_not_end(directory: str) -> ProviderError:
+    return ProviderError(f"some processes of the node do not end: {processes_of_lease(directory)}")
 
 
 def _is_held(record: LeaseRecord) -> bool:

@@ -9,10 +9,16 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from time import monotonic
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.providers.process.processes import kill_leases
-from cluster_reconciler.executors.providers.process.session import Session
+from cluster_reconciler.executors.providers.process.session import (
+    BEAT_SECONDS,
+    KeptSession,
+    Session,
+)
+from cluster_reconciler.executors.providers.process.spawning import collect_left
 
 READ_BYTES = 64 * 1024
 LAST_BYTES_MAX = 4 * 1024 * 1024
@@ -21,6 +27,9 @@ LAST_BYTES_MAX = 4 * 1024 * 1024
 SWEEP_SECONDS = 2.0
 POLL_SECONDS = 0.05
 """How often keepers without a pidfd are checked."""
+MISSED_BEATS_MAX = 10
+MISSED_BEATS_MAX_IF_BUSY = 60
+"""For a node that is starting, and while most keepers are silent: the machine may be overloaded."""
 
 
 class Reader:
@@ -34,6 +43,8 @@ class Reader:
         self._heard: set[Session] = set()
         self._polled: set[Session] = set()
         """Sessions whose keeper has no pidfd."""
+        self._beating: set[KeptSession] = set()
+        self._count_at = 0.0
         self._ended: list[Session] = []
         """Sessions whose keeper has just ended."""
         self._lock = threading.Lock()
@@ -73,7 +84,8 @@ class Reader:
 
     def _run(self) -> None:
         while not self._closing:
-            timeout = POLL_SECONDS if self._polled else None
+            until_count = self._count_at - monotonic() if self._beating else None
+            timeout = POLL_SECONDS if self._polled else until_count
             for key, _ in self._selector.select(timeout):
                 handle: Callable[[], object] = key.data
                 self._contained(handle)
@@ -81,7 +93,21 @@ class Reader:
                 if session.keeper.process.poll() is not None:
                     self._ended.append(session)
             self._contained(self._collect)
+            if monotonic() >= self._count_at:
+                self._contained(self._count_beats)
         self._let_go()
+
+    def _count_beats(self) -> None:
+        """Find keepers that hang.  A pause of this process counts as one beat, however long."""
+        self._count_at = monotonic() + BEAT_SECONDS
+        silent = sum(one.missed_beats >= MISSED_BEATS_MAX / 2 for one in self._beating)
+        most_are_silent = silent > max(1, len(self._beating) // 2)
+        for session in self._beating:
+            session.missed_beats += 1
+            is_busy = most_are_silent or not session.has_joined
+            limit = MISSED_BEATS_MAX_IF_BUSY if is_busy else MISSED_BEATS_MAX
+            if session.missed_beats > limit:
+                session.fail(f"its keeper has not answered for {limit * BEAT_SECONDS:g} s")
 
     def _contained(self, handle: Callable[[], object]) -> None:
         try:
@@ -95,6 +121,8 @@ class Reader:
         while self._fresh:
             session = self._fresh.popleft()
             self._heard.add(session)
+            if isinstance(session, KeptSession):
+                self._beating.add(session)
             keeper = session.keeper
             self._selector.register(
                 keeper.connection, selectors.EVENT_READ, partial(self._read, session)
@@ -125,6 +153,8 @@ class Reader:
         """For each ended keeper: read its last reports, kill what it left, report the end."""
         ended = tuple(self._ended)
         self._ended.clear()
+        if ended:
+            collect_left()
         for session in ended:
             self._contained(partial(self._read_the_rest, session))
         torn = [session.directory for session in ended if not session.clean]
@@ -145,6 +175,7 @@ class Reader:
     def _forget(self, session: Session) -> None:
         self._heard.discard(session)
         self._polled.discard(session)
+        self._beating -= {session}
         for watched in (session.keeper.connection, session.keeper.exited):
             if watched is not None and watched in self._selector.get_map():
                 self._selector.unregister(watched)

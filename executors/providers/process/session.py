@@ -18,11 +18,15 @@ from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext
 from cluster_reconciler.executors.providers.keeper_reports import STAGES, KeeperReports
 from cluster_reconciler.executors.providers.process.files import read_regular_file
+from cluster_reconciler.executors.providers.process.kept import STOPPED_EARLIER
+from cluster_reconciler.executors.providers.process.node_spec import HELLO
 from cluster_reconciler.executors.providers.process.processes import PROCESSES_FILE, parts_of
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
+from cluster_reconciler.messages import SwactorJoined
 
 LINE_BYTES_MAX = 1024 * 1024
 LAST_WORDS_MAX = 400
+BEAT_SECONDS = 1.0
 
 KILLED_BELOW_UNSHARE = "unshare: sigprocmask unblock failed"
 """When its child was killed, `unshare` prints this and exits with code 1.  We report SIGKILL."""
@@ -39,7 +43,8 @@ class Session(KeeperReports):
         self.directory = directory
         self.stop_time = stop_time
         self.ended = threading.Event()
-        """Set once its keeper has ended and was collected."""
+        """Set once its keeper has ended and was collected, or is left to itself."""
+        self.is_left = False
         self.clean = False
         """Whether it is known that no process of the node is left."""
         self._buffer = b""
@@ -59,6 +64,13 @@ class Session(KeeperReports):
         """Kill the keeper, which may be stopped or stuck."""
         self.asked_to_end = True
         self.keeper.process.kill()
+
+    def leave(self) -> None:
+        """The provider is closed, and the node goes on."""
+        if not self.ended.is_set():
+            self.is_left = self.asked_to_end = True
+            self.keeper.leave()
+            self.ended.set()
 
     def feed(self, data: bytes) -> None:
         """Take bytes from the connection."""
@@ -108,3 +120,42 @@ class Session(KeeperReports):
             return ""
         said = data.decode("utf-8", "replace").strip().rpartition("\n")[2]
         return said and f": {said[:LAST_WORDS_MAX]}"
+
+
+class KeptSession(Session):
+    """A node that can outlive this process and its swarm.  Being attached is its membership."""
+
+    has_joined = False
+    missed_beats = 0
+
+    @staticmethod
+    def hello(unattended: float) -> bytes:
+        """What attaches a connection."""
+        beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
+        return encoded(HELLO) + _orphan_after(unattended) + beat
+
+    def end_now(self) -> None:
+        """See `Session`."""
+        self.keeper.write(_orphan_after(0))
+        super().end_now()
+
+    def feed(self, data: bytes) -> None:
+        """Any report counts as a beat."""
+        self.missed_beats = 0
+        super().feed(data)
+
+    def take_state(self, state: State) -> None:
+        """Also report the join, and a stop that somebody else has asked for."""
+        super().take_state(state)
+        if self.asked_to_end or self.reason is not None:
+            return
+        if state["stage"] not in STAGES:
+            self.fail(STOPPED_EARLIER)
+        elif state["stage"] == "ready" and not self.has_joined:
+            self.has_joined, identity = True, self.context.identity
+            name = f"{identity.node}/{identity.attempt}"
+            self.context.report(SwactorJoined(self.context.session_id, name))
+
+
+def _orphan_after(seconds: float) -> bytes:
+    return encoded({"t": "orphan_after", "seconds": seconds})

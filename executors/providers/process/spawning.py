@@ -1,4 +1,4 @@
-"""Starts a node's keeper so that no process of the node can outlive this one.
+"""Starts a node's keeper so that no process of the node can outlive the keeper.
 
 The keeper notices when this process ends, even by SIGKILL: it has a connection that only this
 process keeps open, and a pidfd of this process.
@@ -14,6 +14,7 @@ import threading
 from contextlib import ExitStack, suppress
 from enum import StrEnum, auto
 from functools import cache
+from typing import Protocol
 from weakref import WeakSet
 
 from cluster_reconciler.executors.log import logger
@@ -70,12 +71,36 @@ def _close_in_a_fork() -> None:
 os.register_at_fork(after_in_child=_close_in_a_fork)
 
 
+class Process(Protocol):
+    """The part of `subprocess.Popen` that is needed here."""
+
+    pid: int
+
+    def poll(self) -> int | None:
+        """Its exit code; None while it runs."""
+
+    def wait(self) -> int:
+        """Collect it after its end."""
+
+    def kill(self) -> None:
+        """Send KILL, unless it has ended."""
+
+
+_left: set[Process] = set()
+"""Children that have outlived their provider.  They are collected when a later keeper ends."""
+
+
+def collect_left() -> None:
+    """Leave no zombies of them."""
+    _left.difference_update([one for one in tuple(_left) if one.poll() is not None])
+
+
 class KeeperProcess:
     """A started keeper, and the connection to it."""
 
     def __init__(
         self,
-        process: "subprocess.Popen[bytes]",
+        process: Process,
         connection: socket.socket,
         owner_pidfd: int | None,
         has_namespace: bool,
@@ -91,10 +116,11 @@ class KeeperProcess:
         with suppress(OSError):
             self.exited = _pidfd(process.pid)
         self._writing = threading.Lock()
+        _connections.add(connection)
         connection.settimeout(WRITE_SECONDS)
 
     def write(self, data: bytes) -> None:
-        """Send the data.  If the keeper does not take it, the node is ended."""
+        """Send the data.  If the keeper does not take it, the connection is ended."""
         with self._writing:
             try:
                 self.connection.sendall(data, socket.MSG_NOSIGNAL)
@@ -102,7 +128,7 @@ class KeeperProcess:
                 self.end()
 
     def end(self) -> None:
-        """End our side of the connection, which ends the node at once.  May be called again."""
+        """End our side of the connection, so the node is unattended.  May be called again."""
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
 
@@ -111,6 +137,15 @@ class KeeperProcess:
         self.end()  # This ends a `write` that waits.
         with self._writing:
             self.connection.close()
+        self.close_pidfd()
+
+    def leave(self) -> None:
+        """Nobody waits for its end any more."""
+        if isinstance(self.process, subprocess.Popen):
+            _left.add(self.process)
+
+    def close_pidfd(self) -> None:
+        """From now on only `process.poll` tells of its end."""
         if self.exited is not None:
             os.close(self.exited)
             self.exited = None

@@ -65,6 +65,8 @@ class Stops:
             self._ask_and_wait(session)
         if not session.ended.is_set():
             _kill([session])
+        if session.is_left:
+            return False  # Its keeper finishes the stop.
         if session.ended.is_set() and session.clean:
             return True
         return kill_lease(session.directory, KILL_SECONDS)

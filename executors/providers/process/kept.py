@@ -1,0 +1,184 @@
+"""Finds the keeper of a node that may outlive its reconciler, and connects to it.
+
+`start.json` is written after the keeper's process has begun, and before it is sent anything.  So
+whenever the reconciler is killed, either the file names that process or no command will run.
+"""
+
+import errno
+import os
+import signal
+import socket
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.executors.node.command import DETAILS
+from cluster_reconciler.executors.node.connections import SOCKET
+from cluster_reconciler.executors.node.keeper import STATE_FILE
+from cluster_reconciler.executors.node.logs import write_file
+from cluster_reconciler.executors.node.machine import children
+from cluster_reconciler.executors.node.protocol import VERSION, State
+from cluster_reconciler.executors.providers.process.files import read_regular_file, remove_tree
+from cluster_reconciler.executors.providers.process.processes import (
+    ProcessIdentity,
+    boot_id,
+    identify,
+)
+from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
+
+START_FILE = "start.json"
+LISTEN_SECONDS = 10.0
+"""How long a keeper that has just been started may take to open its socket."""
+STOPPED_EARLIER = "an earlier reconciler has stopped it"
+
+T = TypeVar("T")
+
+
+class Order(Struct, frozen=True):
+    """What a node is started with."""
+
+    boot_digest: str
+    address: str
+    stop_time: float
+
+
+class Start(Struct, frozen=True):
+    """What `start.json` holds.  Later releases read it, so a new field needs a default."""
+
+    protocol: int
+    process: ProcessIdentity
+    """The keeper's parent, which ends with it."""
+    has_namespace: bool
+    order: Order
+
+    def runs(self) -> bool:
+        """Whether its keeper lives.  Raises OSError if that cannot be found out now."""
+        if boot_id() not in ("", self.process.boot_id):
+            return False
+        try:
+            fields = Path(f"/proc/{self.process.pid}/stat").read_bytes().rpartition(b")")[2].split()
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            return False
+        return bool(fields) and fields[0] not in b"ZX" and int(fields[19]) == self.process.started
+
+    def misfit(self, wanted: Order) -> str | None:
+        """Why its node cannot be taken over."""
+        if self.protocol > VERSION:
+            return "it was started by a later release"
+        if self.order.address != wanted.address:
+            return f"it was started with the address {self.order.address}"
+        if self.order != wanted:
+            return "it was started with another command or environment"
+        return None
+
+
+def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
+    """Raises OSError.  No sync is needed, because no keeper outlives a crash of the machine."""
+    if (process := identify(keeper.process.pid)) is None:
+        raise OSError("its keeper has ended at once")
+    start = Start(VERSION, process, keeper.has_namespace, order)
+    write_file(str(folder / START_FILE), msgspec.json.encode(start), os.O_TRUNC)
+
+
+def read_start(folder: Path) -> Start | None:
+    """None if it is missing or damaged.  Raises OSError if no file can be read now."""
+    return _read(folder / START_FILE, Start)
+
+
+def forget_start(folder: Path) -> None:
+    """Its keeper has ended, and the next one must not be taken for it.  Raises OSError."""
+    if os.path.lexists(folder / START_FILE):
+        for name in (SOCKET, STATE_FILE, START_FILE):
+            remove_tree(folder / name)
+
+
+def why_ended(folder: Path, start: Start) -> str:
+    """For a node whose keeper does not run."""
+    state = _read(folder / STATE_FILE, State)
+    if state is not None and state["stage"] in ("stopping", "ended"):
+        return (state["reason"] or STOPPED_EARLIER).partition(DETAILS)[0]
+    if start.process.boot_id != boot_id():
+        return "its machine has restarted"
+    return "its keeper has ended" if _has_begun(folder) else "its command was never started"
+
+
+def reach(folder: Path, start: Start) -> KeeperProcess | None:
+    """The keeper; None if it has ended before it could start anything.  Raises OSError.
+
+    If it has ended later or does not listen, its connection is at its end.  The reader reports that
+    as for any other keeper.
+    """
+    process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
+    process.wake()
+    connection = None
+    while start.runs() and (connection := _connect(folder)) is None and time.monotonic() < deadline:
+        time.sleep(0.01)
+    if connection is None:
+        if not start.runs() and not _has_begun(folder):
+            return None
+        connection, other_end = socket.socketpair()
+        other_end.close()
+    keeper = KeeperProcess(process, connection, None, start.has_namespace)
+    if process.poll() is not None:
+        keeper.close_pidfd()  # It may be that of another process with the same pid.
+    return keeper
+
+
+class _Adopted:
+    """A `Process` that is not our child, so its exit code is not known."""
+
+    def __init__(self, start: Start) -> None:
+        self.pid = start.process.pid
+        self._start = start
+
+    def poll(self) -> int | None:
+        with suppress(OSError):
+            return None if self._start.runs() else 0
+        return None
+
+    def wait(self) -> int:
+        return 0
+
+    def kill(self) -> None:
+        with suppress(OSError):
+            if self._start.runs():
+                os.kill(self.pid, signal.SIGKILL)
+
+    def wake(self) -> None:
+        """A keeper that somebody has paused accepts no connection."""
+        with suppress(OSError):
+            for pid in (self.pid, *children(self.pid)) if self._start.runs() else ():
+                os.kill(pid, signal.SIGCONT)
+
+
+def _has_begun(folder: Path) -> bool:
+    return any(os.path.lexists(folder / name) for name in (SOCKET, STATE_FILE))
+
+
+def _connect(folder: Path) -> socket.socket | None:
+    """Through a descriptor of the folder, because a socket's path has at most 108 bytes."""
+    descriptor = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+    try:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.setblocking(False)
+        if connection.connect_ex(f"/proc/self/fd/{descriptor}/{SOCKET}") == 0:
+            return connection
+        connection.close()
+        return None
+    finally:
+        os.close(descriptor)
+
+
+def _read(path: Path, kind: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(read_regular_file(path), type=kind)
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+            raise
+        return None
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        return None
