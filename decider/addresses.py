@@ -25,12 +25,13 @@ def host_of(record: NodeRecord) -> str:
 
 
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
-    """The node's host if it is ready with its desired spec.  Nothing else of a named node may
-    affect a decision: `incremental.py` watches only this."""
+    """The node's host if it is ready with its desired spec, or waits for its turn to get it.
+    Nothing else of a named node may affect a decision: `incremental.py` watches only this."""
     node = observed.nodes.get(named)
-    if node is None or not node.record.ready or node.record.desired != desired.nodes[named]:
+    if node is None or not node.record.ready or (spec := desired.nodes.get(named)) is None:
         return None
-    return host_of(node.record)
+    stays = node.record.desired == spec or spec.group_id in desired.max_unavailable
+    return host_of(node.record) if stays else None
 
 
 def decide_with_addresses(

@@ -9,11 +9,14 @@ from cluster_reconciler.messages import ClusterShape
 
 def is_converged(observed: ClusterState, desired: ClusterShape | ExpandedShape) -> bool:
     """Whether every desired node is ready with its latest spec and addresses, nothing is pending,
-    and no other node exists.  `observed_generation` plays no part.  Raises ShapeError."""
+    no restart is left, and no other node exists.
+    `observed_generation` plays no part.  Raises ShapeError."""
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     if len(observed.nodes) != len(expanded.nodes):
         return False
     nodes = observed.nodes
+    if any(n in nodes and nodes[n].attempt == old for n, old in expanded.shape.restarts.items()):
+        return False
     if expanded.references and any(why_replaced(n, observed, expanded) for n in nodes.values()):
         return False
     return all(

@@ -10,6 +10,7 @@ again when
 - a new shape has another spec for it (`expand_shape` keeps equal specs as the same object),
 - a moment has come at which the table may decide otherwise (a heap holds these moments),
 - a node that it names has become ready, is not ready any more, or has another address,
+- it is replaced a few at a time, and the shape is new or its trial has ended,
 - its action was in the last plan: the action may have been refused as stale,
 - it waits because of a limit, and a place is free.  These nodes are in one queue per gate.
 
@@ -25,16 +26,18 @@ from itertools import count
 from typing import Generic, TypeVar
 
 from cluster_reconciler.decider.addresses import address_of, decide_with_addresses, why_replaced
+from cluster_reconciler.decider.changes import decide_paced, is_unavailable, trial_end
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.folding.observe import is_overdue
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.places import (
+    CHANGE,
     Gate,
     Turn,
     gate_of,
     occupied_gates,
     places_of,
-    turn_of,
+    turn_at,
 )
 from cluster_reconciler.decider.plan import (
     ExpandedShape,
@@ -112,6 +115,10 @@ class IncrementalReconciler:
         self._in_flight: defaultdict[Gate, int] = defaultdict(int)
         self._addresses: dict[LogicalNodeId, str | None] = {}
         """`address_of` each named node, as the kept decisions have seen it."""
+        self._unavailable: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
+        self._on_trial: dict[LogicalNodeId, NodeDecision] = {}
+        """Apart from `_kept`, because these nodes are steady."""
+        self._trials: _Heap[datetime] = _Heap(self._on_trial)
 
     def touch(self, node_id: LogicalNodeId) -> None:
         """Report that the node was added, changed or removed."""
@@ -126,6 +133,8 @@ class IncrementalReconciler:
             self._open_what_is_new(observed, desired)
         while (moment := self._moments.first()) is not None and moment <= now:
             self._open[self._moments.take()] = None
+        while self._on_trial and (moment := self._trials.first()) is not None and moment <= now:
+            self._open[self._trials.take()] = None
         if desired.named_by:
             self._open_who_names(observed, desired)
         opened, self._open = self._open, {}
@@ -153,6 +162,8 @@ class IncrementalReconciler:
                 self._open[node_id] = None
         numbered, exhausted = number(actions, observed.next_attempt_id)
         generation, requeue_at = desired.shape.generation, self._alarms.first()
+        if self._on_trial and (moment := self._trials.first()) is not None:
+            requeue_at = min(moment, requeue_at or moment)
         return ReconcilePlan(tuple(numbered), generation, requeue_at, (), exhausted)
 
     def held_back(self) -> tuple[LogicalNodeId, ...]:
@@ -164,6 +175,11 @@ class IncrementalReconciler:
         return {
             gate[0] for gate in self._contended if gate[1] is None and self._queues[gate].first()
         }
+
+    def changes_that_wait(self) -> dict[NodeGroupId, set[LogicalNodeId]]:
+        """The groups with running nodes that wait to be replaced, and their unavailable nodes."""
+        gates = (g for g in self._contended if g[1] == CHANGE and self._queues[g].first())
+        return {(group := NodeGroupId(gate[0])): self._unavailable[group] for gate in gates}
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """Sorted: the nodes of which `is_overdue` is true."""
@@ -195,6 +211,11 @@ class IncrementalReconciler:
             self.forget()
             self._nodes = observed.nodes
             self._open |= dict.fromkeys(observed.nodes)
+        if self._desired is not None:
+            self._open |= dict.fromkeys(self._desired.paced)
+        self._open |= dict.fromkeys(desired.paced)
+        self._unavailable.clear()
+        self._on_trial.clear()
         old = self._desired.nodes if self._desired is not None else {}
         new, self._desired = desired.nodes, desired
         self._open |= dict.fromkeys(n for n in new | old if old.get(n) is not new.get(n))
@@ -219,8 +240,12 @@ class IncrementalReconciler:
         """Decide about the node, keep the decision, and return its action."""
         self._count(node_id, node)
         self.waiting.discard(node_id)
+        if paced := node_id in desired.paced:
+            self._count_unavailable(node_id, observed, desired, now)
         if node is None:
             decision = NOTHING if spec is None else insert(spec)
+        elif paced:
+            decision = decide_paced(node, observed, desired, now)
         elif desired.references and node.record.group_id in desired.references:
             decision = decide_with_addresses(node, observed, desired, now)
         else:
@@ -240,6 +265,8 @@ class IncrementalReconciler:
     ) -> list[LogicalNodeId]:
         """The nodes that get the gate's free places.  The other new ones are added to its queue."""
         taken, none_waits = self._in_flight[gate], gate not in self._contended
+        if gate[1] == CHANGE:
+            taken = len(self._unavailable[NodeGroupId(gate[0])])
         if none_waits and taken + len(new) == 1:
             return new  # Each gate has one place.  To ask for more is a search of the groups.
         free = places_of(gate, desired.shape, observed.next_attempt_id) - taken
@@ -247,7 +274,7 @@ class IncrementalReconciler:
             return new
         queue = self._queues[gate]
         for node_id in new:
-            queue.put(turn_of(observed.nodes[node_id]), node_id, self._kept[node_id])
+            queue.put(turn_at(gate, observed.nodes[node_id], desired), node_id, self._kept[node_id])
         self.waiting.update(new)
         self._contended.add(gate)
         admitted: list[LogicalNodeId] = []
@@ -255,6 +282,18 @@ class IncrementalReconciler:
             admitted.append(queue.take())
         self.waiting.difference_update(admitted)
         return admitted
+
+    def _count_unavailable(
+        self, node_id: LogicalNodeId, observed: ClusterState, desired: ExpandedShape, now: datetime
+    ) -> None:
+        node, down = observed.nodes.get(node_id), self._unavailable[desired.paced[node_id]]
+        down.discard(node_id)
+        self._on_trial.pop(node_id, None)
+        if is_unavailable(node, observed, desired, now):
+            down.add(node_id)
+        if (end := trial_end(node, observed, desired, now)) is not None:
+            self._on_trial[node_id] = wait = NodeDecision(None, end)
+            self._trials.put(end, node_id, wait)
 
     def _count(self, node_id: LogicalNodeId, node: ManagedNode | None) -> None:
         """Update the gates at which the node holds a place."""

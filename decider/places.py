@@ -5,7 +5,9 @@ The nodes with the fewest failures go first, then those with the fewest operatio
 of ids, nodes whose creates hang would keep the nodes behind them waiting for ever.
 """
 
-from cluster_reconciler.decider.plan import BeginDelete, Dispatch, NodeAction
+from typing import Final, Literal
+
+from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, NodeAction
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ManagedNode, is_lost
 from cluster_reconciler.messages import (
     DEFAULT_IN_FLIGHT,
@@ -29,9 +31,11 @@ _ACQUIRING = frozenset(
     {OperationKind.CREATE_LEASE, OperationKind.LOOKUP_ENDPOINT, OperationKind.START_BOOTSTRAP}
 )
 
-Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, None]
+CHANGE: Final = "change"
+
+Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, None] | tuple[NodeGroupId, Literal["change"]]
 """What a limit applies to: a provider, and whether the operations release (True) or acquire; or the
-repairs of a group."""
+repairs of a group; or its change."""
 
 Turn = tuple[int, int, LogicalNodeId]
 """The order in which nodes get a place: the smallest first."""
@@ -44,6 +48,8 @@ def gate_of(action: NodeAction, node: ManagedNode, desired: LogicalNodeSpec | No
     if type(action) is Dispatch:
         command = action.effect.command
         return _gate(node, kind_of(command), is_adopt_only(command))
+    if type(action) is BeginDelete and action.in_turn:
+        return (node.record.group_id, CHANGE)
     if type(action) is not BeginDelete or action.reason:
         return None
     repairs = is_lost(node) and node.record.desired == desired
@@ -64,14 +70,26 @@ def turn_of(node: ManagedNode) -> Turn:
     return failures, node.next_operation_sequence, node.record.logical_node_id
 
 
+def turn_at(gate: Gate, node: ManagedNode, desired: ExpandedShape) -> Turn:
+    """The same at this gate.  A change begins with named nodes, so that those that name them start
+    only once.  Nodes that have failed lately are next, and then the others by number."""
+    if gate[1] != CHANGE:
+        return turn_of(node)
+    node_id = node.record.logical_node_id
+    rank = 0 if node_id in desired.named_by else 1 if node.failures_before_ready else 2
+    return rank, len(node_id), node_id
+
+
 def places_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -> int:
-    """How many operations, or repairs, may run there at once."""
+    """How many operations, repairs or replacements may run there at once."""
     if gate[1] is None:
         if next_attempt_id >= ATTEMPT_ID_MAX:
             return NODES_MAX  # No repair can end, so a cleanup that waited for one would never run.
         share = next(g.count * g.repair_share for g in shape.groups if g.group_id == gate[0])
         return max(1, int(share + _ROUNDING))
-    limit = shape.limits.get(gate[0])
+    if gate[1] == CHANGE:
+        return next(g.max_unavailable or 1 for g in shape.groups if g.group_id == gate[0])
+    limit = shape.limits.get(ProviderKind(gate[0]))
     return limit.in_flight if limit else DEFAULT_IN_FLIGHT
 
 

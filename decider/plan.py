@@ -5,7 +5,7 @@ has changed since.
 """
 
 from datetime import datetime
-from typing import final
+from typing import Literal, final
 
 from msgspec import Struct
 
@@ -44,7 +44,10 @@ class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     reason: str = ""
-    """Set if the cause is a node that this one names.  Then it needs no place for a repair."""
+    """Set if the cause is a node that this one names, or the restart of a lost node was asked for.
+    Then it needs no place for a repair."""
+    in_turn: bool = False
+    """The node runs, so it needs a place under `max_unavailable`."""
 
 
 @final
@@ -56,13 +59,15 @@ class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class Restart(Struct, frozen=True, gc=False, tag=True):
+class Restart(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Replace a destroyed attempt by a new one with the latest spec."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     new_attempt: NodeAttemptId
     desired: LogicalNodeSpec
+    cause: Literal["", "change", "repair"] = ""
+    """Only for the nodes in `ExpandedShape.paced`.  "change": the old attempt was outdated."""
 
 
 @final
@@ -113,7 +118,7 @@ class ReconcilePlan(Struct, frozen=True, gc=False):
 
 
 class ExpandedShape(Struct, frozen=True, gc=False):
-    """A checked shape and the spec of each node; made once per generation."""
+    """A checked shape and the spec of each node that is not stopped."""
 
     shape: ClusterShape
     nodes: dict[LogicalNodeId, LogicalNodeSpec]
@@ -121,6 +126,11 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     """Of the groups that name nodes."""
     named_by: dict[LogicalNodeId, tuple[LogicalNodeId, ...]] = {}
     """Each node that is named, with the nodes that name it."""
+    stopped: dict[LogicalNodeId, LogicalNodeSpec] = {}
+    max_unavailable: dict[NodeGroupId, int] = {}
+    """Of the groups that set it."""
+    paced: dict[LogicalNodeId, NodeGroupId] = {}
+    """The nodes of these groups, and those whose restart was asked for."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
@@ -133,9 +143,14 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
             if before is not None and before == spec:
                 nodes[node_id] = before
     shape = shape.canonical()
+    stopped = {node_id: nodes.pop(node_id) for node_id in shape.stopped}
+    most = {g.group_id: g.max_unavailable for g in shape.groups if g.max_unavailable}
+    paced = {n: spec.group_id for n, spec in nodes.items() if spec.group_id in most} if most else {}
+    paced |= {node_id: nodes[node_id].group_id for node_id in shape.restarts}
     named_by: dict[LogicalNodeId, list[LogicalNodeId]] = {}
     if references := shape.references():
         for node_id, spec in nodes.items():
             for _, named in references.get(spec.group_id, ()):
                 named_by.setdefault(named, []).append(node_id)
-    return ExpandedShape(shape, nodes, references, {n: tuple(by) for n, by in named_by.items()})
+    naming = {named: tuple(by) for named, by in named_by.items()}
+    return ExpandedShape(shape, nodes, references, naming, stopped, most, paced)

@@ -5,7 +5,8 @@ to the pass.
 
 Each node decides for itself (`node.py`).  Three things concern several nodes and are done here:
 inserting and removing nodes, handing out attempt ids in order of node ids, and the limits of
-providers (`places.py`).  For nodes that name other nodes see `addresses.py`.
+providers (`places.py`).  For nodes that name other nodes see `addresses.py`, and for
+`max_unavailable` and restarts `changes.py`.
 
 `incremental.py` makes the same plan and looks only at what has changed.
 """
@@ -16,14 +17,16 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.addresses import decide_with_addresses
+from cluster_reconciler.decider.changes import decide_paced, trial_end, unavailable
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.places import (
+    CHANGE,
     Gate,
     Turn,
     gate_of,
     occupied_gates,
     places_of,
-    turn_of,
+    turn_at,
 )
 from cluster_reconciler.decider.plan import (
     ExpandedShape,
@@ -51,7 +54,7 @@ def reconcile(
     """The next step of every node.  Raises ShapeError when the shape is invalid."""
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     decisions = _decisions(observed, expanded, now)
-    admitted, held_back = _admit(decisions, observed, expanded)
+    admitted, held_back = _admit(decisions, observed, expanded, now)
     actions, exhausted = number(admitted, observed.next_attempt_id)
     return ReconcilePlan(
         actions=tuple(actions),
@@ -67,7 +70,7 @@ def _decisions(
 ) -> list[NodeDecision]:
     """The decision of every node that is not steady, desired or not."""
     nodes, specs = observed.nodes, expanded.nodes
-    references = expanded.references
+    references, paced = expanded.references, expanded.paced
     missing = 0
     decisions = []
     for node_id, spec in specs.items():
@@ -75,6 +78,9 @@ def _decisions(
         if node is None:
             missing += 1
             decisions.append(insert(spec))
+        elif paced and node_id in paced:
+            decisions.append(decide_paced(node, observed, expanded, now))
+            decisions.append(NodeDecision(None, trial_end(node, observed, expanded, now)))
         elif references and spec.group_id in references:
             decisions.append(decide_with_addresses(node, observed, expanded, now))
         elif (
@@ -99,7 +105,7 @@ def _decisions(
 
 
 def _admit(
-    decisions: list[NodeDecision], observed: ClusterState, desired: ExpandedShape
+    decisions: list[NodeDecision], observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[list[NodeAction], list[LogicalNodeId]]:
     """The actions that may run now, and the nodes whose effect must wait because of a limit."""
     admitted: list[NodeAction] = []
@@ -112,11 +118,13 @@ def _admit(
         if node is None or (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
             admitted.append(action)
         else:
-            contenders.setdefault(gate, []).append((turn_of(node), action))
+            contenders.setdefault(gate, []).append((turn_at(gate, node, desired), action))
     if not contenders:
         return admitted, []
     held_back: list[LogicalNodeId] = []
     occupied = in_flight(observed)
+    for group, down in unavailable(observed, desired, now).items():
+        occupied[group, CHANGE] = len(down)
     for gate, turns in contenders.items():
         limit = places_of(gate, desired.shape, observed.next_attempt_id)
         places = max(limit - occupied.get(gate, 0), 0)

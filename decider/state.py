@@ -4,7 +4,7 @@ All values are frozen.  `ClusterState.nodes` is the driver's own dict: only the 
 and others get copies.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum, auto
 
 from msgspec import Struct
@@ -131,6 +131,9 @@ class ManagedNode(Struct, frozen=True, gc=False):
     attach_until: datetime | None = None
     """The node was ready under an earlier process, and is not attached yet.  It probably runs, so
     until then neither a timeout nor a start that fails ends the attempt."""
+    trial_time: timedelta | None = None
+    """How long it must have been ready before a change goes on to the next node.  Set by a
+    `Restart` with a cause."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):

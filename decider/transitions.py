@@ -4,7 +4,7 @@
 fits the node is stale: `refusal` says why, and nothing changes.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -47,6 +47,9 @@ from cluster_reconciler.messages import (
     kind_of,
 )
 from cluster_reconciler.messages.retry_policy import RetryPolicy
+
+TRIAL_TIME = timedelta(seconds=5)
+"""How long a node with a new spec must run before the next one is replaced."""
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
@@ -125,7 +128,8 @@ def apply(
     if type(action) is MarkDestroyed:
         return _mark_destroyed(node, now)
     if type(action) is Restart:
-        return _restart(node, action.new_attempt, action.desired, now)
+        new = _restart(node, action.new_attempt, action.desired, now)
+        return _on_trial(new, node, action, retry) if action.cause else new
     if type(action) is Reap:
         return None
     assert_never(action)
@@ -181,6 +185,21 @@ def _restart(
     )
     fresh = fresh_node(new_attempt, desired, now)
     return replace(fresh, retry=retry, under_repair=node.under_repair)
+
+
+def _on_trial(
+    new: ManagedNode, old: ManagedNode, action: Restart, retry: RetryPolicy
+) -> ManagedNode:
+    """A command that ends soon after it is ready must not spread through its group.  The failures
+    of an outdated attempt say nothing about the new one."""
+    if action.cause == "change":
+        time = timedelta(0) if old.record.desired == action.desired else TRIAL_TIME
+        return replace(new, retry=RetryState(), trial_time=min(time, retry.stable_after))
+    if old.ready_at is None:
+        return replace(new, trial_time=old.trial_time)
+    failed_at = old.record.failed_at
+    crashed = failed_at is not None and failed_at < later(old.ready_at, retry.stable_after)
+    return replace(new, trial_time=retry.stable_after if crashed else None)
 
 
 def _record_pending(

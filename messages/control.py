@@ -3,7 +3,7 @@
 Several of them say only that something may have changed: a pass then looks at the whole state.
 """
 
-from typing import final
+from typing import Literal, final
 
 from msgspec import Struct
 
@@ -18,6 +18,14 @@ class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
     """Ask for another shape."""
 
     shape: ClusterShape
+
+
+@final
+class OrderNodes(Struct, frozen=True, gc=False, tag=True):
+    """Restart, stop or start the nodes or groups with these names."""
+
+    verb: Literal["restart", "stop", "start"]
+    names: tuple[str, ...]
 
 
 @final
@@ -59,6 +67,7 @@ class SafetyTick(Struct, frozen=True, gc=False, tag=True):
 
 DriverMessage = (
     UpdateDesired
+    | OrderNodes
     | Drain
     | NodeObserved
     | ExecutorResult

@@ -18,6 +18,7 @@ from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC04
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
 from cluster_reconciler.messages.ids import (
     LogicalNodeId,
+    NodeAttemptId,
     NodeGroupId,
     ProviderKind,
     RoleId,
@@ -113,6 +114,9 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     repair_share: float = REPAIR_SHARE
     """How much of the group may be replaced at the same time because its nodes were lost, from 0 to
     1; one node always may.  A change of this replaces nothing."""
+    max_unavailable: int | None = None
+    """A change takes a running node down only while fewer nodes of the group than this are not
+    running.  Default: all are replaced at once.  A change of this replaces nothing."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -127,6 +131,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             boot: BootSpec = ...,
             swarm_join: SwarmJoinTemplate = ...,
             repair_share: float = ...,
+            max_unavailable: int | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -167,6 +172,11 @@ class ClusterShape(Struct, frozen=True, gc=False):
     generation: int = NEXT_GENERATION
     groups: tuple[RunNodeGroupSpec, ...] = _GROUPS_MISSING
     limits: dict[ProviderKind, ProviderLimits] = {}
+    stopped: tuple[LogicalNodeId, ...] = ()
+    """Nodes that have no machine for now.  A cluster reads this and `restarts` only from its first
+    shape.  From then on `stop_nodes`, `start_nodes` and `restart` change them."""
+    restarts: dict[LogicalNodeId, NodeAttemptId] = {}
+    """Nodes whose restart was asked for, each with the attempt that must end."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -176,6 +186,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
             generation: int = ...,
             groups: tuple[RunNodeGroupSpec, ...] = ...,
             limits: dict[str, ProviderLimits] | dict[ProviderKind, ProviderLimits] = ...,
+            stopped: tuple[str, ...] = ...,
+            restarts: dict[str, int] | dict[LogicalNodeId, NodeAttemptId] = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -184,7 +196,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
             raise TypeError("a shape needs groups; `groups=()` asks for no node at all")
 
     def expand(self) -> dict[LogicalNodeId, LogicalNodeSpec]:
-        """The nodes by id.  Raises `ShapeError`."""
+        """The nodes by id, also the stopped ones.  Raises `ShapeError`."""
         shape = self.canonical()
         nodes: dict[LogicalNodeId, LogicalNodeSpec] = {}
         for group in shape.groups:
@@ -202,6 +214,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
         used = (group for group in self.groups if group.count and group.boot.env)
         return {g.group_id: found for g in used if (found := references_in(g.boot.env))}
 
+    def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
+        """This shape with the other one's `stopped` and `restarts`."""
+        return replace(self, stopped=other.stopped, restarts=other.restarts)
+
     def canonical(self) -> "ClusterShape":
         """A checked copy with its defaults filled in.  It shares no dict or list with this one.
         Raises `ShapeError`."""
@@ -216,7 +232,15 @@ class ClusterShape(Struct, frozen=True, gc=False):
             raise ShapeError(f"the shape has a value that cannot be written: {error}") from None
         copy = _with_defaults(copy)
         _check(copy)
-        return copy
+        return _without_old_orders(copy) if copy.stopped or copy.restarts else copy
+
+
+def _without_old_orders(shape: ClusterShape) -> ClusterShape:
+    """An order ends when its node is removed, and a restart also when its node is stopped."""
+    nodes = {f"{g.group_id}-{index}" for g in shape.groups for index in range(g.count)}
+    stopped = {node for node in shape.stopped if node in nodes}
+    restarts = {n: at for n, at in shape.restarts.items() if n in nodes and n not in stopped}
+    return replace(shape, stopped=tuple(sorted(stopped)), restarts=restarts)
 
 
 def _with_defaults(shape: ClusterShape) -> ClusterShape:
@@ -323,6 +347,8 @@ def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:
         raise ShapeError(f"{named}: provider must not be empty; name one of the cluster's")
     if not 0 <= group.repair_share <= 1:
         raise ShapeError(f"{named}: repair_share must be from 0 to 1, found {group.repair_share}")
+    if (most := group.max_unavailable) is not None and most < 1:
+        raise ShapeError(f"{named}: max_unavailable must be at least 1, found {most}")
     if fault := next(faults_of(group.boot), None):
         raise ShapeError(f"{named}: {fault}")
     for rate in ("min_down_mbps", "min_up_mbps", "min_reliability"):

@@ -31,6 +31,7 @@ env = {{ GREETING = "hello" }}
 # one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
 # ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
 # stop_time = "10s"              # how long it may take to end after TERM, before it is killed
+# max_unavailable = 1            # a change replaces so many nodes at a time, not all at once
 """
 _DURATION = {"type": ["string", "number"], "examples": ["500ms", "10s", "1h30m", 2.5]}
 _DESCRIPTIONS = {

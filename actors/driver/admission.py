@@ -53,6 +53,7 @@ def accepted_offer(
         raise RunMismatch(f"the shape is of run {shape.run_id}, this is run {accepted.run_id}")
     if not isinstance(shape.generation, int):
         raise ShapeError(f"generation must be a whole number, found {shape.generation!r}")
+    shape = shape.with_orders_of(accepted)
     if shape.generation == NEXT_GENERATION:
         shape = _counted_up(shape, accepted)
     if shape.generation < accepted.generation:

@@ -19,17 +19,17 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.admission import accepted_offer, news_of, why_refused
 from cluster_reconciler.actors.driver.events import (
-    NOTED,
     ClusterChanges,
     ClusterEvent,
     EventKind,
+    NodeHistory,
     late_report,
-    node_events,
     wanted_nodes,
 )
 from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.machines import Machines
+from cluster_reconciler.actors.driver.orders import ordered
 from cluster_reconciler.actors.driver.outputs import (
     Answered,
     Defect,
@@ -42,7 +42,7 @@ from cluster_reconciler.actors.driver.outputs import (
     released_by,
 )
 from cluster_reconciler.actors.driver.planning import Planning
-from cluster_reconciler.actors.driver.status import ClusterStatus, FailureNote, cluster_status
+from cluster_reconciler.actors.driver.status import ClusterStatus, cluster_status
 from cluster_reconciler.decider import (
     BeginDelete,
     ClusterState,
@@ -67,6 +67,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeObservation,
     NodeObserved,
+    OrderNodes,
     RunPass,
     SafetyTick,
     ShapeRefused,
@@ -102,8 +103,8 @@ class Driver:
         """`queued` was already true at the latest safety tick."""
         self.processing = False
         """A pass is running."""
-        self.failures: dict[LogicalNodeId, FailureNote] = {}
-        self.restarts: dict[LogicalNodeId, int] = {}
+        self._history = NodeHistory()
+        self.restarts = self._history.restarts
         self.touched: set[LogicalNodeId] = set()
         """The nodes that the latest message changed."""
         self.defect: str | None = None
@@ -158,9 +159,9 @@ class Driver:
                 self.request_pass(by_tick=isinstance(message, SafetyTick))
             case Asked():
                 self._outputs += message.answer(self._answer)
-            case UpdateDesired(shape):
+            case UpdateDesired() | OrderNodes():
                 try:
-                    self._offer(shape)
+                    self._answer(message)
                 except ShapeRefused as refused:
                     self._tell(EventKind.REFUSED, f"shape refused: {refused.reason}")
             case Drain():
@@ -189,10 +190,12 @@ class Driver:
         if self.draining:
             raise ShapeRefused("the cluster is stopping: it takes no new shape")
         offered = accepted_offer(shape, self.desired, self._providers)
-        if offered is None:
-            return
-        self.desired = offered
-        self._tell(EventKind.GENERATION, wanted_nodes(offered.shape))
+        if offered is not None:
+            self._accept(offered, wanted_nodes(offered.shape))
+
+    def _accept(self, desired: ExpandedShape, text: str) -> None:
+        self.desired = desired
+        self._tell(EventKind.GENERATION, text)
         self.request_pass()
 
     def drain(self) -> int:
@@ -211,8 +214,8 @@ class Driver:
             self.desired,
             now,
             plan=self.planning.named(),
-            failures=self.failures,
-            restarts=self.restarts,
+            failures=self._history.failures,
+            restarts=self._history.restarts,
             requeue_at=self._wake,
             warnings=warnings + self.planning.warnings,
             retry=self._retry,
@@ -222,6 +225,10 @@ class Driver:
         match question:
             case UpdateDesired(shape):
                 self._offer(shape)
+            case OrderNodes() if self.draining:
+                raise ShapeRefused(f"the cluster is stopping: it cannot {question.verb} nodes")
+            case OrderNodes():
+                self._accept(*ordered(question, self.state, self.desired, self._now))
             case UpdateRetry():
                 self._handle(question)
             case Drain():
@@ -329,7 +336,8 @@ class Driver:
         self._wake = wake
         self._outputs.append(WakeAt(wake))
         converged = self.planning.is_converged(self.state, self.desired)
-        for kind, text in self._changes.after(plan, self.planning, self.desired.shape, converged):
+        news = self._changes.after(plan, self.planning, self.state, self.desired, converged)
+        for kind, text in news:
             self._tell(kind, text)
         self._outputs.append(PassDone(plan.observed_generation, converged))
 
@@ -367,22 +375,13 @@ class Driver:
         if allocated:
             following = NodeAttemptId(next_before + 1)
             self.state = replace(self.state, next_attempt_id=following)
-            if old is not None:
-                self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
         if node is None:
             del self.state.nodes[node_id]
-            self.failures.pop(node_id, None)
-            self.restarts.pop(node_id, None)
         else:
             self.state.nodes[node_id] = node
         if self._guard:
             self._guard.change(node_id, old, node, (next_before, following))
-        restarts = self.restarts.get(node_id, 0)
-        for event in node_events(node_id, old, node, self._now, restarts):
-            if event.kind in NOTED and node is not None:
-                reason = node.retry.last_error or event.text
-                self.failures[node_id] = FailureNote(event.at, node.attempt, reason)
-            self._outputs.append(event)
+        self._outputs += self._history.events(node_id, old, node, self._now)
 
     def _differs(self, how: str) -> None:
         self._tell(EventKind.WARNING, how)

@@ -4,17 +4,25 @@ for a node's state.
 Nothing is logged or sent here.
 """
 
-import re
 from datetime import datetime
 from enum import StrEnum, auto
-from functools import lru_cache
 from typing import final
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, NodeStatus
-from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES, counted
-from cluster_reconciler.decider import IncrementalReconciler, ManagedNode, ReconcilePlan
+from cluster_reconciler.actors.driver.changes import ChangeWarnings
+from cluster_reconciler.actors.driver.reasons import DETAILS_FOLLOW as DETAILS_FOLLOW  # noqa: PLC0414
+from cluster_reconciler.actors.driver.reasons import cause_and_details, in_known_words
+from cluster_reconciler.actors.driver.reasons import cause_of as cause_of  # noqa: PLC0414
+from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, FailureNote, NodeStatus
+from cluster_reconciler.actors.system.describe import STAGES, counted
+from cluster_reconciler.decider import (
+    ClusterState,
+    ExpandedShape,
+    IncrementalReconciler,
+    ManagedNode,
+    ReconcilePlan,
+)
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DELETING,
@@ -64,31 +72,6 @@ _FAILED, _RETRY = EventKind.FAILED, EventKind.RETRY
 _STAGE, _READY = EventKind.STAGE, EventKind.READY
 _GONE = EventKind.DESTROYED, "nothing of it is left"
 
-DETAILS_FOLLOW = "; its command: "
-"""In the reason for the end of a command: behind it stand the command and its last output."""
-_SHOWN = {
-    # Who has noticed the end; the cause follows.
-    "the node is lost: ": "",
-    "it left the swarm: ": "",
-    "the provider says that the lease is gone": "its provider says that its machine is gone",
-    "the lease has had no endpoint for ": "its machine had no address within ",
-    "the node has not joined the swarm and been handed over for ": "it did not connect within ",
-    "the bootstrap closed before the node joined the swarm": "its start ended before it connected",
-    "the bootstrap was cancelled": "its command was stopped",
-    "the node to join the swarm": "the node to connect",
-    "its boot checks": "its checks",
-    "its hand-over": "the end of its start",
-    "the next pass": "its turn",
-    **{f"the bootstrap failed: {stage}": text for stage, text in STAGES.items()},
-    **{f", its bootstrap is at {stage}": f", last step: {text}" for stage, text in STAGES.items()},
-    **{f"{kind} had no answer": f"the provider did not {do}" for kind, do in OPERATIONS.items()},
-    **{f"{kind} was withdrawn": f"the provider could not {do}" for kind, do in OPERATIONS.items()},
-    "an earlier call of this attempt": "an earlier call",
-    "the attempt has failed already": "it has failed already",
-}
-"""Parts of reasons and waits, and how people read them.  The texts themselves stay as they are:
-older traces hold checksums of the reasons, and programs read `waits_for`."""
-_TRANSLATED = re.compile("|".join(map(re.escape, _SHOWN)))
 _ENDS_OF_COMMANDS = ("exited with ", "was ended by ")
 
 NOTED = frozenset({_FAILED, _RETRY})
@@ -153,6 +136,30 @@ def node_events(
     return events
 
 
+class NodeHistory:
+    """The latest failure and the number of restarts of each node, until it is removed."""
+
+    def __init__(self) -> None:
+        self.failures: dict[LogicalNodeId, FailureNote] = {}
+        self.restarts: dict[LogicalNodeId, int] = {}
+
+    def events(
+        self, node_id: LogicalNodeId, old: ManagedNode | None, new: ManagedNode | None, at: datetime
+    ) -> list[ClusterEvent]:
+        """Note a node's change, and return its events."""
+        if new is None:
+            self.failures.pop(node_id, None)
+            self.restarts.pop(node_id, None)
+        elif old is not None and old.attempt != new.attempt:
+            self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
+        events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0))
+        for event in events:
+            if event.kind in NOTED and new is not None:
+                reason = new.retry.last_error or event.text
+                self.failures[node_id] = FailureNote(at, new.attempt, reason)
+        return events
+
+
 def _doubted(reason: str) -> str:
     return f"{cause_of(reason)}; the node goes on while the machine is looked for directly"
 
@@ -171,24 +178,7 @@ def state_word(node: NodeStatus) -> str:
 
 def waits_for(node: NodeStatus) -> str:
     """What the node waits for, without the id of the operation; empty: nothing."""
-    return _shown((node.waits_for or "").partition(", op(")[0])
-
-
-def cause_of(reason: str) -> str:
-    """Of a reason, what a person reads first: without the command and its output."""
-    return cause_and_details(reason)[0]
-
-
-def cause_and_details(reason: str) -> tuple[str, str]:
-    """The cause in the words that people know, and the command with its output, if any."""
-    cause, follow, details = reason.partition(DETAILS_FOLLOW)
-    return _shown(cause), follow + details
-
-
-@lru_cache(maxsize=1024)
-def _shown(text: str) -> str:
-    """Cached, because failures and waits repeat."""
-    return _TRANSLATED.sub(lambda found: _SHOWN[found[0]], text)
+    return in_known_words((node.waits_for or "").partition(", op(")[0])
 
 
 def _failure(
@@ -216,7 +206,7 @@ def _span(due: datetime, at: datetime) -> str:
 
 def late_report(reason: str | None) -> str:
     """The event of a report that is ignored.  `trace` shows what follows `refused, `."""
-    return f"a late report was refused, {_shown(reason or 'there is no such node')}"
+    return f"a late report was refused, {in_known_words(reason or 'there is no such node')}"
 
 
 def wanted_nodes(shape: ClusterShape) -> str:
@@ -225,7 +215,7 @@ def wanted_nodes(shape: ClusterShape) -> str:
 
 
 def _nodes_are(shape: ClusterShape) -> str:
-    number = sum(group.count for group in shape.groups)
+    number = sum(group.count for group in shape.groups) - len(shape.stopped)
     return f"{counted(number, 'node')} {'is' if number == 1 else 'are'}"
 
 
@@ -235,19 +225,23 @@ class ClusterChanges:
     def __init__(self) -> None:
         self._converged = False
         self._exhausted = False
+        self._warnings = ChangeWarnings()
         self._waiting: set[NodeGroupId] = set()
 
     def after(
         self,
         plan: ReconcilePlan,
         planning: IncrementalReconciler,
-        shape: ClusterShape,
+        state: ClusterState,
+        desired: ExpandedShape,
         converged: bool,
     ) -> list[tuple[EventKind, str]]:
         """The news after a pass over this shape."""
         exhausted, self._exhausted = self._exhausted, plan.allocator_exhausted
         before, self._converged = self._converged, converged
-        news = []
+        shape, news = desired.shape, []
+        for text in self._warnings.after(plan, planning, state, desired):
+            news.append((EventKind.WARNING, text))  # noqa: PERF401 - mostly empty, so faster
         if plan.allocator_exhausted and not exhausted:
             text = "no node of this run can start any more: its attempt ids are used up"
             news.append((EventKind.WARNING, text))

@@ -1,23 +1,18 @@
 """Snapshots of a cluster for people and programs.
 
-A snapshot follows from the state, the shape and the time; only `described` also asks providers.
+A snapshot follows from the state, the shape and the time; `details.py` adds what providers say.
 Every waiting node says what it waits for and until when, and the counts add up to the shape.
 """
 
-import threading
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import datetime, timedelta
-from functools import partial
-from itertools import islice
-from time import monotonic
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.changes import Changes, Stall
 from cluster_reconciler.actors.driver.own_waits import end_of_stop_time, wait_to_start
-from cluster_reconciler.actors.system.describe import one_line
 from cluster_reconciler.decider import (
     ClusterState,
     ExpandedShape,
@@ -30,11 +25,7 @@ from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.state import is_lost
 from cluster_reconciler.decider.steps import is_in_doubt
-from cluster_reconciler.executors.operations.checked_provider import said
-from cluster_reconciler.executors.provider import DescribesNodes, Provider
-from cluster_reconciler.executors.wrong_values import kind_of
 from cluster_reconciler.messages import (
-    AttemptIdentity,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
@@ -46,15 +37,6 @@ from cluster_reconciler.messages import (
     RetryPolicy,
     RunId,
 )
-
-DETAILS_MAX = 32
-"""How many details of one node are shown."""
-
-DETAILS_LIMIT = timedelta(seconds=3)
-"""How long providers may take for the details of all nodes."""
-UNANSWERED_MAX = 4
-"""How many threads may hang in calls to one provider.  Without this limit, each look at the status
-would leave one more thread behind if the provider never answers."""
 
 
 class FailureNote(Struct, frozen=True, gc=False):
@@ -81,7 +63,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """None: the node is as desired, or its next step is due at once."""
     until: datetime | None
     """When that wait ends at the latest, or is looked at again if it depends on other nodes.
-    None while it waits for a node that it names: that node has the deadlines."""
+    None while it waits for a node that it names, or that is replaced before it:
+    that node has the deadlines."""
     started_at: datetime | None
     """When the attempt began."""
     lease_id: str | None
@@ -99,6 +82,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """How many attempts of this node came before the present one."""
     unreachable: bool = False
     """Its machine does not answer, so `ready` is only the last that was heard of it."""
+    stopped: bool = False
+    """It was stopped, and is not `desired` until it is started."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -139,6 +124,8 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """Problems that belong to no single node, such as a failed pass or leftover machines."""
     unattended: timedelta | None = None
     """How long nodes go on without a reconciler: the least that their providers name, if any."""
+    stalled: tuple[Stall, ...] = ()
+    """The changes and restarts that wait for a node that fails.  Each is also a warning."""
 
 
 _OPERATIONS = {
@@ -174,24 +161,37 @@ def cluster_status(
     exhausted = plan is not None and plan.allocator_exhausted
     notes, restarted = failures or {}, restarts or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
+    changes = Changes(state, desired, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
+        if node is None and node_id in desired.stopped:
+            absent = _missing(desired.stopped[node_id], note, now, exhausted)
+            return replace(
+                absent, desired=False, stage=NodeStage.DESTROYED, waits_for=None, until=None
+            )
         if node is None:
             assert spec is not None, f"{node_id} is neither observed nor desired"
             return _missing(spec, note, now, exhausted)
+        if node_id in changes.spared:
+            spec = node.record.desired
         if node_id in held and is_lost(node):
             wait: _Wait = _turn_for_repair(repairs[node.record.group_id]), requeue_at
         elif desired.references and (named := awaited(node, state, desired)):
-            wait = " and ".join(named) + TO_BE_RUNNING, None
+            names = (f"{n} (stopped)" if n in desired.stopped else n for n in named)
+            wait = " and ".join(names) + TO_BE_RUNNING, None
+        elif node_id in changes.spared and is_steady(node, node.record.desired):
+            wait = changes.waits[node.record.group_id], None
         elif node_id in held:
             wait = "its turn under its provider's limit", requeue_at
         else:
             wait = _wait(node, spec, now, exhausted, retry)
         return _node_status(node_id, node, spec, wait, note, restarted.get(node_id, 0))
 
-    ids = sorted(state.nodes.keys() | desired.nodes.keys(), key=_natural)
+    ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
     nodes = tuple(status_of(node_id) for node_id in ids)
+    if desired.stopped:
+        nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -201,7 +201,8 @@ def cluster_status(
         counts=_counts(nodes),
         nodes=nodes,
         requeue_at=requeue_at,
-        warnings=warnings,
+        warnings=warnings + changes.warnings,
+        stalled=changes.stalled,
     )
 
 
@@ -302,79 +303,8 @@ def _wait(
             return None, None
 
 
-def described(
-    status: ClusterStatus, providers: Iterable[Provider], limit: timedelta = DETAILS_LIMIT
-) -> tuple[NodeStatus, ...]:
-    """The nodes of a status, with the details that their providers give.  It blocks for up to
-    `limit`, so don't call it on the driver's thread.
-
-    Each provider is asked on a thread of its own.  If one takes too long, only the details of its
-    own remaining nodes are missing.
-    """
-    able = {p.kind: p for p in providers if isinstance(p, DescribesNodes)}
-    found: dict[LogicalNodeId, dict[str, str]] = {}
-    over, asking = threading.Event(), []
-    untold: dict[str, str] = {}
-    for kind, provider in able.items():
-        name = f"describe-{status.run_id}-{kind}"
-        if sum(thread.name == name for thread in threading.enumerate()) >= UNANSWERED_MAX:
-            untold[kind] = f"not asked: {UNANSWERED_MAX} earlier questions are unanswered"
-            continue
-        untold[kind] = f"not told within {limit.total_seconds():g} s"
-        nodes = [n for n in status.nodes if n.provider == kind and n.attempt is not None]
-        work = partial(_ask_all, status.run_id, nodes, provider, found, over)
-        thread = threading.Thread(target=work, name=name, daemon=True)
-        try:
-            thread.start()
-            asking.append(thread)
-        except RuntimeError:
-            untold[kind] = "not asked: no thread can be started"
-    deadline = monotonic() + limit.total_seconds()
-    for thread in asking:
-        thread.join(max(0.0, deadline - monotonic()))
-    over.set()
-    return tuple(
-        replace(node, details=found.get(node.node, {"details": untold[node.provider]}))
-        if node.provider in able and node.attempt is not None
-        else node
-        for node in status.nodes
-    )
-
-
-def _ask_all(
-    run_id: RunId,
-    nodes: Iterable[NodeStatus],
-    provider: DescribesNodes,
-    found: dict[LogicalNodeId, dict[str, str]],
-    over: threading.Event,
-) -> None:
-    for node in nodes:
-        if over.is_set():
-            return
-        assert node.attempt is not None, f"{node.node}: nothing is to be described"
-        found[node.node] = _details(AttemptIdentity(run_id, node.node, node.attempt), provider)
-
-
-def _details(identity: AttemptIdentity, provider: DescribesNodes) -> dict[str, str]:
-    try:
-        found = _described(provider.describe_node(identity))
-    except BaseException as error:  # noqa: BLE001 - a provider's fault must not fail the status
-        found = {"details": f"cannot be told: {said(error)}"}
-    details = {one_line(name): one_line(text) for name, text in found.items()}
-    return dict(islice(details.items(), DETAILS_MAX))
-
-
-def _described(answer: object) -> dict[str, str]:
-    try:
-        return msgspec.convert(answer, dict[str, str])
-    except msgspec.ValidationError:
-        is_dict = isinstance(answer, dict)
-        what = "a dict with a key or value that is no str" if is_dict else kind_of(answer)
-        return {"details": f"cannot be told: expected dict[str, str]: found {what}"}
-
-
 def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
-    places = [_place(node) for node in nodes]
+    places = [_place(node) for node in nodes if node.desired or node.attempt is not None]
     counted = {name: places.count(name) for name in StatusCounts.__struct_fields__}
     counted["wanted"] = sum(node.desired for node in nodes)
     return StatusCounts(**counted)

@@ -19,9 +19,10 @@ from typing import Self
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.admission import refuse_unknown_providers
+from cluster_reconciler.actors.driver.details import described
 from cluster_reconciler.actors.driver.events import ClusterEvent
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
-from cluster_reconciler.actors.driver.status import ClusterStatus, described
+from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import (
     checked_providers,
     checked_store,
@@ -46,6 +47,7 @@ from cluster_reconciler.actors.runtime.errors import (
     possibly_left,
 )
 from cluster_reconciler.actors.runtime.first_state import Found
+from cluster_reconciler.actors.runtime.node_orders import NodeOrders
 from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
 from cluster_reconciler.actors.runtime.store import RunStore
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
@@ -74,7 +76,7 @@ def _seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
     return policy if policy.seed else replace(policy, seed=seed)
 
 
-class Cluster:
+class Cluster(NodeOrders):
     """A running cluster, made by `start`.  Its methods may be called from any thread.
 
     As a context manager it deletes all nodes at the end:
@@ -195,6 +197,11 @@ class Cluster:
         self.close()
 
     # -- use --------------------------------------------------------------------------------------
+
+    @property
+    def shape(self) -> ClusterShape:
+        """A copy of the accepted shape."""
+        return self._driver.desired.shape.canonical()
 
     def update_desired(self, shape: ClusterShape) -> None:
         """Ask for another shape.  It is accepted when this returns.  Raises ShapeRefused, and then

@@ -5,7 +5,8 @@ from datetime import datetime, timedelta
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.driver.events import cause_and_details, state_word, waits_for
+from cluster_reconciler.actors.driver.events import state_word, waits_for
+from cluster_reconciler.actors.driver.reasons import cause_and_details
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.decider import ClusterState, ManagedNode
@@ -90,6 +91,7 @@ class NotConverged(ClusterError):
 
     def __init__(self, status: ClusterStatus) -> None:
         missing = [node for node in status.nodes if not (node.desired and node.ready)]
+        missing = [node for node in missing if node.desired or node.attempt is not None]
         missing += [node for node in status.nodes if node.desired and node.ready and node.waits_for]
         counts = status.counts
         summary = f"the time is up: {counts.ready} of {counts.wanted} nodes are running"
@@ -99,6 +101,7 @@ class NotConverged(ClusterError):
             summary += "; the cluster waits for its next pass"
         lines = [
             summary,
+            *[f"  {stall}" for stall in status.stalled],
             *[f"  {_describe(node, status.at)}" for node in missing[:NAMED_MAX]],
             *_and_more(len(missing)),
         ]

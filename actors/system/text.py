@@ -1,5 +1,7 @@
 """Text for people: on one line, of limited length, harmless on a terminal."""
 
+from collections.abc import Sequence
+
 REASON_LENGTH_MAX = 500
 """How much of a reason is shown, which may contain a node's last lines of output."""
 
@@ -18,6 +20,11 @@ def printable(text: str) -> str:
 
 def _escaped(character: str) -> str:
     return character.encode("unicode_escape").decode("ascii")
+
+
+def listed(names: Sequence[str]) -> str:
+    """The first three names, and the number of the others."""
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
 
 
 def counted(number: int, noun: str) -> str:

@@ -185,7 +185,7 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     Field names are left out: they are half of the bytes and the same for every node.  Older traces
     do not know `missing` and `under_repair`.  So the first is left out where it is not set, and the
     second always: it follows from the other fields of earlier states, and shows in the plans.
-    `addresses` count only where there are some.
+    `addresses` and `trial_time` count only where they are set.
     """
     if node is None:
         return _sum_of((node_id, None))
@@ -198,6 +198,8 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     del fields[_MISSING + (node.missing is not None) :]
     if node.addresses:
         fields.append(node.addresses)
+    if node.trial_time is not None:
+        fields.append(node.trial_time)
     buffer = _scratch.buffer
     _encode_into((node_id, fields), buffer)
     return crc32(buffer)

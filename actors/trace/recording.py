@@ -30,6 +30,7 @@ from cluster_reconciler.messages import (
     ExecutorResult,
     LogicalNodeId,
     OperationId,
+    OrderNodes,
     PlannedEffect,
     RunPass,
     UpdateDesired,
@@ -180,7 +181,7 @@ def _contents(asked: Asked) -> object:
     """The message that the driver acted on, or None: the caller had cancelled it, or the driver
     takes no such message."""
     if asked.reply.cancelled() or not isinstance(
-        asked.message, UpdateDesired | UpdateRetry | Drain
+        asked.message, UpdateDesired | UpdateRetry | Drain | OrderNodes
     ):
         return None
     return asked.message

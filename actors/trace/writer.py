@@ -58,6 +58,7 @@ from cluster_reconciler.messages import (
     ExecutorResult,
     NodeAttemptId,
     NodeObserved,
+    OrderNodes,
     RunPass,
     SafetyTick,
     Trigger,
@@ -85,7 +86,7 @@ CLOSE_S = 1.0
 
 _MESSAGES = frozenset(
     {DeadlineDue, Drain, ExecutorResult, NodeObserved, RunPass, SafetyTick, Trigger}
-    | {UpdateDesired, UpdateRetry}
+    | {OrderNodes, UpdateDesired, UpdateRetry}
 )
 _WITHOUT_FIELDS: dict[type, bytes] = {
     kind: _encode(kind()) for kind in (RunPass, SafetyTick, Trigger)

@@ -8,15 +8,16 @@ from cluster_reconciler.messages.addresses import references_in
 
 
 def check_addresses(
-    observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan
+    observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan, skipped: set[LogicalNodeId]
 ) -> tuple[set[LogicalNodeId], set[LogicalNodeId]]:
     """Returns the nodes that must end and those that must wait because of a node that they name."""
     naming = {n: node for n, node in observed.nodes.items() if node.record.desired.boot.env}
+    naming = {n: node for n, node in naming.items() if n not in skipped}
     ending = {n for n, node in naming.items() if must_end(node, observed, desired)}
     waiting = {n for n, node in naming.items() if _must_wait(node, observed, desired)}
     early = waiting & {*plan.held_back, *(action.node for action in plan.actions)}
     assert not early, f"{min(early)}: goes on before a node that it names is ready"
-    told = {a.node for a in plan.actions if isinstance(a, BeginDelete) and a.reason}
+    told = {a.node for a in plan.actions if isinstance(a, BeginDelete) and a.reason} - skipped
     assert told == ending, f"{sorted(told)} end because of a named node, expected {sorted(ending)}"
     for action in plan.actions:
         command = action.effect.command if isinstance(action, Dispatch) else None
@@ -57,7 +58,8 @@ def _present(
     found = []
     for name, named in references_in(spec.boot.env):
         other, host = observed.nodes.get(named), None
-        if other and other.record.ready and other.record.desired == desired.nodes[named]:
-            host = host_of(other.record)
+        if other and other.record.ready and (wanted := desired.nodes.get(named)):
+            stays = other.record.desired == wanted or wanted.group_id in desired.max_unavailable
+            host = host_of(other.record) if stays else None
         found.append((name, named, host))
     return found

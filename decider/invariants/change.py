@@ -72,19 +72,17 @@ def _check_fresh(
     record = NodeRecord(
         desired.logical_node_id, desired.run_id, desired.group_id, desired.role, desired
     )
-    fresh = ManagedNode(
-        new.attempt,
-        NodeIntent.ACTIVE,
-        record,
-        retry=retry,
-        started_at=new.started_at,
-        under_repair=under_repair,
+    fresh = ManagedNode(new.attempt, NodeIntent.ACTIVE, record, retry=retry)
+    fresh = replace(
+        fresh, started_at=new.started_at, under_repair=under_repair, trial_time=new.trial_time
     )
     assert new == fresh, f"{node_id}: a new attempt has old values: {_differing(fresh, new)}"
 
 
 def _check_restart(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
     assert old.record.stage is NodeStage.DESTROYED, f"{node_id}: restarted before destroyed"
+    if new.trial_time is not None and new.retry == RetryState():
+        old = replace(old, retry=new.retry)  # A change: `paced.py` checks the cause.
     count, was = new.retry.consecutive_failures, old.retry.consecutive_failures
     assert count == was, f"{node_id}: a restart changed the failure count from {was} to {count}"
     error, of = old.retry.last_error, old.retry.last_error_attempt
@@ -194,7 +192,7 @@ def _check_fold(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> N
 def _what_no_fold_changes(node: ManagedNode) -> tuple[object, ...]:
     record = node.record
     identity = (record.logical_node_id, record.run_id, record.group_id, record.role)
-    times = (node.started_at, node.deleting_since, node.cancel_deadline)
+    times = (node.started_at, node.deleting_since, node.cancel_deadline, node.trial_time)
     return (identity, record.desired, node.next_operation_sequence, times, node.addresses)
 
 

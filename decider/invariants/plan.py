@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.invariants.addresses import check_addresses
 from cluster_reconciler.decider.invariants.limits import awaits_repair, check_limits, only_looks
 from cluster_reconciler.decider.invariants.node import facts_of
+from cluster_reconciler.decider.invariants.paced import Paced
 from cluster_reconciler.decider.plan import (
     BeginDelete,
     Dispatch,
@@ -65,7 +66,11 @@ def check_actions(
     """Check every action, and every node without one."""
     _check_generation(desired, plan)
     _check_one_action_each(plan)
-    ending, waiting = check_addresses(observed, desired, plan)
+    paced = Paced(observed, desired, now)
+    paced.check(plan)
+    ending, waiting = check_addresses(observed, desired, plan, paced.outdated)
+    if paced.outdated:
+        observed, desired, plan = paced.for_the_table(plan)
     if ending:  # They go by the rules for nodes that are not desired.
         desired = replace(
             desired, nodes={n: s for n, s in desired.nodes.items() if n not in ending}
@@ -75,7 +80,7 @@ def check_actions(
     _check_allocated(observed, plan)
     _check_nobody_is_forgotten(observed, desired, now, plan, waiting)
     check_limits(observed, desired, plan)
-    _check_requeue(observed, desired, now, plan)
+    _check_requeue(observed, desired, now, plan, paced.trials)
 
 
 def _check_generation(desired: ExpandedShape, plan: ReconcilePlan) -> None:
@@ -328,7 +333,11 @@ def _is_ahead(deadline: datetime | None, now: datetime) -> bool:
 
 
 def _check_requeue(
-    observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
+    observed: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
+    plan: ReconcilePlan,
+    trials: list[tuple[datetime, LogicalNodeId]],
 ) -> None:
     """`requeue_at` must be the earliest deadline of all nodes.  It may have passed already: the
     driver takes in waiting results first, and lets an operation time out after them."""
@@ -337,7 +346,7 @@ def _check_requeue(
         for node_id, node in observed.nodes.items()
         for deadline in _waits(node, desired.nodes.get(node_id), now)
     ]
-    expected, who = min(waits, default=(None, "no node waits"))
+    expected, who = min(waits + trials, default=(None, "no node waits"))
     assert plan.requeue_at == expected, f"{who}: requeue at {plan.requeue_at}, expected {expected}"
 
 

@@ -160,4 +160,6 @@ def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
             return f"{node_id}: its machine may be gone"
         if must_end(node, observed, desired):
             return f"{node_id}: it has an old address"
+        if desired.shape.restarts.get(node_id) == node.attempt:
+            return f"{node_id}: its restart was asked for"
     return None

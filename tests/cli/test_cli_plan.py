@@ -148,3 +148,11 @@ def test_a_terminal_gets_colours_unless_it_wants_none(
     monkeypatch.setenv("NO_COLOR", no_color)
     _, out = planned(OLD.replace("count: 2", "count: 3"), *options)
     assert ("w-2: added" in out, "\x1b[" in out) == (True, coloured)
+
+
+def test_max_unavailable_sets_the_pace_and_replaces_nothing(planned):
+    limited = OLD + "  max_unavailable: 1\n"
+
+    assert "w-0..w-1: kept" in planned(limited)[1]
+    assert "w-0..w-1: replaced, 1 at a time" in planned(limited.replace("role: r", "role: s"))[1]
+    assert planned(OLD + "  max_unavailable: 0\n")[0] == 2

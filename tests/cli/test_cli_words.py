@@ -10,9 +10,9 @@ from cluster_reconciler.actors.cli.words import event_line, node_lines
 from cluster_reconciler.actors.driver.events import (
     ClusterEvent,
     EventKind,
-    cause_and_details,
     state_word,
 )
+from cluster_reconciler.actors.driver.reasons import cause_and_details
 from cluster_reconciler.messages import NodeIntent, NodeStage
 from tests.cli.live_words import T0, failing, leaving, ready, starting
 from tests.driver.random_life import Life

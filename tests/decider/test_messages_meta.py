@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import cache
 from types import NoneType, UnionType
-from typing import NewType, Union, get_args, get_origin, get_type_hints
+from typing import Literal, NewType, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 import pytest
@@ -196,6 +196,8 @@ def _values(hint):
         return st.lists(_values(arguments[0]), max_size=2).map(tuple)
     if get_origin(hint) is tuple:
         return st.tuples(*map(_values, arguments))
+    if get_origin(hint) is Literal:
+        return st.sampled_from(arguments)
     if get_origin(hint) is dict:
         return st.dictionaries(*map(_values, arguments), max_size=2)
     if issubclass(hint, StrEnum):

@@ -51,7 +51,7 @@ def test_an_executor_whose_optional_methods_raise_blocks_no_node():
         for effect in [*effects, *c.advance(200)]:
             c.succeed(effect, LeaseAbsent())
         effects = c.drive()
-    assert (c.state.nodes, c._driver.failures) == ({}, {})
+    assert (c.state.nodes, c._driver._history.failures) == ({}, {})
     retired = "attempt 1 of g-0 could not be retired: RuntimeError('no 1')"
     assert (retired, "g-0", 1) in [(event.text, event.node, event.attempt) for event in c.events]
 

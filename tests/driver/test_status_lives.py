@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 import cluster_reconciler.messages as m
+from cluster_reconciler.actors.driver.details import UNANSWERED_MAX, described
 from cluster_reconciler.actors.driver.events import EventKind, cause_of
-from cluster_reconciler.actors.driver.status import UNANSWERED_MAX, described
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider

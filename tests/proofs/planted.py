@@ -40,6 +40,11 @@ def _answers(value):
     return lambda _right, *_values, **_options: value
 
 
+def _one_place_more(right, gate, *values):
+    """The invariant checks nothing, so the simulation's own law must find it."""
+    return right(gate, *values) + (gate[1] == "change") if isinstance(gate, tuple) else None
+
+
 def _keep_old_backoff(right, node, now, retry):
     after = right(node, now, retry)
     return replace(after, retry=replace(after.retry, next_effect_at=node.retry.next_effect_at))
@@ -170,6 +175,19 @@ FAULTS = {
         ),
         _await_only_machines,
     ),
+    "a change has one place more": (
+        (
+            "decider.reconcile:places_of decider.incremental:places_of "
+            "decider.invariants.paced:Paced.check"
+        ),
+        _one_place_more,
+    ),
+    "a new shape forgets the orders": (
+        "messages.shape:ClusterShape.with_orders_of",
+        lambda _right, shape, _other: shape,
+    ),
+    "a trial wakes nobody": ("decider.incremental:trial_end", _answers(None)),
+    "no outdated node is spared": ("decider.changes:is_spared", _answers(False)),
     "a named node wakes nobody": (
         "decider.incremental:IncrementalReconciler._open_who_names",
         _answers(None),

@@ -20,7 +20,14 @@ DOUBLE = "two machines or sessions of one attempt"
 LEFT_TO_A_TICK = "at rest until the next tick"
 NOT_CLEAN = "MarkDestroyed, not cleaned up"
 
+OF_CHANGES = {
+    "a change has one place more": "too many are down for a change",
+    "a new shape forgets the orders": "stopped or started without an order",
+    "a trial wakes nobody": "the plan of what changed is not that of all",
+    "no outdated node is spared": "nodes go and wait",
+}
 SIMULATION = {
+    **OF_CHANGES,
     "a lost create has made nothing": DOUBLE,
     "old attempts are believed": "news of attempt",
     "every node is clean": NOT_CLEAN,
@@ -83,6 +90,8 @@ def test_the_simulation_finds_it(fault, monkeypatch):
     lives = map(draw, range(SEEDS))
     if fault == "a drained driver takes shapes":
         lives = [life for life in lives if "drain" in str(life.moves)]
+    if fault in OF_CHANGES:
+        lives = (life for life in lives if any(move.kind == "order" for move in life.moves))
     if fault in OF_ADDRESSES:
         lives = (life for life in lives if life.shape.references())
     plant(fault, monkeypatch.setattr)

@@ -23,7 +23,7 @@ from cluster_reconciler.messages.boot import PORT_MAX, TIMES, expected_time
 
 BOUNDS = {
     "count": (0, messages.NODES_MAX),
-    **dict.fromkeys(("in_flight", "failures", "slots"), (1, 1_000_000)),
+    **dict.fromkeys(("in_flight", "failures", "slots", "max_unavailable"), (1, 1_000_000)),
     "cpus": (0, 100_000),
     "port": (1, PORT_MAX),
     **dict.fromkeys(("jitter", "min_reliability", "repair_share"), (0, 1)),

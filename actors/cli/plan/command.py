@@ -77,7 +77,9 @@ def node_lines(report: reports.PlanReport) -> Iterator[str]:
     for (group, fate), nodes in groupby(report.nodes, lambda node: (node.group_id, node.change)):
         first, *others = (printable(node.node) for node in nodes)
         names = f"{first}..{others[-1]}" if others else first
-        at_once = ", all at once" if others and fate == "replaced" else ""
+        most = groups[group].max_unavailable
+        pace = f", {most} at a time" if most and most <= len(others) else ", all at once"
+        at_once = pace if others and fate == "replaced" else ""
         yield f"{_SIGNS[fate]} {names}: {fate}{at_once}"
         if fate in {"replaced", "kept"}:
             yield from (f"    {change_words(change)}" for change in groups[group].changes)
@@ -158,7 +160,7 @@ def _groups(
         becomes = after.get(name) or replace(was, count=0)
         stay = min(was.count, becomes.count)
         changes = _changes(replace(was, count=becomes.count), becomes, short) if stay else ()
-        anew = any(change.path != "repair_share" for change in changes)
+        anew = any(change.path not in {"repair_share", "max_unavailable"} for change in changes)
         both: reports.NodeChange = "replaced" if anew else "kept"
         more, fewer = becomes.count - stay, was.count - stay
         fates = [both] * stay + ["added"] * more + ["removed"] * fewer
@@ -166,7 +168,8 @@ def _groups(
         others = removed if name not in before else ()
         same = (each.group_id for each in others if replace(each, group_id=name) == becomes)
         of_each = reports.ChangeCounts(**Counter[str](fates))
-        groups.append(reports.GroupPlan(name, *counts, of_each, changes, next(same, None)))
+        planned = reports.GroupPlan(name, *counts, of_each, changes, next(same, None))
+        groups.append(replace(planned, max_unavailable=becomes.max_unavailable))
         nodes += [reports.NodePlan(f"{name}-{n}", name, fate) for n, fate in enumerate(fates)]
     return tuple(groups), tuple(nodes)
 

@@ -62,6 +62,8 @@ class GroupPlan(Struct, frozen=True):
     """The nodes whose addresses it needs."""
     may_restart_with: tuple[str, ...] = ()
     """Those of them that may get another address.  Then its kept nodes are restarted."""
+    max_unavailable: int | None = None
+    """How many of its nodes are replaced at a time.  None: all at once."""
 
 
 class NodePlan(Struct, frozen=True, gc=False):
@@ -102,7 +104,8 @@ class PlanReport(Struct, frozen=True):
     refused_providers: tuple[str, ...] = ()
     """Providers that a running cluster lacks.  It must be restarted to use the new file."""
     waves: tuple[dict[str, object], ...] = ()
-    """What happens to the machines.  The steps of one wave happen at the same time."""
+    """What happens to the machines.  The steps of one wave happen at the same time, as far as
+    `max_unavailable` allows."""
     waves_complete: bool = True
     waiting: tuple[WaitingNode, ...] = ()
     """Known only with --trace."""

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.interfaces import UpdateRetry
 from cluster_reconciler.decider import RetryPolicy, later
-from cluster_reconciler.messages import DeadlineDue, Drain, Trigger, UpdateDesired
+from cluster_reconciler.messages import DeadlineDue, Drain, OrderNodes, Trigger, UpdateDesired
 from tests.proofs.simulation.machines import speak
 from tests.proofs.simulation.offers import INVALID, INVALID_RETRIES, NONSENSE
 
@@ -167,5 +167,6 @@ ACTS = {
     "mood": _change_provider,
     "retry": _change_retry,
     "bad retry": _refuse_retry,
+    "order": lambda world, verb, name: world.cluster.tell(OrderNodes(verb, (name,))),
     "drain": lambda world: world.cluster.tell(Drain()),
 }

@@ -56,11 +56,14 @@ class Addresses:
                 self._started.add(node.attempt)
 
     def at_rest(self):
-        """Every ready node has the present addresses."""
+        """Every ready node has the present addresses, or waits for its turn to get them."""
         nodes = self._world.cluster.state.nodes
         for node_id, node in nodes.items():
             old = node.record.ready and self.outdated(node, nodes)
-            assert not old, f"{node_id} runs with an old address of {old}"
+            waits = node.record.group_id in self._world.wanted.max_unavailable
+            assert not old or (waits and not self._world.cluster.converged), (
+                f"{node_id} runs with an old address of {old}"
+            )
 
     def outdated(self, node, nodes):
         """The ready nodes of which this one's command has another address."""
@@ -74,7 +77,8 @@ class Addresses:
 
     def _host(self, named, nodes):
         node, spec = nodes.get(named), self._world.wanted.nodes.get(named)
-        ready = node is not None and node.record.ready and node.record.desired == spec
+        stays = spec is not None and spec.group_id in self._world.wanted.max_unavailable
+        ready = node is not None and node.record.ready and (stays or node.record.desired == spec)
         return self._world.host(named, node.attempt) if ready else None
 
 

@@ -27,7 +27,8 @@ class Healthy:
             if isinstance(action, BeginDelete):
                 node = before[action.node]
                 changed = world.wanted.nodes.get(action.node) != node.record.desired
-                if changed or world.addresses.outdated(node, before):
+                asked = node.attempt in world.changes.asked
+                if changed or asked or world.addresses.outdated(node, before):
                     self._dismissed.add(world.identity(action.node, node.attempt))
             elif isinstance(action, Dispatch):
                 command = action.effect.command

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.system.clock import END_OF_TIME
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.messages import NodeIntent, NodeStage, OperationKind
 from tests.proofs.common import stays_silent
+from tests.proofs.simulation.changes import start_named_nodes
 from tests.proofs.simulation.machines import FATE_SPAN
 from tests.proofs.simulation.provider import PAUSES, RETRY_AFTER
 from tests.proofs.simulation.schedule import LONGEST_ABSENCE, OWN_TIME
@@ -47,6 +48,7 @@ def show(world):
     limit = _bound(world)
     _stop_faults(world)
     world.settle()
+    start_named_nodes(world)
     if world.now > END_OF_TIME - timedelta(seconds=2 * limit + 2 * DAY):
         return Found(NO_TIME)
     begun = became = world.now

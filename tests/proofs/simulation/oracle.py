@@ -76,10 +76,13 @@ class Oracle:
         except AssertionError as error:
             raise InvariantBroken(str(error)) from error
         nodes = cluster.state.nodes
+        if isinstance(message, msg.OrderNodes | msg.UpdateDesired | msg.Drain):
+            world.changes.handled(message)
         if isinstance(message, msg.RunPass) and cluster.plan is not None:
             self._actions.extend(cluster.plan.actions)
             self._healthy.planned(cluster.plan, self._before)
             world.addresses.planned(cluster.plan, self._before)
+            world.changes.planned(cluster.plan, self._before)
             if world.drained:
                 _nothing_is_acquired(cluster.plan)
         elif isinstance(message, msg.NodeObserved):

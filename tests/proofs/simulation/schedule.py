@@ -16,6 +16,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from tests.proofs.simulation.addresses import with_references
+from tests.proofs.simulation.changes import with_changes
 from tests.proofs.simulation.faults import MISREAD, Chance
 from tests.proofs.simulation.offers import INVALID, INVALID_RETRIES, NONSENSE, RUN
 
@@ -128,6 +129,8 @@ def draw(seed, nodes=None):
     )
     # Where places or ids lack for ever, `liveness` could not say which nodes must become ready.
     lacks = chance.hit("few ids", 30) or any(each.capacity is not None for each in providers)
+    if chance.hit("changes", 400) and not lacks:
+        life = with_changes(life, chance)
     return with_references(life, chance) if chance.hit("references", 300) and not lacks else life
 
 

@@ -20,6 +20,7 @@ from cluster_reconciler.messages import (
 from tests.proofs.common import lease_check
 from tests.proofs.simulation import faults
 from tests.proofs.simulation.addresses import Addresses
+from tests.proofs.simulation.changes import Changes
 from tests.proofs.simulation.machines import Swarm, live_out
 from tests.proofs.simulation.offers import RUN, made_nothing, spoilt
 from tests.proofs.simulation.provider import SimulatedProvider
@@ -57,6 +58,7 @@ class SimulatedWorld(SteppingWorld):
         self._numbers = Counter()
         self._commands = {}
         self.addresses = Addresses(self)
+        self.changes = Changes(self)
         self._options = {
             (draw.kind, kind): tuple(what for what in every if self._can_be(what, draw))
             for draw in life.providers

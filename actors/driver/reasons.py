@@ -1,0 +1,49 @@
+"""Puts the reasons of failures and waits into the words that people know."""
+
+import re
+from functools import lru_cache
+
+from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES
+
+DETAILS_FOLLOW = "; its command: "
+"""In the reason for the end of a command: behind it stand the command and its last output."""
+_SHOWN = {
+    # Who has noticed the end; the cause follows.
+    "the node is lost: ": "",
+    "it left the swarm: ": "",
+    "the provider says that the lease is gone": "its provider says that its machine is gone",
+    "the lease has had no endpoint for ": "its machine had no address within ",
+    "the node has not joined the swarm and been handed over for ": "it did not connect within ",
+    "the bootstrap closed before the node joined the swarm": "its start ended before it connected",
+    "the bootstrap was cancelled": "its command was stopped",
+    "the node to join the swarm": "the node to connect",
+    "its boot checks": "its checks",
+    "its hand-over": "the end of its start",
+    "the next pass": "its turn",
+    **{f"the bootstrap failed: {stage}": text for stage, text in STAGES.items()},
+    **{f", its bootstrap is at {stage}": f", last step: {text}" for stage, text in STAGES.items()},
+    **{f"{kind} had no answer": f"the provider did not {do}" for kind, do in OPERATIONS.items()},
+    **{f"{kind} was withdrawn": f"the provider could not {do}" for kind, do in OPERATIONS.items()},
+    "an earlier call of this attempt": "an earlier call",
+    "the attempt has failed already": "it has failed already",
+}
+"""Parts of reasons and waits, and how people read them.  The texts themselves stay as they are:
+older traces hold checksums of the reasons, and programs read `waits_for`."""
+_TRANSLATED = re.compile("|".join(map(re.escape, _SHOWN)))
+
+
+def cause_of(reason: str) -> str:
+    """Of a reason, what a person reads first: without the command and its output."""
+    return cause_and_details(reason)[0]
+
+
+def cause_and_details(reason: str) -> tuple[str, str]:
+    """The cause in the words that people know, and the command with its output, if any."""
+    cause, follow, details = reason.partition(DETAILS_FOLLOW)
+    return in_known_words(cause), follow + details
+
+
+@lru_cache(maxsize=1024)
+def in_known_words(text: str) -> str:
+    """Cached, because failures and waits repeat."""
+    return _TRANSLATED.sub(lambda found: _SHOWN[found[0]], text)

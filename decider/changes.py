@@ -1,0 +1,102 @@
+"""The rules for nodes that are replaced a few at a time: those in `ExpandedShape.paced`.
+
+See "A few at a time" in docs/design.md.
+"""
+
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider import steps
+from cluster_reconciler.decider.addresses import decide_with_addresses, why_replaced
+from cluster_reconciler.decider.node import is_steady, reconcile_node
+from cluster_reconciler.decider.plan import (
+    UNASSIGNED,
+    BeginDelete,
+    ExpandedShape,
+    NodeDecision,
+    Restart,
+)
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import (
+    ACTIVE,
+    DESTROYED,
+    ClusterState,
+    ManagedNode,
+    is_lost,
+)
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+
+
+def decide_paced(
+    node: ManagedNode, observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> NodeDecision:
+    """The node's next step."""
+    record, node_id = node.record, node.record.logical_node_id
+    outdated = is_outdated(node, observed, desired)
+    if outdated and record.stage is DESTROYED:
+        spec = desired.nodes[node_id]
+        return NodeDecision(Restart(node_id, node.attempt, UNASSIGNED, spec, "change"))
+    if is_spared(node, observed, desired):
+        if not is_steady(node, record.desired):
+            return reconcile_node(node, record.desired, now)
+        reason = why_replaced(node, observed, desired)
+        return NodeDecision(BeginDelete(node_id, node.attempt, reason, in_turn=True))
+    if node.intent is ACTIVE and desired.shape.restarts.get(node_id) == node.attempt:
+        reason = "its restart was asked for" if is_lost(node) else ""
+        return NodeDecision(BeginDelete(node_id, node.attempt, reason))
+    decision = decide_with_addresses(node, observed, desired, now)
+    if type(decision.action) is Restart:
+        return NodeDecision(replace(decision.action, cause="repair"))
+    return decision
+
+
+def is_outdated(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    """Whether the attempt has an old spec or address, or its restart was asked for."""
+    asked = desired.shape.restarts.get(node.record.logical_node_id) == node.attempt
+    return asked or _differs(node, observed, desired)
+
+
+def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    spec = desired.nodes[node.record.logical_node_id]
+    return node.record.desired != spec or bool(why_replaced(node, observed, desired))
+
+
+def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
+    """Whether the attempt is outdated, and goes on until its turn."""
+    may_run = node.attach_until is not None and not steps.holds_nothing(node)
+    if not (node.record.ready or may_run):
+        return False
+    if _differs(node, observed, desired):
+        return node.record.group_id in desired.max_unavailable
+    return desired.shape.restarts.get(node.record.logical_node_id) == node.attempt
+
+
+def trial_end(
+    node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> datetime | None:
+    """When a node that has just become ready counts as available; None for any other node."""
+    if node is None or not node.trial_time or node.ready_at is None or not node.record.ready:
+        return None
+    end = later(node.ready_at, node.trial_time)
+    return end if end > now and not is_outdated(node, observed, desired) else None
+
+
+def is_unavailable(
+    node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> bool:
+    """Whether the node counts against `max_unavailable`."""
+    if node is None or not node.record.ready or node.missing is not None:
+        return True
+    return trial_end(node, observed, desired, now) is not None
+
+
+def unavailable(
+    observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> dict[NodeGroupId, list[LogicalNodeId]]:
+    """These nodes, of each group that has some."""
+    found: dict[NodeGroupId, list[LogicalNodeId]] = {}
+    for node_id, group in desired.paced.items():
+        if is_unavailable(observed.nodes.get(node_id), observed, desired, now):
+            found.setdefault(group, []).append(node_id)
+    return found

@@ -1,0 +1,87 @@
+"""Checks of a plan for the nodes that are replaced a few at a time."""
+
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.invariants.addresses import must_end
+from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, ReconcilePlan, Restart
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import ACTIVE, DESTROYED, ClusterState, is_live
+from cluster_reconciler.messages import LogicalNodeId
+
+
+class Paced:
+    """Sorts these nodes by the rule that holds for them."""
+
+    def __init__(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> None:
+        self._observed, self._desired = observed, desired
+        self.outdated: set[LogicalNodeId] = set()
+        self.trials: list[tuple[datetime, LogicalNodeId]] = []
+        self._spared: set[LogicalNodeId] = set()
+        self._queued: set[LogicalNodeId] = set()
+        """The spared nodes that wait for nothing but their turn."""
+        self._down = set(desired.paced)
+        for node_id in desired.paced.keys() & observed.nodes.keys():
+            self._sort(node_id, now)
+
+    def _sort(self, node_id: LogicalNodeId, now: datetime) -> None:
+        node, desired = self._observed.nodes[node_id], self._desired
+        record = node.record
+        runs = record.ready and node.missing is None
+        moved = must_end(node, self._observed, desired)
+        differs = moved or record.desired != desired.nodes[node_id]
+        if differs or desired.shape.restarts.get(node_id) == node.attempt:
+            self.outdated.add(node_id)
+            found = node.attach_until and (record.lease or node.retry.ambiguous_operation)
+            limited = not differs or record.group_id in desired.max_unavailable
+            if limited and is_live(node) and (record.ready or found):
+                self._spared.add(node_id)
+                if runs and node.pending is None:
+                    self._queued.add(node_id)
+        elif record.ready and node.ready_at and node.trial_time:
+            end = later(node.ready_at, node.trial_time)
+            if end > now:
+                self.trials.append((end, node_id))
+                return
+        if runs:
+            self._down.remove(node_id)
+
+    def check(self, plan: ReconcilePlan) -> None:
+        """As many running nodes are taken down as each group allows, and the others wait."""
+        groups = self._desired.paced
+        going = {action.node for action in plan.actions if isinstance(action, BeginDelete)}
+        for group in sorted({groups[node_id] for node_id in self._queued}):
+            queued = {node_id for node_id in self._queued if groups[node_id] == group}
+            down = sum(groups[node_id] == group for node_id in self._down)
+            free = max(self._desired.max_unavailable.get(group, 1) - down, 0)
+            found = len(queued & going), len(queued.intersection(plan.held_back))
+            right = min(free, len(queued)), max(len(queued) - free, 0)
+            assert found == right, f"{group}: {found} nodes go and wait, expected {right}"
+        for action in plan.actions:
+            if isinstance(action, Restart):
+                cause = "change" if action.node in self.outdated else "repair"
+                cause = cause if action.node in groups else ""
+                assert action.cause == cause, f"{action.node}: the cause must be {cause!r}"
+
+    def for_the_table(
+        self, plan: ReconcilePlan
+    ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
+        """The same as the other checks must see it: a node that stays is wanted as it is, one that
+        goes is not wanted, and the successor of an outdated one has no backoff."""
+        nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
+        staying = self._spared - self._queued.difference(plan.held_back)
+        for node_id in self.outdated:
+            node = nodes[node_id]
+            if node_id in staying:
+                specs[node_id] = node.record.desired
+            elif node.intent is ACTIVE:
+                del specs[node_id]
+            elif node.record.stage is DESTROYED:
+                nodes[node_id] = replace(node, retry=replace(node.retry, restart_at=None))
+        held = tuple(node_id for node_id in plan.held_back if node_id not in self._queued)
+        observed, desired = (
+            replace(self._observed, nodes=nodes),
+            replace(self._desired, nodes=specs),
+        )
+        return observed, desired, replace(plan, held_back=held)
