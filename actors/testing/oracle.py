@@ -13,6 +13,7 @@ from cluster_reconciler.decider import (
     check_state,
 )
 from cluster_reconciler.messages import AttemptIdentity, NodeStage, OperationKind, RunId
+from cluster_reconciler.messages.ids import identity_in
 
 
 def check_world(
@@ -53,7 +54,7 @@ def check_machines(
 def accounted(state: ClusterState, run_id: RunId) -> frozenset[AttemptIdentity]:
     """The attempts whose machine the state knows, or will look for because it may exist."""
     return frozenset(
-        AttemptIdentity(run_id, node_id, node.attempt)
+        identity_in(run_id, node_id, node.attempt)
         for node_id, node in state.nodes.items()
         if _accounts_for_a_machine(node)
     )

@@ -50,6 +50,7 @@ from cluster_reconciler.messages import (
     NodeObserved,
     PlannedEffect,
 )
+from cluster_reconciler.messages.ids import identity_in
 
 Now = Callable[[], datetime]
 
@@ -341,7 +342,7 @@ class SteppingWorld:
     def identity(self, node_id: str, attempt: int | None = None) -> AttemptIdentity:
         """The identity of the node's present attempt, or of the given one."""
         number = NodeAttemptId(attempt) if attempt is not None else self.node(node_id).attempt
-        return AttemptIdentity(self.cluster.desired.run_id, LogicalNodeId(node_id), number)
+        return identity_in(self.cluster.desired.run_id, LogicalNodeId(node_id), number)
 
     @property
     def ready(self) -> frozenset[str]:

@@ -11,6 +11,7 @@ import sys
 import time
 
 from loguru import logger
+from msgspec.structs import replace
 
 from tests.proofs.command_line import parser_of
 from tests.proofs.search.place import one_node, two_nodes
@@ -27,6 +28,8 @@ def main(words=None):
     faults = {"one": -1, "two": 2}[asked.what] if asked.faults is None else asked.faults
     two, command = asked.what == "two", f"python -m tests.proofs.search {asked.what}"
     setting = two_nodes(faults, asked.in_flight) if two else one_node(faults)
+    if asked.kills:
+        setting, command = replace(setting, kills=asked.kills), f"{command} --kills {asked.kills}"
     if asked.from_ready:
         setting, command = from_ready(setting), f"{command} --from-ready"
     if faults >= 0:
@@ -75,6 +78,7 @@ def _parser():
     add("--faults", type=int, help="the most faults, delays and changes of shape (two: 2)")
     add("--in-flight", type=int, default=1, help="two: the provider's limit")
     add("--from-ready", action="store_true", help="begin with all nodes ready, and not with none")
+    add("--kills", type=int, choices=(0, 1), default=0, help="1: the reconciler is killed once")
     add("--states", type=int, default=3_000_000, help="stop after about so many places")
     add("--replay", help="the numbers of the moves of a path, to be told")
     return parser

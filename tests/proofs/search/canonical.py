@@ -142,7 +142,7 @@ def canonical(place, setting):
     sides = {side.identity.attempt: side for side in place.sides}
     things = {identity.attempt: thing for identity, thing in place.things}
     shape = setting.shapes[place.wanted]
-    told.append(max(place.faults_left + 1, 0))
+    told += (max(place.faults_left + 1, 0), place.kills_left)
     if not place.nodes:
         told.append(bool(shape.nodes))
     for node_id, node in place.nodes:

@@ -12,6 +12,7 @@ from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors.operations.ledger import OperationState
 from cluster_reconciler.messages import BootstrapStage
 from tests.proofs.search.canonical import moments, windows
+from tests.proofs.search.kills import restarts
 from tests.proofs.search.place import NOTHING, POLICY, Place
 from tests.proofs.search.provider import REFUSED, UNSEEN, after_effect, fates_of, removed
 from tests.proofs.search.rig import with_side
@@ -45,6 +46,25 @@ def moves(rig, place):
                 to = replace(place, wanted=wanted)
                 rig.go_on(place, to)
                 yield Move(f"{name} is desired", _fault(to))
+    if place.faults_left and place.kills_left:
+        for by, to in restarts(rig, place):
+            _check_kept(rig, place, to)
+            yield Move(by, to)
+
+
+def _check_kept(rig, place, restarted):
+    """Without a further fault, a node that was ready, wanted and alive keeps its attempt."""
+    wanted = rig.setting.shapes[place.wanted].nodes
+    there = {identity.attempt for identity, thing in place.things if thing.machines}
+    for node_id, node in place.nodes:
+        if (
+            node.record.ready
+            and node.attempt in there
+            and node.record.desired == wanted.get(node_id)
+        ):
+            while not (now := dict(restarted.nodes).get(node_id)) or not now.record.ready:
+                assert now and is_live(now), f"{node_id} was ready and alive, and is restarted"
+                restarted = friendly_move(rig, restarted).to
 
 
 def _events(rig, place):

@@ -86,6 +86,7 @@ class Place(Struct, frozen=True, gc=False):
     """The spans of attempts that the executors hold for retired."""
     faults_left: int = -1
     """How many faults may still happen; below 0: any number."""
+    kills_left: int = 0
 
 
 class Setting(Struct, frozen=True):
@@ -95,6 +96,8 @@ class Setting(Struct, frozen=True):
     """How many faults, delays and changes of the shape there may be; below 0: any number."""
     start: Place | None = None
     """Where the search begins; None: at the empty cluster."""
+    kills: int = 0
+    """How often the reconciler may be killed, as long as a fault may happen."""
 
 
 def one_node(faults=-1):

@@ -69,12 +69,12 @@ class SearchProvider:
 
     def create_lease(self, identity, spec):
         fate = self._call("create_lease", identity, acts=(GOOD, NO_ENDPOINT), late="create")
-        return "a wrong value" if fate == WRONG else _created(identity, fate == GOOD)
+        return "a wrong value" if fate == WRONG else created(identity, fate == GOOD)
 
     def find_lease(self, identity):
         fate = self._call("find_lease", identity)
         seen = self.thing(identity).machines > 0 and fate != UNSEEN
-        return _created(identity, fate != NO_ENDPOINT) if seen else None
+        return created(identity, fate != NO_ENDPOINT) if seen else None
 
     def lookup_endpoint(self, identity, lease):
         fate = self._call("lookup_endpoint", identity)
@@ -168,6 +168,6 @@ def fates_of(call, thing, *, acted, visible):
     return (GOOD, *unseen, *(partly if there else ()), REFUSED, ENDS, DIES)
 
 
-def _created(identity, with_endpoint):
+def created(identity, with_endpoint):
     lease = msg.LeaseFacts("memory", f"{identity.node}/{identity.attempt}")
     return msg.LeaseCreated(lease, ENDPOINT if with_endpoint else None)

@@ -155,6 +155,7 @@ class Rig:
             things=tuple(sorted(p for p in self.provider.things.items() if p[1] != NOTHING)),
             unread=tuple(self.told),
             retired=(tuple(retired._starts), tuple(retired._ends)),
+            kills_left=place.kills_left,
             faults_left=max(place.faults_left - faults, -1) if place.faults_left >= 0 else -1,
         )
 

@@ -72,7 +72,9 @@ class Found(Struct):
 
 
 def start_of(setting):
-    return setting.start or Place((), 1, 0, T0, faults_left=setting.faults)
+    return setting.start or Place(
+        (), 1, 0, T0, faults_left=setting.faults, kills_left=setting.kills
+    )
 
 
 class Search:

@@ -21,6 +21,7 @@ from tests.driver.planning_counts import Compared
 from tests.proofs.command_line import parser_of
 from tests.proofs.simulation.acts import ACTS
 from tests.proofs.simulation.faults import every_kind
+from tests.proofs.simulation.kills import KILL, with_kills
 from tests.proofs.simulation.running import Mode, run, shrink
 from tests.proofs.simulation.schedule import draw
 
@@ -67,6 +68,7 @@ def _parser():
     add("--fresh", action="store_true", help="begin at a random seed, and print it")
     add("--seconds", type=float, help="stop after so many seconds of real time")
     add("--nodes", type=number, help="lives of so many nodes; otherwise they are small")
+    add("--kills", action="store_true", help="the reconciler is killed and started again")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -85,7 +87,8 @@ def _prepare():
 def _live(asked, keep, seed_and_mode):
     seed, mode = seed_and_mode
     options = {"moves": keep, "faults": keep, "plans_alone": asked.plans_alone}
-    return run(draw(seed, asked.nodes), mode, digest=asked.digest, **options)
+    life = draw(seed, asked.nodes)
+    return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
 
 
 def _report(asked, outcomes, keep=None):
@@ -160,6 +163,7 @@ class Totals:
 def replay_command(outcome, keep=None, nodes=None):
     """The command that replays exactly this."""
     size = f" --nodes {nodes}" if nodes is not None else ""
+    size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"
 

@@ -55,6 +55,12 @@ class Oracle:
             _what_does_not_fit_is_refused(state, node, desired.get(node_id))
             self._what_is_refused_changes_nothing(node)
 
+    def restarted(self):
+        """Another process has taken over."""
+        self._actions.clear()
+        self._before = self._world.cluster.state.nodes
+        self._world.check_machines()
+
     def _handled(self, message):
         """In the driver's step, out of which only an InvariantBroken gets."""
         world, cluster = self._world, self._world.cluster

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.trace.recording import line_of
 from tests.driver.planning_counts import Compared, compared_by, planning_of
 from tests.proofs.simulation import liveness
 from tests.proofs.simulation.acts import act
+from tests.proofs.simulation.kills import KILL, KilledWorld
 from tests.proofs.simulation.oracle import Oracle
 from tests.proofs.simulation.schedule import Life
 from tests.proofs.simulation.world import SimulatedWorld
@@ -60,7 +61,8 @@ class Outcome(Struct, frozen=True):
 def run(life, mode, *, moves=None, faults=None, plans_alone=False, digest=False):
     """`moves`, `faults`: only those of these names; None: all. `plans_alone`: check only whether
     each pass's plan is that of all nodes. `digest`: with a fingerprint of every message."""
-    world, trace = SimulatedWorld(life, faults, plans_alone=plans_alone), TraceDigest()
+    kind = KilledWorld if any(move.kind == KILL for move in life.moves) else SimulatedWorld
+    world, trace = kind(life, faults, plans_alone=plans_alone), TraceDigest()
     if digest:
         world.cluster.record(trace)
     oracle = Oracle(world, plans_alone=plans_alone)
@@ -104,7 +106,10 @@ def _one_move(world, oracle, move):
     wait = (world.life.start - world.now) + timedelta(seconds=move.at)
     if wait > timedelta(0):
         world.run(wait)
-    act(world, move)
+    if move.kind == KILL:
+        world.kill(oracle, move)
+    else:
+        act(world, move)
     if move.name in world.life.halfway:
         world.take_turns(world.life.halfway[move.name])
     else:

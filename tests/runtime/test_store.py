@@ -1,0 +1,114 @@
+"""The stored file: its format, when it is written, and a disk that is full or hangs."""
+
+import errno
+import os
+import threading
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import RunLocked, StartFailed
+from cluster_reconciler.actors.runtime import store_writer
+from cluster_reconciler.actors.runtime.store import RunStore, StoreRefused, decoded
+from cluster_reconciler.actors.testing.words import group, shape
+from tests.process.process_kit import wait_until
+from tests.runtime.cluster_kit import identity, nodes, start, started
+from tests.runtime.keeping import Keeping
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+GOLDEN = Path(__file__).with_name("store_version_1.json")
+
+
+@pytest.fixture
+def store(tmp_path):
+    return RunStore(tmp_path / "run.json")
+
+
+def test_a_file_of_version_1_is_taken_over(store):
+    store.path.write_bytes(GOLDEN.read_bytes())
+    provider = Keeping()
+    provider.create_lease(identity("g-0", 2), nodes(1).expand()["g-0"])
+    provider.script.list().empty()
+
+    with started(provider, store=store) as cluster:
+        [node] = cluster.status().nodes
+        store.note("scale", {"g": 1})
+
+        assert (node.attempt, node.restarts) == (2, 1)
+        assert store.read().notes == {"file": "cluster.toml", "scale": {"g": 1}}
+        assert store.path.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_file_that_is_cut_off_or_has_a_changed_byte_is_refused():
+    content = GOLDEN.read_bytes().strip()
+    for at in range(len(content)):
+        for damaged in (content[:at], content[:at] + bytes([content[at] ^ 2]) + content[at + 1 :]):
+            with pytest.raises(StoreRefused):
+                decoded(damaged, "it")
+
+
+def test_the_file_has_each_fact_before_the_call_that_needs_it(store, monkeypatch):
+    monkeypatch.setattr(store_writer, "WAIT_S", 20)
+    provider, seen = Keeping(), []
+
+    def look(_call, effect):
+        seen.extend((one.lease is not None, one.ending) for one in store.read().attempts)
+        return effect()
+
+    for calls in (provider.script.create, provider.script.start, provider.script.destroy):
+        calls().play(look)
+    started(provider, store=store).close()
+
+    assert seen == [(False, False), (True, False), (True, True)]
+
+
+def test_many_nodes_share_writes_and_their_spec(store):
+    written = []
+    store.write = written.append
+
+    started(Keeping(), count=300, store=store).close(drain=False)
+
+    assert len(written) < 150
+    assert (len(written[-1].attempts), len(written[-1].specs)) == (300, 1)
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
+    mended = threading.Event()
+
+    def fsync(_descriptor):
+        if not mended.wait(20 * hangs):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with started(Keeping(), store=store) as cluster:
+        monkeypatch.setattr(store_writer, "WAIT_S", 0.1)
+        monkeypatch.setattr(store_writer, "RETRY_S", 0.01)
+        monkeypatch.setattr(os, "fsync", fsync)
+
+        cluster.update_desired(nodes(3, generation=2))
+
+        assert "run.json cannot be written" in cluster.wait_converged(20).warnings[0]
+        assert len(store.read().attempts) == 1
+        assert store.read().next_attempt > 3
+        mended.set()
+        wait_until(lambda: not cluster.status().warnings, "the end of the warning")
+        wait_until(lambda: len(store.read().attempts) == 3, "the file")
+
+
+def test_a_file_in_use_or_of_another_run_and_a_folder_are_left_alone(store):
+    with started(store=store), pytest.raises(RunLocked, match="another cluster uses"):
+        start(store=store.path)
+    with pytest.raises(StartFailed, match="belongs to run 7"):
+        start(shape=shape(group(run=8), run=8), store=store)
+    with pytest.raises(StartFailed, match="no regular file"):
+        start(store=store.path.parent)
+
+
+def test_without_a_file_a_start_needs_every_listing(store):
+    provider = Keeping()
+    provider.script.list().refuse()
+
+    with pytest.raises(StartFailed, match="could not list"):
+        start(provider, store=store)
+
+    started(provider, store=store).close()
