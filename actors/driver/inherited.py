@@ -26,6 +26,7 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     attach_time: timedelta | None = None
     """See `ManagedNode.attach_until`.  None: it was not ready."""
     started_at: datetime | None = None
+    trial_time: timedelta | None = None
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -56,6 +57,7 @@ def _first_node(
         record=replace(fresh.record, stage=LEASE_REQUESTED),
         next_operation_sequence=FIRST_SEQUENCE + 1,
         retry=RetryState(ambiguous_operation=create, ambiguous_since=now),
+        trial_time=one.trial_time,
     )
     if one.ending:
         ending = transitions.apply(node, BeginDelete(spec.logical_node_id, one.attempt), now, retry)

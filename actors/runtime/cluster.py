@@ -178,6 +178,7 @@ class Cluster(NodeOrders):
             takeover = take_over(providers, shape.run_id, reclaim=reclaim_leftovers)
         else:
             takeover = resume(providers, shape, checked_store(store))
+            shape = takeover.resumed.first.shape if takeover.resumed else shape
         with assembled(shape, providers, swarm, takeover, settings) as assembly:
             cluster = cls(assembly, providers, takeover, drain_timeout, policy.seed)
             cluster._actor.watch(cluster._driver_died)

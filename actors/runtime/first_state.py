@@ -84,6 +84,8 @@ class Earlier(Struct, frozen=True, gc=False):
 class FirstState(Struct, frozen=True):
     """What a process begins with."""
 
+    shape: ClusterShape
+    """The given one, with the stops and restarts of the file unless it has its own."""
     first_attempt: NodeAttemptId
     inherited: Inherited
     attempts: tuple[Earlier, ...]
@@ -106,6 +108,8 @@ def first_state(
     refused: bool = False,
 ) -> FirstState:
     """`listings`: of every provider.  `refused`: there was a file that cannot be used."""
+    if stored is not None and not (shape.stopped or shape.restarts):
+        shape = shape.with_orders_of(stored.shape).canonical()
     wanted = expand_shape(shape).nodes
     every = list(_earlier(stored or Stored(shape), listings, wanted))
     every.sort(key=lambda one: (one.node.ending, -one.identity.attempt))
@@ -129,6 +133,7 @@ def first_state(
         first += RESERVED_IDS
     restarts = {n: count for n, count in stored.restarts.items() if n in wanted} if stored else {}
     return FirstState(
+        shape,
         NodeAttemptId(min(max(first, stored.next_attempt if stored else 1), ATTEMPT_ID_MAX)),
         Inherited(tuple(slots.values()), restarts),
         tuple(taken.values()),
@@ -199,7 +204,9 @@ def _joined(
     is_dead = machine is not None and machine.state is LeaseState.DEAD
     ending = entry.ending or is_dead or unattended is None
     time = min(unattended, ATTACH_MAX) if entry.ready and unattended is not None else None
-    node = InheritedNode(identity.attempt, spec, ending, entry.addresses, time, entry.started_at)
+    node = InheritedNode(
+        identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time
+    )
     lease = entry.lease or (machine.lease if machine else None)
     return Earlier(identity, node, lease, machine is not None)
 

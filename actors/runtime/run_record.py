@@ -44,7 +44,8 @@ class RunRecord:
             self.version += 1
         for slot in touched:
             node = driver.state.nodes.get(slot)
-            is_over = node is not None and node.record.stage is DESTROYED
+            # A trial passes to the next attempt: a kill must not let a broken change go on.
+            is_over = node is not None and node.record.stage is DESTROYED and not node.trial_time
             entry = None if node is None or is_over else self._entry(slot, node)
             # The next process inserts a destroyed node, which it does not count as a restart.
             restarts = driver.restarts.get(slot, 0) + is_over
@@ -84,7 +85,7 @@ class RunRecord:
         ready = record.ready or node.attach_until is not None
         return StoredAttempt(
             node_id, node.attempt, key, record.lease or found, ready, not is_live(node),
-            node.addresses, node.started_at,
+            node.addresses, node.started_at, node.trial_time,
         )  # fmt: skip
 
     def _key(self, spec: LogicalNodeSpec) -> int:

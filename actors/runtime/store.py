@@ -8,7 +8,7 @@ import fcntl
 import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import count
 from pathlib import Path
 from typing import Annotated, Any
@@ -49,6 +49,7 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """It has failed or is being deleted."""
     addresses: Addresses = ()
     started_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+    trial_time: timedelta | None = None
 
 
 class Stored(Struct, frozen=True):

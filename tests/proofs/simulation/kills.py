@@ -162,8 +162,8 @@ class KilledWorld(SimulatedWorld):
         first = first_state.first_state(stored, listings, shape, refused=stored is None)
         if file not in ("stale", "lost"):
             assert first.first_attempt >= self.cluster.state.next_attempt_id, "ids are used again"
-        self._excuse(stored, shape, file)
-        self._start_process(shape, first)
+        self._excuse(stored, first.shape, file)
+        self._start_process(first.shape, first)
         oracle.restarted()
 
     def _end_process(self, down):
