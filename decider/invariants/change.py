@@ -116,6 +116,7 @@ def _check_begin_delete(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNo
         record=replace(old.record, ready=False),
         retry=replace(old.retry, next_effect_at=wait),
         progress=None,
+        attach_until=None,
         deleting_since=new.deleting_since,
         cancel_deadline=new.cancel_deadline,
         under_repair=old.record.failed_at is not None and old.ready_at is not None,

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.runtime import first_state, store_writer
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
@@ -65,7 +66,7 @@ class KilledWorld(SimulatedWorld):
         """Attempts that were ready: until when faults must not end them."""
         self._is_down, self._late_call = False, None
         super().__init__(life, keep, **options)
-        self._files = []
+        self._files, self._was_forgetful = [], False
         self._follow(first_state.first_state(None, {}, life.shape))
 
     # -- the file ---------------------------------------------------------------------------------
@@ -94,6 +95,17 @@ class KilledWorld(SimulatedWorld):
                 del self._attaching[identity]
             elif self.now > until or (self.now == until and self.now > self._started_at):
                 self.told_lost.add(identity)
+            elif self.now < until and identity not in self.told_lost:
+                self._check_turn(identity, node)
+
+    def _check_turn(self, identity, node):
+        """A change that goes a few at a time ends no node that is being attached."""
+        if node is not None and node.attempt == identity.attempt and not node.deleting_since:
+            return
+        del self._attaching[identity]
+        spec = self.wanted.nodes.get(identity.node)
+        if spec is not None and spec.group_id in self.wanted.max_unavailable:
+            raise InvariantBroken(f"{identity.node} was ready, and is ended out of turn")
 
     # -- what excuses the end of a node that was ready --------------------------------------------
 
@@ -113,6 +125,12 @@ class KilledWorld(SimulatedWorld):
                 self.told_lost.add(identity)
 
     def session_fate(self, call, provider):
+        contexts = self.contexts[call.identity.node]
+        first, latest = next(one for one in contexts if one.identity == call.identity), contexts[-1]
+        if first.env != latest.env:
+            assert self._was_forgetful, f"{call.identity} is attached with other addresses"
+            contexts[:] = [one for one in contexts if one.identity != call.identity] + [latest]
+            self.swarm.lost(call.identity, "it was started with other variables")
         return None if call.identity in self._attaching else super().session_fate(call, provider)
 
     def observed(self, message):
@@ -153,6 +171,7 @@ class KilledWorld(SimulatedWorld):
             shape = replace(edited, generation=shape.generation + 1).with_orders_of(shape)
         if file in ("stale", "lost"):
             # Only the listings know the machines, so they must be complete.
+            self._was_forgetful = True
             down += max(draw.settle_time for draw in self.life.providers)
             listing, older = "true", self.chance.pick(f"{move.name}/older", self._files)
             stored = older if file == "stale" else None
@@ -164,6 +183,7 @@ class KilledWorld(SimulatedWorld):
             assert first.first_attempt >= self.cluster.state.next_attempt_id, "ids are used again"
         self._excuse(stored, first.shape, file)
         self._start_process(first.shape, first)
+        self.changes._stopped = set(first.shape.stopped)  # A stale file has old orders.
         oracle.restarted()
 
     def _end_process(self, down):
