@@ -30,7 +30,7 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.plan.reports import UpReport
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.following import Following
-from cluster_reconciler.actors.cli.up.giving_up import Failures
+from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.cli.up.start_cluster import start_cluster
 from cluster_reconciler.actors.driver.events import EventKind

@@ -1,0 +1,1 @@
+"""The verbs for a run that another process keeps."""

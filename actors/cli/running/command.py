@@ -1,0 +1,202 @@
+"""The verbs for a running cluster.  Each is a call of the client, and prints its result."""
+
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.running import tables
+from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
+from cluster_reconciler.actors.control.client import Run, connect
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import is_called, run_folders
+from cluster_reconciler.actors.control.reports import DownReport, RunEvent, RunList, RunStatus
+from cluster_reconciler.actors.system.text import harmless, printable
+
+WATCH_S = 0.5
+
+
+def _chosen(
+    options: Options, output: Output, *, least: int = 0, most: int = sys.maxsize
+) -> tuple[Run, list[str]]:
+    """The run, and the other words.  The first word is the run if there is one word too many, or
+    if a run has this name and the only run has no such node or group."""
+    name, words, folders = options.run, list(options.names), run_folders()
+    if name is None and len(words) > least:
+        nodes = folders[0].last_status().nodes if len(folders) == 1 else ()
+        is_run = any(is_called(folder.info(), words[0]) for folder in folders)
+        is_part = any(words[0] in {node.node, node.group} for node in nodes)
+        if is_run and is_part and least and options.verb != "scale":
+            raise RequestRefused(f"{words[0]} is the run and a part of it; name the run with --run")
+        if len(words) > most or (is_run and (len(words) > 1 or not is_part)):
+            name = words.pop(0)
+    if not least <= len(words) <= most:
+        cause = f"{words[most]} is one word too many" if words else "a node or group is missing"
+        raise RequestRefused(f"{cause}; `{options.verb} --help` has an example")
+    return connect(name, progress=progress(options, output)), words
+
+
+def _check_reader(output: Output) -> None:
+    output.look_for_reader()
+    if output.failure is not None:
+        raise BrokenPipeError
+
+
+def ps(options: Options, output: Output) -> int:
+    """List the runs."""
+    from cluster_reconciler.actors.control.machine import list_runs  # noqa: PLC0415  # slow
+
+    runs = list_runs()
+    output.data(as_json(RunList(runs)) if options.json else tables.runs_table(runs))
+    return DONE
+
+
+@reported
+def status(options: Options, output: Output) -> int:
+    """Show the run or one node.  Returns 1 if no reconciler runs."""
+    run, words = _chosen(options, output, most=1)
+    redraws = options.watch and output.stdout_is_terminal and not options.json
+    found, shown = run.status(*words), None
+    while True:
+        is_node = bool(words) and [node.node for node in found.nodes] == words
+        text = "\n".join((tables.node_lines if is_node else tables.status_lines)(found))
+        nodes = [replace(n, until=None, started_at=None, last_failure_at=None) for n in found.nodes]
+        news = found.run.state, nodes, found.differences, len(found.warnings), found.output
+        if redraws:
+            width, height = shutil.get_terminal_size()
+            lines = [line[:width] for line in text.split("\n")]
+            if len(lines) >= height:
+                lines[height - 2 :] = [f"and {len(lines) - height + 2} more lines"]
+            output.data("\x1b[H\x1b[J" + "\n".join(lines))
+        elif news != shown:
+            output.data(as_json(found) if options.json else text + "\n" * options.watch)
+        if not options.watch:
+            return LEFT_OR_DIED if found.run.pid is None else DONE
+        _check_reader(output)
+        time.sleep(WATCH_S)
+        try:
+            found, shown = run.status(*words), news
+        except RequestRefused as ended:
+            output.say(printable(str(ended)))
+            return DONE
+
+
+@reported
+def logs(options: Options, output: Output) -> int:
+    """Print each line behind its node's name, unless one node is asked for."""
+    run, names = _chosen(options, output)
+    lines = run.logs(
+        *names, tail=options.tail, previous=options.previous, follow=options.follow,
+        idle=partial(_check_reader, output),
+    )  # fmt: skip
+    width = 0
+    for line in lines:
+        width = max(width, len(line.node))
+        head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "
+        at = f"{line.at.astimezone():%F %T} " if options.timestamps else ""
+        output.data(as_json(line) if options.json else f"{head}{at}{harmless(line.text)}")
+    return DONE
+
+
+@reported
+def events(options: Options, output: Output) -> int:
+    """Print the events of the run, or of some nodes."""
+    run, names = _chosen(options, output)
+    for event in run.events(
+        *names, tail=options.tail, steps=options.verbose > 0, follow=options.follow,
+        idle=partial(_check_reader, output),
+    ):  # fmt: skip
+        text = tables.event_line(event, dated=True, verbose=options.verbose > 0)
+        output.data(as_json(event) if options.json else text)
+    return DONE
+
+
+@reported
+def apply(options: Options, output: Output) -> int:
+    """Show the plan, ask, and change the run."""
+    if options.run is None and len(options.names) == 1 and len(run_folders()) > 1:
+        from cluster_reconciler.actors.cli.up.identity import run_of_file  # noqa: PLC0415  # slow
+
+        options.run = run_of_file(options.names[0])
+    run, files = _chosen(options, output, most=1)
+    plan = run.plan(files[0] if files else run.status(details=False).run.file)
+    for warning in plan.warnings:
+        output.say(warning)
+    later = [f"! {text} (needs a new start of the reconciler)" for text in plan.needs_restart]
+    head = f"run {printable(run.name)}: {plan.summary if plan.changed else 'no changes'}"
+    text = "\n".join([head, *plan.lines, *later])
+    output.data(as_json(plan) if options.json else text)
+    if options.dry_run:
+        return DONE
+    if plan.changed and not options.yes:
+        if not sys.stdin.isatty():
+            raise RequestRefused("there is no terminal to ask on, so nothing changes; add --yes")
+        if options.json or not sys.stdout.isatty():
+            output.say(text)
+        output.say("apply this? [y/N] ", end="", fit=False)
+        if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+            raise RequestRefused("not applied")
+    return _change(partial(run.apply, plan), options, output)
+
+
+@reported
+def scale(options: Options, output: Output) -> int:
+    """Set the counts of groups."""
+    run, words = _chosen(options, output, least=1)
+    counts = {}
+    for word in words:
+        group, _, count = word.rpartition("=")
+        if not group or not count.isdecimal() or len(count) > 18:
+            raise RequestRefused(f"expected GROUP=N, such as worker=3, found {word}")
+        counts[group] = int(count)
+    return _change(partial(run.scale, counts), options, output)
+
+
+@reported
+def _of_nodes(options: Options, output: Output) -> int:
+    run, names = _chosen(options, output, least=1)
+    return _change(partial(getattr(run, str(options.verb)), *names), options, output)
+
+
+restart = stop = start = _of_nodes
+
+
+def _change(call: Callable[..., RunStatus], options: Options, output: Output) -> int:
+    try:
+        return tell_result(call(wait=not options.no_wait, timeout=options.timeout), options, output)
+    except KeyboardInterrupt:
+        output.say("Ctrl-C ends only the wait; `status` shows how far the change is")
+        raise
+
+
+@reported
+def wait(options: Options, output: Output) -> int:
+    """Wait until all nodes run."""
+    run, _ = _chosen(options, output, most=0)
+    return tell_result(run.wait(options.timeout), options, output)
+
+
+@reported
+def down(options: Options, output: Output) -> int:
+    """End the run.  Returns 1 if machines may be left.  Without any run there is nothing to do."""
+    if not run_folders():
+        output.say("there is no run on this machine; `gc` looks for machines without one")
+        report = DownReport(options.run or "".join(options.names[:1]), drained=True)
+    else:
+        report = _chosen(options, output, most=0)[0].down(options.timeout)
+        if not report.drained:
+            lines = *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
+            output.say("\n".join(map(printable, lines)))
+            output.say("machines may be left; `down` tries again")
+        elif not options.json and not options.quiet:
+            output.data(f"run {printable(report.name)} has ended: nothing is left")
+    if options.json:
+        output.data(as_json(report))
+    return DONE if report.drained else LEFT_OR_DIED

@@ -1,0 +1,125 @@
+"""Formats runs, nodes and events for people."""
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+
+from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunInfo, RunStatus
+from cluster_reconciler.actors.system.text import DETAILS_FOLLOW, aligned, harmless, printable
+from cluster_reconciler.executors.durations import format_duration
+
+STEPS = {"stage", "destroyed", "diverged"}
+"""Kinds of events that are shown only on request."""
+
+
+def runs_table(runs: Sequence[RunInfo]) -> str:
+    """The output of `ps`."""
+    names, now = [run.name for run in runs], datetime.now(UTC)
+    rows = [
+        (
+            run.name if names.count(run.name) == 1 else run.id, run.state,
+            f"{_known(run.running)}/{_known(run.wanted)}", run.pid, _age(run.started_at, now),
+            _unattended(run), run.file,
+        )
+        for run in runs
+    ]  # fmt: skip
+    return _table(("NAME", "STATE", "NODES", "PID", "AGE", "UNATTENDED", "FILE"), rows)
+
+
+def headline(status: RunStatus) -> str:
+    """Such as `run training: 2 of 3 nodes are running`."""
+    run = status.run
+    if run.state != "running":
+        return printable(f"run {run.name}: {run.state}")
+    stopped = sum(node.state == "stopped" for node in status.nodes)
+    text = f"run {run.name}: {run.running} of {run.wanted} nodes are running"
+    return printable(text + f", {stopped} stopped" * bool(stopped))
+
+
+def status_lines(status: RunStatus) -> Iterator[str]:
+    """The run, its groups and its nodes."""
+    run = status.run
+    yield headline(status)
+    yield printable(f"file {run.file}, pid {run.pid or 'none'}, unattended {_unattended(run)}")
+    yield from (printable(f"differs from the file: {text}") for text in status.differences)
+    yield from _warnings(status)
+    groups = [
+        (each.group, f"{'?' if run.running is None else each.running}/{each.count}", each.provider)
+        for each in status.groups
+    ]
+    yield from ("", _table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
+    yield from nodes_lines(status.nodes, status.at)
+
+
+def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
+    """A table.  Failing nodes come first, each with the cause below it."""
+    nodes = sorted(nodes, key=lambda node: node.error is None)
+    cells = [
+        (n.node, n.state, n.restarts, _age(n.started_at, now), n.host, _wait(n, now)) for n in nodes
+    ]
+    columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", "WAITS FOR"
+    heading, *rows = _table(columns, cells).split("\n")
+    yield heading
+    for node, row in zip(nodes, rows, strict=True):
+        yield row
+        if node.error:
+            yield f"    {printable(node.error)}"
+
+
+def node_lines(status: RunStatus) -> Iterator[str]:
+    """All about the only node of the status."""
+    node, now = status.nodes[0], status.at
+    failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
+    facts = {
+        "node": node.node, "state": node.state, "waits for": _wait(node, now),
+        "age": _age(node.started_at, now), "restarts": str(node.restarts),
+        "last failure": failure or node.error, "provider": node.provider, "host": node.host,
+        "machine": node.machine,
+    }  # fmt: skip
+    facts |= {key.replace("_", " "): text for key, text in node.details.items()}
+    yield from _warnings(status)
+    yield from (printable(f"{key + ':':<16} {text}") for key, text in facts.items() if text)
+    last = None
+    for line in status.output:
+        if line.attempt != last:
+            yield "last output:" if line.attempt == node.attempt else "output of an earlier start:"
+        last = line.attempt
+        yield f"  {harmless(line.text)}"
+
+
+def event_line(event: RunEvent, *, dated: bool = False, verbose: bool = False) -> str:
+    """In local time.  `verbose` adds the command and its output to a failure."""
+    text = event.text if verbose else event.text.partition(DETAILS_FOLLOW)[0]
+    at = event.at.astimezone().strftime("%F %T" if dated else "%T")
+    return printable(f"{at} {event.node or 'cluster'} {text}")
+
+
+def _warnings(status: RunStatus) -> Iterator[str]:
+    return (printable(f"warning: {text}") for text in status.warnings)
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+    cells = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
+    return aligned(columns, cells)
+
+
+def _wait(node: NodeView, now: datetime) -> str:
+    limit = f", at most {_age(now, node.until)}" if node.until else ""
+    return f"{node.waits_for}{limit}" if node.waits_for else ""
+
+
+def _unattended(run: RunInfo) -> str:
+    if run.unattended_left is None:
+        return _span(run.unattended)
+    return f"{_span(run.unattended_left)} left" if run.unattended_left else "over"
+
+
+def _known(number: int | None) -> str:
+    return "?" if number is None else str(number)
+
+
+def _age(since: datetime | None, now: datetime) -> str | None:
+    return None if since is None else _span(max(1, (now - since).total_seconds()))
+
+
+def _span(seconds: float) -> str:
+    return format_duration(timedelta(seconds=round(seconds))) if seconds >= 1 else "0s"

@@ -1,0 +1,24 @@
+"""What the verbs for a running cluster raise."""
+
+from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.executors.picklable import PicklableError
+
+
+class ControlError(PicklableError):
+    """The base class of the errors below."""
+
+
+class RequestRefused(ControlError):
+    """There is no such run, node or group, or the request is not possible now.  Nothing changed."""
+
+
+class NoAnswer(ControlError):
+    """No reconciler runs, or it does not answer."""
+
+
+class NotReady(ControlError):
+    """The time is up, or nodes keep failing.  The reconciler goes on."""
+
+    def __init__(self, text: str, status: RunStatus) -> None:
+        super().__init__(text)
+        self.status = status

@@ -1,0 +1,217 @@
+"""The folder of one run.  It exists from before the first machine until the last one has ended.
+
+Only the reconciler writes to it, while it holds `lock`.  Others may add the empty file `down`.
+"""
+
+import fcntl
+import os
+import shutil
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.reports import RunInfo, RunState, RunStatus
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+VERSION = 1
+
+
+class Record(Struct, frozen=True):
+    """`run.json`: what `ps`, `down` and `gc` need when neither reconciler nor shape file exists."""
+
+    version: int
+    name: str
+    run_id: int
+    file: str
+    background: bool
+    unattended: float
+    started_at: datetime
+    places: tuple[str, ...]
+    """Where its machines are.  Runs of one number that share none of these are different runs."""
+    settings: dict[str, Any]
+    """The content of the file that was used last."""
+    digests: dict[str, str] = {}
+    """By path: the file of the start, and the one that was applied last."""
+    environment: dict[str, str] = {}
+    """The variables that choose the Docker engine."""
+    drain_seconds: float = 120.0
+    left: tuple[str, ...] = ()
+    error: str | None = None
+    """Why the last try to end the run has failed."""
+
+
+class RunFolder:
+    """The folder need not exist."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.store = path / "store.json"
+        self.log = path / "reconciler.log"
+        self.lock = path / "lock"
+        self._held: int | None = None
+
+    def record(self) -> Record | None:
+        """None if it is missing or damaged, or if a newer version wrote it."""
+        try:
+            found = msgspec.json.decode((self.path / "run.json").read_bytes(), type=Record)
+        except (OSError, ValueError, msgspec.DecodeError):
+            return None
+        return found if found.version <= VERSION else None
+
+    def pid(self) -> int | None:
+        """The reconciler's.  None: none runs.  0: one runs, and has not written its pid."""
+        with suppress(OSError), self.lock.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                text = file.read(20).strip()
+                return int(text) if text.isdigit() else 0
+        return None
+
+    def is_ending(self) -> bool:
+        """Whether `down` was asked for."""
+        return os.path.exists(self.path / "down")
+
+    def mark_ending(self) -> None:
+        """Make `down` outlast a kill.  Without room for the mark, the request alone must do."""
+        with suppress(OSError):
+            (self.path / "down").touch(0o600)
+
+    def info(self) -> RunInfo:
+        """What can be told without the reconciler's answer."""
+        record, pid, key = self.record(), self.pid(), self.path.name
+        if record is None:
+            state: RunState = "damaged" if pid is None else "starting"
+            return RunInfo(key.rpartition("-")[0], key, str(self.path), state, pid)
+        left = None
+        with suppress(OSError):
+            alone = max(0.0, time.time() - self.lock.stat().st_mtime)
+            left = max(0.0, record.unattended - alone) if pid is None else None
+        state = "unattended" if pid is None else "stopping" if self.is_ending() else "starting"
+        return RunInfo(
+            record.name or str(record.run_id), key, str(self.path), state, pid, record.run_id,
+            record.file, record.background, record.started_at, record.unattended, left,
+        )  # fmt: skip
+
+    def last_status(self) -> RunStatus:
+        """The status as it was stored last.  No node counts as running, because nobody knows."""
+        try:
+            last = msgspec.json.decode((self.path / "status.json").read_bytes(), type=RunStatus)
+        except (OSError, ValueError, msgspec.DecodeError):
+            return RunStatus(self.info(), datetime.now(UTC))
+        nodes = tuple(
+            node
+            if node.state == "stopped"
+            else replace(node, state="unknown", waits_for=None, until=None)
+            for node in last.nodes
+        )
+        return RunStatus(
+            replace(self.info(), wanted=last.run.wanted), datetime.now(UTC), last.generation,
+            groups=tuple(replace(group, running=0) for group in last.groups), nodes=nodes,
+            differences=last.differences,
+        )  # fmt: skip
+
+    # -- for the reconciler -----------------------------------------------------------------------
+
+    def acquire(self, *, create: bool = True) -> bool:
+        """Take the lock.  False: another process has it.  Raises OSError."""
+        for _ in range(25):  # `pid` holds it for a moment.
+            for folder in (self.path.parent.parent, self.path.parent, self.path) if create else ():
+                folder.mkdir(0o700, parents=True, exist_ok=True)
+            descriptor = os.open(self.lock, os.O_RDWR | os.O_CREAT, 0o600)
+            try:
+                with suppress(BlockingIOError, FileNotFoundError):
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    if os.path.samestat(before := os.fstat(descriptor), self.lock.stat()):
+                        self.path.chmod(0o700)
+                        with suppress(OSError):
+                            os.write(descriptor, f"{os.getpid():<10}\n".encode())
+                            # A start that fails gives the nodes no more time.
+                            os.utime(descriptor, (before.st_atime, before.st_mtime))
+                        self._held = os.dup(descriptor)
+                        return True
+            finally:
+                os.close(descriptor)
+            time.sleep(0.02)
+        return False
+
+    def beat(self) -> None:
+        """Note that the nodes are attended now."""
+        with suppress(OSError):
+            os.utime(self.lock)
+
+    def write(self, name: str, data: bytes, *, durable: bool = False) -> None:
+        """Replace a file atomically.  Raises OSError."""
+        with open(new := self.path / f".{name}", "wb", opener=private) as file:
+            file.write(data)
+            if durable:
+                file.flush()
+                os.fsync(file.fileno())
+        new.replace(self.path / name)
+
+    def remove(self) -> None:
+        """Others see the whole folder or none."""
+        with suppress(OSError):
+            self.path.rename(self.path.with_name(f".gone-{os.urandom(6).hex()}"))
+        for folder in [*self.path.parent.glob(".gone-*")]:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def release(self) -> None:
+        """May be called again."""
+        if self._held is not None:
+            os.close(self._held)
+            self._held = None
+
+
+def private(path: str, flags: int) -> int:
+    """An opener for files that only the user can read."""
+    return os.open(path, flags, 0o600)
+
+
+def runs_dir() -> Path:
+    """Raises ProviderError if the user has no state directory."""
+    return default_state_dir() / "runs"
+
+
+def run_folders() -> list[RunFolder]:
+    """Of all runs of this user."""
+    try:
+        found = [RunFolder(path) for path in sorted(runs_dir().glob("[!.]*"))]
+    except (OSError, ProviderError):
+        return []
+    return [
+        folder
+        for folder in found
+        if any(map(os.path.exists, (folder.path / "run.json", folder.store)))
+        or folder.pid() is not None
+    ]
+
+
+def is_called(run: RunInfo, name: str) -> bool:
+    """By its name, its id or its number."""
+    return name in {run.name, run.id, str(run.run_id)}
+
+
+def find_run(name: str | None) -> RunFolder:
+    """The run of this name, or the only one.  Raises RequestRefused."""
+    runs = [folder.info() for folder in run_folders()]
+    found = [run for run in runs if name is None or is_called(run, name)]
+    if len(found) == 1:
+        return RunFolder(Path(found[0].folder))
+    if not runs:
+        raise RequestRefused("there is no run on this machine; `up -d` starts one")
+    names = [run.name for run in runs]
+    known = ", ".join(
+        run.name if names.count(run.name) == 1 else f"{run.id} ({run.file})"
+        for run in found or runs
+    )
+    cause = "there are several runs" if found else f"there is no run {name}"
+    raise RequestRefused(f"{cause}; name one of: {known}")

@@ -1,0 +1,129 @@
+"""What goes over a run's socket, as lines of JSON: a `Hello`, one request, one answer.
+
+The server speaks first.  So a client that gives up on a paused reconciler has sent nothing that
+could be carried out later.
+"""
+
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from time import monotonic
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.actors.control.reports import RunPlan, RunStatus
+
+VERSION = 1
+"""Goes up only for a change that the other side would misread.  New fields need none."""
+
+
+class Hello(Struct, frozen=True):
+    """The server's first line."""
+
+    version: int
+
+
+class _Message(Struct, frozen=True, tag_field="type", tag=str.lower):
+    pass
+
+
+class Status(_Message, frozen=True):
+    """`details`: also ask the providers."""
+
+    details: bool = True
+
+
+class Plan(_Message, frozen=True):
+    """Compare the file at this absolute path with the run."""
+
+    file: str
+
+
+class Apply(_Message, frozen=True):
+    """With the token of a plan, it is refused if that plan is out of date."""
+
+    file: str
+    token: str | None = None
+
+
+class Scale(_Message, frozen=True):
+    """Set the counts of groups."""
+
+    counts: dict[str, int]
+
+
+class Restart(_Message, frozen=True):
+    """Replace these nodes or groups, a few at a time."""
+
+    names: tuple[str, ...]
+
+
+class Stop(_Message, frozen=True):
+    """Take these nodes or groups out."""
+
+    names: tuple[str, ...]
+
+
+class Start(_Message, frozen=True):
+    """Undo `Stop`."""
+
+    names: tuple[str, ...]
+
+
+class Down(_Message, frozen=True):
+    """Begin to end the run."""
+
+
+class Done(_Message, frozen=True):
+    """The request is accepted."""
+
+
+class Failed(_Message, frozen=True):
+    """`refused`: the fault is the request's, and nothing has changed."""
+
+    error: str
+    refused: bool = True
+
+
+Request = Status | Plan | Apply | Scale | Restart | Stop | Start | Down
+Answer = RunStatus | RunPlan | Done | Failed
+
+
+@contextmanager
+def socket_path(folder: Path) -> Iterator[str]:
+    """A name of the folder's socket that fits into the 108 bytes of an address."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        path = str(folder / "socket")
+        yield path if len(os.fsencode(path)) < 100 else f"/proc/self/fd/{descriptor}/socket"
+    finally:
+        os.close(descriptor)
+
+
+def is_own(peer: socket.socket) -> bool:
+    """Whether the other end is this user's.  Except on Linux, the folder's mode must do."""
+    if not hasattr(socket, "SO_PEERCRED"):
+        return True
+    _, uid, _ = struct.unpack("iII", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return bool(uid == os.geteuid())
+
+
+def send(peer: socket.socket, message: Struct, seconds: float) -> None:
+    """Raises OSError."""
+    peer.settimeout(seconds)
+    peer.sendall(msgspec.json.encode(message) + b"\n")
+
+
+def receive(peer: socket.socket, seconds: float, size_max: int = 2**31) -> bytearray:
+    """One line.  Raises OSError, also TimeoutError."""
+    line, deadline = bytearray(), monotonic() + seconds
+    while not line.endswith(b"\n"):
+        peer.settimeout(max(0.001, deadline - monotonic()))
+        line += (part := peer.recv(65536))
+        if not part or len(line) > size_max:
+            raise ConnectionError("the line is cut off or too long")
+    return line

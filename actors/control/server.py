@@ -1,0 +1,92 @@
+"""Answers on a run's socket.  Each client has a thread of its own, so none holds up another."""
+
+import os
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.protocol import Answer, Failed, Request
+from cluster_reconciler.messages import ShapeRefused
+
+CLIENTS_MAX = 64
+"""One more disconnects the oldest, if possible one that has not said anything."""
+PATIENCE_S = 10.0
+REQUEST_MAX = 1024 * 1024
+
+
+class Server:
+    """Only the holder of the run's lock may make one."""
+
+    def __init__(self, folder: Path, handle: Callable[[Request], Answer]) -> None:
+        """Raises OSError, or RuntimeError if no thread can be started."""
+        self._handle = handle
+        self._clients: dict[socket.socket, bool] = {}
+        """Oldest first, with whether it has sent its request."""
+        self._closed = threading.Event()
+        self._socket = socket.socket(socket.AF_UNIX)
+        try:
+            with protocol.socket_path(folder) as path:
+                Path(path).unlink(missing_ok=True)
+                self._socket.bind(path)
+                os.chmod(path, 0o600)
+            self._socket.listen(1024)
+            threading.Thread(target=self._accept, name="control", daemon=True).start()
+        except BaseException:
+            self._socket.close()
+            raise
+
+    def close(self) -> None:
+        """Take no more clients."""
+        self._closed.set()
+        _disconnect(self._socket)
+        self._socket.close()
+
+    def _accept(self) -> None:
+        while not self._closed.is_set():
+            try:
+                client, _ = self._socket.accept()
+            except OSError:  # It is closed, or there is no descriptor now.
+                self._closed.wait(0.1)
+                continue
+            if len(clients := self._clients.copy()) >= CLIENTS_MAX:
+                _disconnect(oldest := min(clients, key=clients.__getitem__))
+                self._clients.pop(oldest, None)
+            self._clients[client] = False
+            try:
+                threading.Thread(target=self._serve, args=[client], daemon=True).start()
+            except RuntimeError:
+                del self._clients[client]
+                client.close()
+
+    def _serve(self, client: socket.socket) -> None:
+        with client, suppress(OSError, UnicodeError):
+            if protocol.is_own(client):
+                protocol.send(client, protocol.Hello(protocol.VERSION), PATIENCE_S)
+                line = protocol.receive(client, PATIENCE_S, REQUEST_MAX)
+                self._clients[client] = True
+                protocol.send(client, self._answer(line), PATIENCE_S)
+        self._clients.pop(client, None)
+
+    def _answer(self, line: bytearray) -> Answer:
+        try:
+            request = msgspec.json.decode(line, type=Request)
+        except (ValueError, msgspec.DecodeError, RecursionError) as error:
+            return Failed(f"the reconciler does not understand the request: {error}")
+        try:
+            return self._handle(request)
+        except (RequestRefused, ShapeRefused) as error:
+            return Failed(str(error))
+        except Exception as error:  # noqa: BLE001 - the client reports it, and the run goes on
+            return Failed(str(error) or repr(error), refused=False)
+
+
+def _disconnect(peer: socket.socket) -> None:
+    """Also wakes the thread that waits on it."""
+    with suppress(OSError):
+        peer.shutdown(socket.SHUT_RDWR)
