@@ -271,6 +271,14 @@ class KeepsNodes(Protocol):
         """
 
 
+@runtime_checkable
+class ListsRuns(Protocol):
+    """Optional: a provider at which `gc` finds the machines of forgotten runs."""
+
+    def list_runs(self) -> Sequence[RunId]:
+        """The runs that have machines with this user's mark.  Raise if you cannot tell."""
+
+
 class Wait(Struct, frozen=True, gc=False):
     """What a node waits for, as only its provider knows it."""
 

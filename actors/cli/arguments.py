@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.actors.cli.bench.arguments import add_bench
+from cluster_reconciler.actors.cli.running.arguments import add_running
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, parse_text
 
@@ -34,6 +35,22 @@ class Options(argparse.Namespace):
     logs: bool
     quiet: bool
     verbose: int
+    detach: bool
+    service: bool
+    unattended: timedelta | None
+    report_to: int | None
+    """The pipe on which the reconciler of `up -d` reports its start."""
+    finish: Path | None
+    """The folder of a run that `down` has found without a reconciler."""
+
+    run: str | None  # the verbs for a running cluster
+    names: list[str]
+    tail: int | None
+    previous: bool
+    timestamps: bool
+    yes: bool
+    dry_run: bool
+    no_wait: bool
 
     files: list[str]  # validate
     against: str | None
@@ -73,6 +90,7 @@ def make_parser() -> Parser:
     add = verb("init", f"write a first {FIRST_FILE}", "-- python -m worker").add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
     _add_up(verb("up", "bring a cluster up and keep it", "jobs.toml --once --timeout 1m", data))
+    add_running(verb, data, duration)
 
     new = verb("validate", "name every fault of shape files", "new.toml --against old.toml", data)
     _add_file(new, "files", nargs="+", default=[FIRST_FILE])
@@ -108,12 +126,19 @@ def make_parser() -> Parser:
 def _add_up(parser: Parser) -> None:
     add = parser.add_argument
     _add_file(parser, "file", default=FIRST_FILE)
-    add("--once", action="store_true", help="start all nodes, show them, stop them, and end")
+    mode = parser.add_mutually_exclusive_group().add_argument
+    mode("-d", "--detach", action="store_true", help="go on in the background; wait until all run")
+    mode("--service", action="store_true", help="for systemd: a signal leaves the nodes running")
+    mode("--once", action="store_true", help="start all nodes, show them, stop them, and end")
     add("--watch", action="store_true", help="follow the file: what is saved is applied")
-    start = "time to start all nodes; --once: 10m plus checks"
+    start = "time to start them; --once, -d: 10m plus checks"
     stop = "time to stop them; default: 2m, or by stop_time"
     add("--timeout", type=duration, metavar="TIME", help=start)
     add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)
+    alone = "how long nodes outlive the reconciler; -d: 1h"
+    add("--unattended", type=duration, metavar="TIME", help=alone)
+    add("--report-to", type=int, help=argparse.SUPPRESS)
+    add("--finish", type=Path, help=argparse.SUPPRESS)
     add("--trace", type=Path, metavar="LOG", help="write every step to this file, for `trace`")
     add("--log", dest="log_file", metavar="FILE", help="write the log to this file, too")
     add("--logs", action="store_true", help="show the nodes' output, each line behind its name")

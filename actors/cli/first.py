@@ -37,6 +37,7 @@ _DURATION = {"type": ["string", "number"], "examples": ["500ms", "10s", "1h30m",
 _DESCRIPTIONS = {
     "ready": "When a node counts as running: exactly one of port, command and output.",
     "stop_time": "How long a node may take to end after TERM.  Default: 10s.",
+    "unattended": "How long nodes go on without a reconciler.  Default: 1h with up -d, else 0.",
     "verify_time": "The limit of each verify command.  Default: 30m.",
     "port": "Ready when this port of localhost accepts connections.",
     "command": "Ready when this shell command line exits with 0.",

@@ -15,9 +15,11 @@ from loguru import logger
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, write_all
+from cluster_reconciler.actors.control.folder import private
 from cluster_reconciler.actors.system.writer import Writer
 from cluster_reconciler.executors.log import logger as ours
 
+KEPT_MAX = 1024 * 1024
 _LEVELS = ("WARNING", "INFO", "DEBUG", "TRACE")
 _EVENTS = "cluster_reconciler.actors.runtime.host"
 _TRACEBACK = re.compile(r"(?ms):?\s*Traceback \(most recent call last\):.*^ .*?\n")
@@ -47,6 +49,21 @@ def configure_log(options: Options, output: Output, say: Callable[[str], None]) 
     if options.log_file is not None:
         sink, level = _log_file(options.log_file, say), _LEVELS[max(1, verbose)]
         logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
+
+
+def keep_log(path: Path, options: Options) -> None:
+    """Also log to this file and one older one, each of a bounded size."""
+
+    def append(text: str, _is_last: bool) -> None:
+        with suppress(OSError):  # There may be room again later.
+            if text:
+                with open(path, "ab", opener=private) as file:
+                    file.write(text[-KEPT_MAX:].encode(errors="backslashreplace"))
+                if path.stat().st_size > KEPT_MAX:
+                    path.replace(f"{path}.1")
+
+    sink, level = Writer(append, lambda _: None), _LEVELS[max(1, min(options.verbose, 3))]
+    logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
 
 
 def restore_log() -> None:

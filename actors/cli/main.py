@@ -14,9 +14,17 @@ from cluster_reconciler.actors.cli.exit_codes import (
     after_signal,
 )
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
+from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
 
-_MODULES = {"init": "first", "replay": "trace.command", "schema": "first", "validate": "validate"}
+_MODULES = {
+    "init": "first",
+    "replay": "trace.command",
+    "schema": "first",
+    "validate": "validate",
+    "gc": "running.gc",
+    **dict.fromkeys(VERBS, "running.command"),
+}
 """Modules of the verbs that have no folder of their own.  The function has the name of the verb.
 Only the module of the chosen verb is imported, so that the program starts quickly."""
 
@@ -62,6 +70,8 @@ def _run(words: list[str], output: Output) -> int:
         parser.error(f"expected a verb: {', '.join(parser.verbs)}")
     else:
         module = _MODULES.get(options.verb, f"{options.verb}.command")
+        if options.verb == "up" and options.detach:
+            module = "up.detached"
         found = import_module(f"cluster_reconciler.actors.cli.{module}")
         if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:  # See `program`.
             signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -9,13 +9,17 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.cli.exit_codes import INVALID
 from cluster_reconciler.actors.cli.faults import nearest, printable
+from cluster_reconciler.actors.cli.running.completion import BASH
 
 PROGRAM = "cluster-reconciler"
 SHELLS = ("bash", "zsh", "fish", "tcsh", "powershell")
 
 VERBS_ELSEWHERE = {
-    **dict.fromkeys(("logs", "log", "tail"), "`up --logs FILE` shows what the nodes print"),
-    **dict.fromkeys(("status", "ps"), "on a terminal, `up FILE` shows a live table of the nodes"),
+    **dict.fromkeys(("log", "tail"), "`logs` shows what the nodes print"),
+    **dict.fromkeys(("get", "describe", "inspect"), "`status [NODE]` shows the nodes"),
+    **dict.fromkeys(("ls", "list"), "`ps` lists the runs"),
+    **dict.fromkeys(("rm", "delete", "destroy", "kill"), "`down` ends a run, `stop` a node"),
+    "prune": "`gc` finds machines that no run knows",
 }
 """Verbs of other tools, and what to use here."""
 
@@ -52,6 +56,9 @@ class Parser(argparse.ArgumentParser):
     ) -> tuple[argparse.Namespace, list[str]]:
         """Refuse unknown arguments here, so that a verb's parser suggests its own options."""
         found, unknown = super().parse_known_args(args, namespace)
+        if hasattr(found, "names"):  # argparse takes no names after an option between them.
+            found.names = [*found.names, *(word for word in unknown if word[:1] != "-")]
+            unknown = [word for word in unknown if word[:1] == "-"]
         if unknown:
             self.error(f"unrecognized arguments: {' '.join(unknown)}")
         return found, unknown
@@ -77,7 +84,7 @@ class Parser(argparse.ArgumentParser):
         if shell == "bash":  # bash itself completes and quotes file names.
             name = PROGRAM.replace("-", "_")
             script = shtab.complete(self, shell, root_prefix=name).rstrip("\n")
-            return f"{script}\ncomplete -o bashdefault -o default -F _shtab_{name} {PROGRAM}"
+            return script + BASH
         for verb in self.verbs.values():
             for action in verb._actions:
                 if action.nargs != 0 and not action.choices:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.cli.faults import printable
+from cluster_reconciler.actors.cli.plain_text import aligned as aligned  # noqa: PLC0414
 from cluster_reconciler.actors.driver import events
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system import describe
@@ -100,13 +101,3 @@ def _cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
 
 def _seconds(span: timedelta) -> str:
     return format_duration(timedelta(seconds=max(1, int(span.total_seconds()))))
-
-
-def aligned(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> str:
-    """Return a table as text with aligned columns."""
-    lines = [columns, *cells]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
-        for line in lines
-    )

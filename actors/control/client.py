@@ -38,12 +38,15 @@ HELLO_S, ANSWER_S = 5.0, 75.0
 POLL_S = 0.1
 WAIT = timedelta(minutes=10)
 LAST_LINES = 10
+_STEPS = {"stage", "destroyed", "diverged"}
 
 T = TypeVar("T")
 Span = timedelta | float
 
 
-def connect(name: str | None = None, *, progress: Callable[[RunEvent], None] | None = None) -> "Run":
+def connect(
+    name: str | None = None, *, progress: Callable[[RunEvent], None] | None = None
+) -> "Run":
     """The run of this name, or the only one.  `progress` gets the events while a call waits.
     Raises RequestRefused."""
     return Run(find_run(name), progress)
@@ -56,7 +59,9 @@ class Run:
     are timedeltas or seconds.
     """
 
-    def __init__(self, folder: RunFolder, progress: Callable[[RunEvent], None] | None = None) -> None:
+    def __init__(
+        self, folder: RunFolder, progress: Callable[[RunEvent], None] | None = None
+    ) -> None:
         """Use `connect`."""
         self.name = folder.info().name
         self._folder = folder
@@ -111,13 +116,23 @@ class Run:
         )
 
     def events(
-        self, *, tail: int | None = None, follow: bool = False,
+        self, *names: str, tail: int | None = None, steps: bool = False, follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[RunEvent]:  # fmt: skip
-        """What has happened, also under earlier reconcilers.  The options are those of `logs`."""
-        cursor = Cursor(self._folder.path / "events", RunEvent)
-        past = _last(cursor.read(), tail)
-        return self._follow(past, cursor.read, idle) if follow else iter(past)
+        """What has happened, also under earlier reconcilers.  `steps`: also each step of a start or
+        stop.  The other arguments are those of `logs`."""
+        cursor, status = Cursor(self._folder.path / "events", RunEvent), self._folder.last_status()
+
+        def read() -> list[RunEvent]:
+            shown = (event for event in cursor.read() if steps or event.kind not in _STEPS)
+            return [event for event in shown if not names or _names_of(event) & {*names}]
+
+        past = read()
+        for name in names:
+            if not _named(status, [name]) and not any(name in _names_of(one) for one in past):
+                raise unknown_name(name, [group.group for group in status.groups])
+        past = _last(past, tail)
+        return self._follow(past, read, idle) if follow else iter(past)
 
     def _follow(
         self, past: list[T], read: Callable[[], list[T]], idle: Callable[[], None]
@@ -187,7 +202,7 @@ class Run:
         from cluster_reconciler.actors.control.giving_up import Failures  # noqa: PLC0415 - slow
 
         deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
-        failures = Failures("the wait ends")
+        failures = Failures(only_waits=True)
         while True:
             began = time.monotonic()
             status = self._ask(protocol.Status(details=False), RunStatus)
@@ -331,6 +346,10 @@ def unknown_name(name: str, groups: Sequence[str]) -> RequestRefused:
 
 def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:
     return tuple(n for n in status.nodes if not names or n.node in names or n.group in names)
+
+
+def _names_of(event: RunEvent) -> set[str]:
+    return {event.node, event.node.rpartition("-")[0]} if event.node else set()
 
 
 def _last(items: list[T], count: int | None) -> list[T]:

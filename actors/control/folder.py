@@ -4,6 +4,7 @@ Only the reconciler writes to it, while it holds `lock`.  Others may add the emp
 """
 
 import fcntl
+import json
 import os
 import shutil
 import time
@@ -31,15 +32,18 @@ class Record(Struct, frozen=True):
     name: str
     run_id: int
     file: str
+    """The one that was used last."""
+    first_file: str
+    """The one of the start."""
     background: bool
     unattended: float
     started_at: datetime
     places: tuple[str, ...]
     """Where its machines are.  Runs of one number that share none of these are different runs."""
-    settings: dict[str, Any]
-    """The content of the file that was used last."""
-    digests: dict[str, str] = {}
-    """By path: the file of the start, and the one that was applied last."""
+    files: dict[str, Any]
+    """The content of these two files when they were used, by path."""
+    providers: dict[str, Any]
+    """The settings of the providers that have its machines."""
     environment: dict[str, str] = {}
     """The variables that choose the Docker engine."""
     drain_seconds: float = 120.0
@@ -61,7 +65,7 @@ class RunFolder:
     def record(self) -> Record | None:
         """None if it is missing or damaged, or if a newer version wrote it."""
         try:
-            found = msgspec.json.decode((self.path / "run.json").read_bytes(), type=Record)
+            found = msgspec.convert(json.loads((self.path / "run.json").read_bytes()), Record)
         except (OSError, ValueError, msgspec.DecodeError):
             return None
         return found if found.version <= VERSION else None

@@ -42,6 +42,10 @@ def output_folder(run: Path, node: str) -> Path:
     return run / "output" / (node if is_plain else sha256(ascii(node).encode()).hexdigest())
 
 
+def _writable(text: str) -> str:
+    return text[:TEXT_MAX].encode(errors="backslashreplace").decode()
+
+
 class _Position(Struct):
     """How far the output of an attempt is kept."""
 
@@ -64,10 +68,11 @@ class Journal:
 
     def add(self, event: RunEvent) -> None:
         """It is written by `flush`, or when many wait."""
-        text = event.text[:TEXT_MAX].encode(errors="backslashreplace").decode()
+        text = _writable(event.text)
         with self._lock:
             if event.kind != "output":
-                self._events.append(msgspec.json.encode(replace(event, text=text)))
+                kept = replace(event, text=text, details=_writable(event.details))
+                self._events.append(msgspec.json.encode(kept))
             if event.node is not None and event.attempt is not None:
                 if event.kind in {"inserted", "restarted"}:
                     self._output.setdefault((event.node, event.attempt), [])

@@ -84,6 +84,8 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
     node: str | None
     attempt: int | None
     text: str
+    details: str = ""
+    """Of a failure: the command and its last output, as they follow the text."""
 
 
 class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):

@@ -16,6 +16,7 @@ __all__ = [
     "ClusterShape",
     "ClusterStatus",
     "CommandAddress",
+    "ControlError",
     "DesiredNodeShape",
     "DockerProvider",
     "DrainIncomplete",
@@ -25,21 +26,29 @@ __all__ = [
     "Machine",
     "Machines",
     "MachinesProvider",
+    "NoAnswer",
     "NodeStatus",
     "NotConverged",
+    "NotReady",
     "ProcessProvider",
     "Provider",
     "ProviderError",
     "ProviderLimits",
     "ProviderMount",
     "ReadyCheck",
+    "RequestRefused",
     "RetryPolicy",
+    "Run",
     "RunLocked",
     "RunNodeGroupSpec",
+    "RunStatus",
     "ShapeRefused",
     "SshAddress",
     "SshProvider",
     "StartFailed",
+    "collect_garbage",
+    "connect",
+    "list_runs",
 ]
 
 if TYPE_CHECKING:
@@ -58,6 +67,15 @@ if TYPE_CHECKING:
         RunLocked,
         StartFailed,
     )
+    from cluster_reconciler.actors.control.client import Run, connect
+    from cluster_reconciler.actors.control.errors import (
+        ControlError,
+        NoAnswer,
+        NotReady,
+        RequestRefused,
+    )
+    from cluster_reconciler.actors.control.machine import collect_garbage, list_runs
+    from cluster_reconciler.actors.control.reports import RunStatus
     from cluster_reconciler.decider import RetryPolicy
     from cluster_reconciler.executors.machines import CommandAddress, Machine, Machines, SshAddress
     from cluster_reconciler.executors.provider import Provider, ProviderError
@@ -93,6 +111,15 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "RunLocked",
                 "StartFailed",
             ),
+            "cluster_reconciler.actors.control.client": ("Run", "connect"),
+            "cluster_reconciler.actors.control.errors": (
+                "ControlError",
+                "NoAnswer",
+                "NotReady",
+                "RequestRefused",
+            ),
+            "cluster_reconciler.actors.control.machine": ("collect_garbage", "list_runs"),
+            "cluster_reconciler.actors.control.reports": ("RunStatus",),
             "cluster_reconciler.decider": ("RetryPolicy",),
             "cluster_reconciler.executors.machines": (
                 "CommandAddress",

@@ -5,7 +5,7 @@ Run ids are small numbers that users choose.  Without an owner in name and tags,
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from pathlib import Path
 
@@ -56,6 +56,10 @@ class Ownership:
     def file_of_run(self, run_id: RunId, name: str) -> Path:
         """A path beside the run's lock, for a note to its next process."""
         return self._locks / f"{name}-{run_id}"
+
+    def runs(self, tagged: Iterable[Mapping[str, str]]) -> list[RunId]:
+        """The runs of those machines with these tags that are ours."""
+        return sorted({one.run_id for one in map(self.identity, tagged) if one is not None})
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes.  Raises RunHeld or ProviderError."""

@@ -122,6 +122,8 @@ class ShapeFile(Struct, frozen=True):
     limits: dict[messages.ProviderKind, messages.ProviderLimits] = {}
     swarm: SwarmSettings = SwarmSettings()
     providers: dict[messages.ProviderKind, ProviderEntry] = {}
+    unattended: timedelta | None = None
+    """None: an hour in the background, and 0 in the foreground."""
 
 
 MISPLACED = {

@@ -29,6 +29,7 @@ from cluster_reconciler.messages import ClusterShape, ProviderLimits, ReadyCheck
 
 _SHORT: dict[Path, Path] = {("boot", key): (name,) for name, key in SHORT_KEYS.items()}
 """How a file can write these paths."""
+_OF_THE_START = ("swarm", "providers", "unattended")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
 
@@ -196,6 +197,7 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[reports.ValueChange, 
             "limits": {name: file.shape.limits.get(name, ProviderLimits()) for name in limited},
             "retry": file.retry,
             "swarm": file.swarm,
+            "unattended": file.unattended,
             "providers": {name: file.providers.get(name) for name in new.providers},
         }
         for file in (old, new)
@@ -221,7 +223,7 @@ def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[reports
             was := value_without_secrets(before, place),
             becomes := value_without_secrets(after, place),
             hidden=(was, becomes) != (before.get(place), after.get(place)),
-            takes_effect="at_a_new_start" if place[0] in ("swarm", "providers") else "at_once",
+            takes_effect="at_a_new_start" if place[0] in _OF_THE_START else "at_once",
         )
         for place in after | before
         if before.get(place) != after.get(place) and old != new

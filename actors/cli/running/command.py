@@ -5,20 +5,20 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from itertools import chain
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.plain_text import harmless
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
 from cluster_reconciler.actors.control.client import Run, connect
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import is_called, run_folders
-from cluster_reconciler.actors.control.reports import DownReport, RunEvent, RunList, RunStatus
-from cluster_reconciler.actors.system.text import harmless, printable
+from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
+from cluster_reconciler.actors.system.text import printable
 
 WATCH_S = 0.5
 

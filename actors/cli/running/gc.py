@@ -83,7 +83,12 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
         names = "process", *(path.name for path in default_state_dir().glob("providers/*"))
         local = {ProviderKind(name): ProviderEntry(ProviderKind("process")) for name in names}
         shape = ClusterShape(groups=())
-        yield LoadedShape((), providers=local, file="", shape=shape, run_id_line=None, is_short=False), own
+        yield (
+            LoadedShape(
+                (), providers=local, file="", shape=shape, run_id_line=None, is_short=False
+            ),
+            own,
+        )
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
@@ -117,7 +122,9 @@ class _Search(NoNotices):
                 seen.append((name, entry, variables))
                 try:
                     given = make_provider(name, entry, loaded), identity.place_of(name, entry)
-                    threads.append(threading.Thread(None, self._ask, args=(*given, run_ids), daemon=True))
+                    threads.append(
+                        threading.Thread(None, self._ask, args=(*given, run_ids), daemon=True)
+                    )
                 except ProviderError as error:
                     self._errors.append(str(error))
         for thread in threads:

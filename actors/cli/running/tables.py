@@ -3,12 +3,10 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 
+from cluster_reconciler.actors.cli.plain_text import aligned, harmless
 from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunInfo, RunStatus
-from cluster_reconciler.actors.system.text import DETAILS_FOLLOW, aligned, harmless, printable
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
-
-STEPS = {"stage", "destroyed", "diverged"}
-"""Kinds of events that are shown only on request."""
 
 
 def runs_table(runs: Sequence[RunInfo]) -> str:
@@ -22,7 +20,7 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
         )
         for run in runs
     ]  # fmt: skip
-    return _table(("NAME", "STATE", "NODES", "PID", "AGE", "UNATTENDED", "FILE"), rows)
+    return table(("NAME", "STATE", "NODES", "PID", "AGE", "UNATTENDED", "FILE"), rows)
 
 
 def headline(status: RunStatus) -> str:
@@ -46,7 +44,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
         (each.group, f"{'?' if run.running is None else each.running}/{each.count}", each.provider)
         for each in status.groups
     ]
-    yield from ("", _table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
+    yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
     yield from nodes_lines(status.nodes, status.at)
 
 
@@ -57,7 +55,7 @@ def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
         (n.node, n.state, n.restarts, _age(n.started_at, now), n.host, _wait(n, now)) for n in nodes
     ]
     columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", "WAITS FOR"
-    heading, *rows = _table(columns, cells).split("\n")
+    heading, *rows = table(columns, cells).split("\n")
     yield heading
     for node, row in zip(nodes, rows, strict=True):
         yield row
@@ -88,7 +86,7 @@ def node_lines(status: RunStatus) -> Iterator[str]:
 
 def event_line(event: RunEvent, *, dated: bool = False, verbose: bool = False) -> str:
     """In local time.  `verbose` adds the command and its output to a failure."""
-    text = event.text if verbose else event.text.partition(DETAILS_FOLLOW)[0]
+    text = event.text + event.details * verbose
     at = event.at.astimezone().strftime("%F %T" if dated else "%T")
     return printable(f"{at} {event.node or 'cluster'} {text}")
 
@@ -97,7 +95,8 @@ def _warnings(status: RunStatus) -> Iterator[str]:
     return (printable(f"warning: {text}") for text in status.warnings)
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+def table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+    """None is shown as a dash."""
     cells = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     return aligned(columns, cells)
 

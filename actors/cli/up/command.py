@@ -22,29 +22,29 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, words
-from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
+from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.faults import printable
-from cluster_reconciler.actors.cli.files.shape_file import load
+from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, load
 from cluster_reconciler.actors.cli.log import configure_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.plan.reports import UpReport
 from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.up.detached import once_timeout
 from cluster_reconciler.actors.cli.up.following import Following
-from cluster_reconciler.actors.control.giving_up import Failures
+from cluster_reconciler.actors.cli.up.hosting import Hosting
 from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.cli.up.start_cluster import start_cluster
+from cluster_reconciler.actors.cli.up.wanted import Wanted
+from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.driver.events import EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
-from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 
 
-def up(options: Options, output: Output, start: Callable[..., Cluster] = start_cluster) -> int:
-    """Run `up` and return the exit code.  `start` creates the cluster; tests can replace it."""
+def up(options: Options, output: Output, start: Callable[..., Cluster] | None = None) -> int:
+    """Run `up` and return the exit code.  The cluster of a `start` has no folder."""
     session = UpSession(options, output, start)
     with told_of_signals(session.signal_came):
         try:
@@ -53,23 +53,22 @@ def up(options: Options, output: Output, start: Callable[..., Cluster] = start_c
             restore_log()
 
 
-def once_timeout(shape: ClusterShape) -> timedelta:
-    """The default limit of `--once`: the slowest group gets the time of its checks on top."""
-    boots = (group.boot for group in shape.groups if group.count)
-    checks = (time_to_verify(boot) + time_to_get_ready(boot) for boot in boots)
-    return ONCE_TIMEOUT + max(checks, default=timedelta(0))
-
-
 class UpSession:
     """One run of `up`."""
 
-    def __init__(self, options: Options, output: Output, start: Callable[..., Cluster]) -> None:
+    def __init__(
+        self, options: Options, output: Output, start: Callable[..., Cluster] | None
+    ) -> None:
         self._options = options
         self._start_cluster = start
         self._news: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._output = output
         self._screen = UpScreen(options, output, self._reader_gone)
         self._report = UpReport(options.file)
+        down = partial(self._news.put, partial(sys.exit, exit_codes.DONE))
+        self._hosting = Hosting(options, self._screen.warn, down)
+        self._drains = not options.service
+        """False: the nodes are left for the next reconciler."""
         self._threads = ThreadPoolExecutor(max_workers=100)
         """For calls that end with the cluster at the latest."""
         self._cluster: Cluster | None = None
@@ -102,8 +101,10 @@ class UpSession:
             # A failed start leaves no machines.
             code = exit_codes.INVALID if self._cluster is None else exit_codes.LEFT_OR_DIED
             self._failed(self._line_of(error))
+        self._drains = self._drains or self._hosting.is_ending
         if self._cluster is not None:
-            code = self._drain(self._cluster, code)
+            code = (self._drain if self._drains else self._leave)(self._cluster, code)
+        self._hosting.end(self._left(), self._report.error)
         is_read = self._end(code)
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
@@ -116,7 +117,29 @@ class UpSession:
             raise errors.ClusterError("FILE, --trace and --log: expected different files")
         if options.watch and options.once:
             raise errors.ClusterError("--watch with --once: expected one of the two")
+        if options.service and options.timeout is not None:
+            raise errors.ClusterError("--timeout with --service: use `wait --timeout`")
         configure_log(options, self._output, screen.warn)
+        loaded = None if options.finish else self._load()
+        if self._start_cluster is None or loaded is None:
+            wanted = self._hosting.start(loaded)
+        else:
+            given = loaded, options.trace, options.drain_timeout
+            wanted = Wanted(self._start_cluster(*given), loaded)
+        cluster = self._cluster = wanted.cluster
+        self._hosting.begin(wanted)
+        # They are not printed here, because the log has reported them.
+        leftovers = tuple(map(errors.named_leftover, cluster.leftovers))
+        self._report = replace(self._report, leftovers=leftovers)
+        self._events = self._begin(Future.result, self._tell_events, cluster)
+        screen.follow(partial(cluster.status, details=False))
+        self._await_convergence(cluster)
+        if options.watch:
+            applied = partial(self._news.put, partial(self._await_convergence, cluster))
+            self._begin(Future.result, self._following.run, wanted, applied)
+
+    def _load(self) -> LoadedShape:
+        options, screen = self._options, self._screen
         loading = load(options.file, starts=True)
         screen.faults(loading.faults, loading.cautions)
         loaded = loading.loaded
@@ -131,20 +154,21 @@ class UpSession:
         run = printable(loaded.name) or shape.run_id
         nodes = words.counted(sum(group.count for group in shape.groups), "node")
         screen.say(f"{printable(options.file)}: run {run}, {nodes}")
-        cluster = self._cluster = self._start_cluster(loaded, options.trace, options.drain_timeout)
-        # They are not printed here, because the log has reported them.
-        leftovers = tuple(map(errors.named_leftover, cluster.leftovers))
-        self._report = replace(self._report, leftovers=leftovers)
-        self._events = self._begin(Future.result, self._tell_events, cluster)
-        screen.follow(partial(cluster.status, details=False))
-        self._await_convergence(cluster)
-        if options.watch:
-            applied = partial(self._news.put, partial(self._await_convergence, cluster))
-            self._begin(Future.result, self._following.run, loading, cluster, applied)
+        return loaded
+
+    def _leave(self, cluster: Cluster, code: int) -> int:
+        """End without the nodes, and return the exit code."""
+        self._following.ended.set()
+        self._hosting.leave(self._signal.name if self._signal else self._report.error)
+        cluster.close(drain=False)
+        if self._events is not None:
+            wait([self._events])
+        return exit_codes.DONE if self._signal else code
 
     def _drain(self, cluster: Cluster, code: int) -> int:
         """Return the exit code."""
         limit = cluster.drain_timeout()
+        self._hosting.refuse_changes()
         self._following.ended.set()
         self._screen.say(f"stopping all nodes, for at most {format_duration(limit)}")
         if self._report.counts is None:
@@ -179,8 +203,8 @@ class UpSession:
             pause = min(pause * 4, 60.0)
 
     def _left(self) -> tuple[errors.LeftLease, ...] | None:
-        """What is or may be left.  None: not known, because there is no cluster yet."""
-        return self._cluster.possibly_left() if self._cluster else None
+        """What is or may be left.  None: there is no cluster yet, or its nodes are to stay."""
+        return self._cluster.possibly_left() if self._cluster and self._drains else None
 
     # -- news of the cluster ----------------------------------------------------------------------
 
@@ -207,7 +231,8 @@ class UpSession:
         if self._options.once:
             self._observe(status)
             sys.exit(exit_codes.DONE)
-        self._screen.say(f"converged: {words.summary(status)}; Ctrl-C stops them")
+        end = "`down`" if self._options.service else "Ctrl-C"
+        self._screen.say(f"converged: {words.summary(status)}; {end} stops them")
 
     def _tell_events(self, cluster: Cluster) -> None:
         """Print the events, on a thread of their own.  At their end, raise the reason."""
@@ -245,7 +270,9 @@ class UpSession:
     # -- interruptions ----------------------------------------------------------------------------
 
     def _reader_gone(self, error: OSError) -> None:
-        """Drain, because stdout can no longer be written."""
+        """Drain, because stdout can no longer be written.  A service needs no reader."""
+        if self._options.service:
+            return
         self._news.put(partial(sys.exit, exit_codes.READER_GONE))
         if isinstance(error, BrokenPipeError):
             self._screen.warn("stopping, because the reader of stdout is gone")
@@ -257,7 +284,8 @@ class UpSession:
             self._signal = number
             self._news.put(partial(sys.exit, exit_codes.after_signal(number)))
             second = f"a second {name} ends at once and may leave machines"
-            self._screen.warn(f"{name}: stopping; {second}")
+            if self._drains:
+                self._screen.warn(f"{name}: stopping; {second}")
         elif count == 2:
             self._force(name, exit_codes.after_signal(self._signal or number))
 

@@ -83,7 +83,9 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
     output.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
     if record and (last := identity.stored_file(record)) and not identity.is_same(last, loaded):
         file = printable(options.file)
-        output.say(f"{file} differs from what runs, and is not used; `apply {file}` changes the run")
+        output.say(
+            f"{file} differs from what runs, and is not used; `apply {file}` changes the run"
+        )
     if options.watch or options.trace or options.log_file or options.unattended is not None:
         output.say("its options stay as they are until the reconciler is started again")
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from cluster_reconciler.actors.cli.faults import Caution, Fault, printable
-from cluster_reconciler.actors.cli.files.shape_file import Loading, load, next_generation
-from cluster_reconciler.actors.cli.plan.command import change_words, node_lines, plan_report
+from cluster_reconciler.actors.cli.files.shape_file import Loading, load
+from cluster_reconciler.actors.cli.plan.command import node_lines
 from cluster_reconciler.actors.cli.plan.reports import PlanSummary
 from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.cli.up.wanted import Wanted, scales, settings_of
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.messages import ShapeRefused
 
@@ -75,13 +75,12 @@ class Following:
         self.ended = threading.Event()
         """Set this to end `run`."""
 
-    def run(self, started: Loading, cluster: Cluster, applied: Callable[[], None]) -> None:
+    def run(self, wanted: Wanted, applied: Callable[[], None]) -> None:
         """Follow the file that `up` has started with.  Calls `applied` after each new shape."""
-        assert started.loaded is not None, "the cluster runs it"
-        self._running = started.loaded
+        self._wanted = wanted
         for loading in self.edits():
             try:
-                self._apply(loading, cluster, applied)
+                self._apply(loading, applied)
             except (ShapeRefused, ClusterError) as error:
                 self._refuse(str(error))
 
@@ -98,33 +97,25 @@ class Following:
                     self._content = seen
                     yield loading
 
-    def _apply(self, loading: Loading, cluster: Cluster, applied: Callable[[], None]) -> None:
+    def _apply(self, loading: Loading, applied: Callable[[], None]) -> None:
         """Use the new content of the file.  Raises what the cluster raises."""
-        running, new = self._running, loading.loaded
-        report = plan_report(Loading(running.file, running, (), ()), loading)
+        wanted, new = self._wanted, loading.loaded
+        report = wanted.compare(loading, keeps_scales=True)
         self._screen.faults(report.faults, loading.cautions)
         if report.faults or new is None:
             return self._refuse("it has faults", report.faults)
         lines = tuple(line for line in node_lines(report) if line[0] != "=")
         plan = PlanSummary(**asdict(report.counts), groups=lines)
-        at_once, later = (
-            tuple(change_words(each) for each in report.settings if each.takes_effect == when)
-            for when in ("at_once", "at_a_new_start")
-        )
-        self._screen.say(self._said(str(plan), *lines, *at_once))
+        at_once, later = settings_of(report)
+        scaled = scales(new.shape, wanted.shape_for(new, keeps_scales=True))
+        self._screen.say(self._said(str(plan), *lines, *at_once, *scaled))
         if later:
             self._screen.warn(self._said("`up` must be started again for", *later))
         if why := self._withdrawn(plan):
             self._content = self.used  # The edit is new again if it comes back.
             return self._refuse(why)
-        shape = next_generation(running.shape, new)
-        # The shape first: it may be refused, and then nothing changes.
-        if shape != running.shape:
-            cluster.update_desired(shape)
+        if wanted.use(new, keeps_scales=True):
             applied()
-        if new.retry != running.retry:
-            cluster.update_retry(new.retry)
-        self._running = replace(running, shape=shape, retry=new.retry)
         self.used = self._content
         changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later}
         return self._line(accepted=True, warnings=loading.cautions, **changed)
@@ -148,5 +139,5 @@ class Following:
         self._line(accepted=False, reason=None if faults else why, faults=faults)
 
     def _line(self, **said: Any) -> None:  # noqa: ANN401  # fields of the line
-        generation = self._running.shape.generation
+        generation = self._wanted.cluster.shape.generation
         self._screen.line(ShapeLine(datetime.now(UTC), self._file, generation, **said))

@@ -4,14 +4,13 @@ import re
 
 from rich.cells import cell_len
 
+from cluster_reconciler.actors.cli.plain_text import harmless
 from cluster_reconciler.actors.driver.events import ClusterEvent
 from cluster_reconciler.actors.system.text import printable
 
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 """No red, which stands for failures."""
 _STREAM = re.compile(r"\Astd(?:out|err)\[-?\d+\] ")
-_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|\(B)")
-"""Colours, moves of the cursor, titles and links.  Escaped, they would bury the text."""
 
 
 class NodeOutput:
@@ -36,10 +35,4 @@ class NodeOutput:
         head = f"{name}{' ' * (self._width - cell_len(name))} |"
         if self._is_coloured:
             head = f"\x1b[{self._colours[node]}m{head}\x1b[0m"
-        return f"{head} {_harmless(_STREAM.sub('', event.text))}"
-
-
-def _harmless(text: str) -> str:
-    """Tabs stay, and of a progress bar its last state."""
-    last = _SEQUENCE.sub("", text).rstrip("\r\n").rpartition("\r")[2]
-    return "\t".join(map(printable, last.split("\t")))
+        return f"{head} {harmless(_STREAM.sub('', event.text))}"

@@ -13,7 +13,7 @@ from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts, LogicalNodeSpec
 
 _PROTOCOLS = (
-    Machines, provider.Provider, LocksRuns,
+    Machines, provider.Provider, LocksRuns, provider.ListsRuns,
     provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
 )  # fmt: skip
 

@@ -22,7 +22,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.journal import Journal
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.server import Server
-from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 
@@ -85,8 +85,10 @@ class Serving:
                 self._hosts.pop(str(event.node), None)
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
             if is_news or event.kind is EventKind.OUTPUT:
+                text = event.text.partition(DETAILS_FOLLOW)[0] if is_news else event.text
+                details = event.text[len(text) :]
                 self._journal.add(
-                    RunEvent(event.at, event.kind, event.node, event.attempt, event.text)
+                    RunEvent(event.at, event.kind, event.node, event.attempt, text, details)
                 )
             if is_news:
                 self._has_news = True

@@ -5,25 +5,28 @@
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 from cluster_reconciler.actors.cli.files.kinds import ProviderEntry
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape
+from cluster_reconciler.actors.cli.up.identity import state_dir_of
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
-from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 
-def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timedelta) -> Cluster:
+def start_cluster(
+    loaded: LoadedShape, trace: Path | None, drain_timeout: timedelta, store: Path | None = None
+) -> Cluster:
     """Start what the file describes.  Raises what `Cluster.start` does, and SwarmListenError."""
     OPEN_FILES.raise_limit()
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [
-            opened.enter_context(closing(_provider(name, given, loaded)))
+            opened.enter_context(closing(make_provider(name, given, loaded)))
             for name, given in loaded.providers.items()
         ]
         cluster = Cluster.start(
@@ -37,38 +40,33 @@ def start_cluster(loaded: LoadedShape, trace: Path | None, drain_timeout: timede
             ),
             trace=trace,
             drain_timeout=drain_timeout,
+            store=store,
         )  # fmt: skip
         opened.pop_all()
     return cluster
 
 
-def _provider(name: str, entry: ProviderEntry, loaded: LoadedShape) -> Provider:
+def make_provider(name: str, entry: ProviderEntry, loaded: LoadedShape) -> Provider:
+    """Raises ProviderError."""
+    unattended = loaded.unattended or timedelta(0)
+    common: dict[str, Any] = {"kind": name, "run_name": loaded.name, "unattended": unattended}
     if entry.kind == "process":
-        return _process_provider(name, entry, loaded.name)
+        containment = Containment(entry.containment) if entry.containment else None
+        folder = state_dir_of(name, entry)
+        return ProcessProvider(folder, containment=containment, address=entry.address, **common)
     try:
         if entry.kind == "ssh":
             require("ssh")
             from cluster_reconciler.executors.providers.remote import SshProvider
 
-            return SshProvider(kind=name, run_name=loaded.name, **entry.given())
+            return SshProvider(**common, **entry.given())
         if entry.kind == "docker":
             require("docker")
             from cluster_reconciler.executors.providers.docker import DockerProvider
 
-            return DockerProvider(kind=name, run_name=loaded.name, **entry.given())
+            return DockerProvider(**common, **entry.given())
         from cluster_reconciler.actors.cli.up.plug_ins import plug_in
 
         return plug_in(name, entry, loaded)
     except (ProviderError, ValueError) as error:
         raise ProviderError(f"providers.{name}: {error}") from None
-
-
-def _process_provider(name: str, given: ProviderEntry, run_name: str) -> ProcessProvider:
-    folder = Path(given.state_dir) if given.state_dir else None
-    if folder is None and name != "process":
-        # Two providers in one directory would both manage all machines in it.
-        folder = default_state_dir() / "providers" / name
-    containment = Containment(given.containment) if given.containment else None
-    return ProcessProvider(
-        folder, kind=name, containment=containment, run_name=run_name, address=given.address
-    )

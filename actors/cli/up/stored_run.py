@@ -155,5 +155,7 @@ def _with_earlier_providers(
                     "found; end them with `down` first"
                 )
     places = identity.places_of(start)
-    needed = {name: old for name, old in needed.items() if identity.place_of(name, old) not in places}
+    needed = {
+        name: old for name, old in needed.items() if identity.place_of(name, old) not in places
+    }
     return replace(start, providers=needed | start.providers)

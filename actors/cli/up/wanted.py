@@ -113,8 +113,8 @@ class Wanted:
             raise RequestRefused("\n".join(map(str, report.faults)))
         if report.refused_providers:
             raise RequestRefused(
-                f"the reconciler has no provider {', '.join(report.refused_providers)}; end it with "
-                "`kill`, which leaves the nodes of a background run, and run `up -d` with this file"
+                f"the reconciler has no provider {', '.join(report.refused_providers)}; "
+                "`kill` it, which leaves the nodes of a background run, and run `up -d` again"
             )
         at_once, later = settings_of(report)
         new, shape = loading.loaded.shape, self.shape_for(loading.loaded, keeps_scales=False)

@@ -149,6 +149,11 @@ class DockerProvider:
     def _waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
         self._notices.waits(identity, wait)
 
+    def list_runs(self) -> Sequence[RunId]:
+        """See `ListsRuns`."""
+        every = self._engine.call("GET /containers/json?all=1")
+        return self._ownership.runs(one["Labels"] or {} for one in every)
+
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes."""
         return self._ownership.lock_run(run_id)

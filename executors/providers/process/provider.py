@@ -224,6 +224,11 @@ class ProcessProvider:
         state = LeaseState.LIVE if is_live else LeaseState.DEAD
         return ListedLease(record.identity, self._created(path).lease, state, detail, record.digest)
 
+    def list_runs(self) -> Sequence[RunId]:
+        """See `ListsRuns`."""
+        numbers = {path.parent.name[4:] for path in self._leases.state_dir.glob("run-*/*")}
+        return sorted(RunId(int(number)) for number in numbers if number.isdecimal())
+
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against other processes.  Raises RunHeld or ProviderError."""
         try:

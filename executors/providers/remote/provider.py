@@ -21,7 +21,7 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.node_spec import join_after_of, node_spec
-from cluster_reconciler.executors.providers.ownership import DIGEST, Ownership
+from cluster_reconciler.executors.providers.ownership import DIGEST, OWNER, Ownership
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
@@ -299,6 +299,11 @@ class MachinesProvider:
         link = node.link
         folder = f"{link.machine['root']}/{node.name}"
         return {"host": link.name, "address": link.peer_host, "directory": folder}
+
+    def list_runs(self) -> Sequence[RunId]:
+        """See `ListsRuns`."""
+        machines = self._machines.list({OWNER: self._ownership.owner})
+        return self._ownership.runs(machine.tags for machine in machines)
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """See `Ownership.lock_run`."""
