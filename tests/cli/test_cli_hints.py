@@ -9,7 +9,7 @@ from cluster_reconciler.actors.cli.main import main
 from tests.cli.process_kit import up  # noqa: F401
 
 
-@pytest.mark.parametrize(("verb", "hint"), [("logs", "up --logs"), ("status", "live table")])
+@pytest.mark.parametrize(("verb", "hint"), [("tail", "`logs`"), ("describe", "`status")])
 def test_a_verb_of_other_tools_gets_a_hint(verb, hint, capsys):
     assert main([verb]) == 2
     assert hint in capsys.readouterr().err

@@ -24,11 +24,13 @@ LATE = (
     [
         (["--help"], []),
         (["up", "--help"], []),
+        (["ps"], []),
         (["validate", "shape.toml"], OF_READING_SHAPES),
         (["validate", "shape.yaml"], [*OF_READING_SHAPES, "yaml"]),
     ],
 )
-def test_a_command_imports_only_what_it_needs(tmp_path, words, expected):
+def test_a_command_imports_only_what_it_needs(tmp_path, monkeypatch, words, expected):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "shape.toml").write_text(TOML)
     (tmp_path / "shape.yaml").write_text(YAML)
     program = f"""

@@ -8,13 +8,34 @@ import pytest
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.usage import UsageFault
 
-VERBS = ["init", "up", "validate", "plan", "trace", "replay", "bench", "schema"]
+VERBS = [
+    "init",
+    "up",
+    "ps",
+    "status",
+    "logs",
+    "events",
+    "apply",
+    "scale",
+    "restart",
+    "stop",
+    "start",
+    "wait",
+    "down",
+    "gc",
+    "validate",
+    "plan",
+    "trace",
+    "replay",
+    "bench",
+    "schema",
+]
 
 
 @pytest.mark.parametrize(
     ("words", "told", "verb", "nearest"),
     [
-        ("", "expected a verb: init, up, validate", None, None),
+        ("", "expected a verb: init, up, ps", None, None),
         ("pln", "invalid choice: 'pln'", None, "plan"),
         ("--vresion", "unrecognized arguments: --vresion", None, "--version"),
         ("--completion bahs", "--completion: invalid choice: 'bahs'", None, "bash"),

@@ -11,6 +11,7 @@ from contextlib import suppress
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.usage import SHELLS
 
 TAB, ALL = "\t", "\x1b*"
@@ -36,7 +37,7 @@ def typed(line, folder):
         ["bash", "--norc", "--noprofile", "-i"],
         stdin=its, stdout=its, stderr=its, start_new_session=True, cwd=folder,
         env={"PATH": os.environ["PATH"], "TERM": "dumb", "INPUTRC": os.devnull, "HISTFILE": "",
-             "LC_ALL": "C.UTF-8"},
+             "LC_ALL": "C.UTF-8", "XDG_STATE_HOME": str(folder.parent)},
     )  # fmt: skip
     os.close(its)
     os.write(ours, f"{TOLD}cluster-reconciler {line}\n".encode())
@@ -57,7 +58,12 @@ def typed(line, folder):
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (ALL, ["bench", "init", "plan", "replay", "schema", "trace", "up", "validate"]),
+        (ALL, sorted(["bench", "gc", "init", "plan", "replay", "schema", "trace", "up", "validate", *VERBS])),
+        (f"down {ALL}", ["down", "job", "other"]),
+        (f"logs -r j{TAB} {ALL}", ["logs", "-r", "job", "web", "web-0"]),
+        (f"restart a{TAB}", ["restart", "a b-0"]),
+        (f"scale w{TAB}3", ["scale", "web=3"]),
+        (f"apply q{TAB}", ["apply", "q'x.toml"]),
         (f"--ver{TAB}", ["--version"]),
         (f"va{TAB} {ALL}", ["validate", *NAMES]),
         (f"plan a\\ b.toml --ex{TAB} --from q{TAB}", ["plan", "a b.toml", "--exit-code", "--from", "q'x.toml"]),
@@ -75,6 +81,9 @@ def typed(line, folder):
 def test_bash_completes_verbs_options_and_files_whatever_their_names(tmp_path, capsys, line, words):
     assert main(["--completion", "bash"]) == 0
     (tmp_path / "completion.bash").write_text(capsys.readouterr().out)
+    for run, names in {"job": "group web\nnode web-0", "other": "node a b-0"}.items():
+        (stored := tmp_path / "cluster-reconciler" / "runs" / run).mkdir(parents=True)
+        (stored / "names").write_text(f"run {run}\n{names}\n")
     folder = tmp_path / "here"
     (folder / "dir with").mkdir(parents=True)
     for name in (*NAMES, "dir with/in.toml"):

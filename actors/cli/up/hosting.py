@@ -70,6 +70,8 @@ class Hosting:
             self._say(f"no socket can be made in {run.folder.path}: {error}; only `down` works")
         cluster = start_cluster(start, options.trace, options.drain_timeout, run.folder.store)
         self._has_started = True
+        if cluster.found:
+            self._say(str(cluster.found))
         return Wanted(cluster, file)
 
     def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:

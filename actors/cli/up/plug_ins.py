@@ -6,6 +6,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from datetime import timedelta
 from importlib import import_module
 from operator import attrgetter
 from typing import Any, cast
@@ -31,6 +32,9 @@ def plug_in(name: str, entry: kinds.ProviderEntry, loaded: LoadedShape) -> Provi
     parameters = _parameters(make)
     is_whole = hasattr(make, "create_lease")
     arguments |= {key: login[key] for key in login if is_whole or key in (parameters or ())}
+    unattended = loaded.unattended or timedelta(0)
+    if "unattended" in (parameters or ()):
+        arguments.setdefault("unattended", unattended)
     if parameters is not None:
         _check_arguments(kind, parameters, arguments)
     with _explained(f"{kind} could not be made", secrets):
@@ -46,7 +50,9 @@ def plug_in(name: str, entry: kinds.ProviderEntry, loaded: LoadedShape) -> Provi
     if not is_provider:
         from cluster_reconciler.executors.providers.remote import MachinesProvider  # noqa: PLC0415  # slow
 
-        return MachinesProvider(cast("Machines", proxy), kind=name, run_name=loaded.name, **login)
+        return MachinesProvider(
+            cast("Machines", proxy), kind=name, run_name=loaded.name, unattended=unattended, **login
+        )
     if unused := sorted(login.keys() - arguments):
         raise ProviderError(f"{kind} has no key {quoted(unused[0])}; remove it")
     return cast("Provider", proxy)
