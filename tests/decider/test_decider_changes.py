@@ -150,6 +150,16 @@ def test_a_restart_goes_a_few_at_a_time_and_is_no_failure(most, fewest):
     assert (world.cluster.converged, world.cluster.desired.generation) == (True, 1)
 
 
+def test_a_cluster_is_not_converged_from_the_moment_that_a_restart_is_accepted():
+    world = running(group())
+
+    world.cluster.tell(m.OrderNodes("restart", ("w-1",)))
+    world.cluster.step()
+
+    assert (len(world.ready), world.cluster.converged) == (3, False)
+    world.check()
+
+
 def test_a_restart_waits_for_no_backoff_and_no_place_for_a_repair():
     world = running(group(most=None))
     for node in world.ready:

@@ -92,7 +92,7 @@ def _wake_every_minute(_right, host, moment):
 
 def _drain_and_go_on(right, driver):
     generation = right(driver)
-    driver._draining = False
+    driver.draining = False
     return generation
 
 
