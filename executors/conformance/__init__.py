@@ -48,11 +48,13 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
     try:
         LAWS[law](trial)
     except LawBroken as broken:
-        failure = LawBroken(f"{broken}\nLaw: {law.replace('_', ' ')}.  {LAWS[law].__doc__}")
+        failure = LawBroken(
+            trial.reworded(f"{broken}\nLaw: {law.replace('_', ' ')}.  {LAWS[law].__doc__}")
+        )
         failure.__cause__ = broken.__cause__
     except BaseException as error:  # noqa: BLE001  also after Ctrl-C no machine may be left
         failure = error
-    if left := clean_up(trial, has_passed=failure is None):
+    if left := trial.reworded(clean_up(trial, has_passed=failure is None)):
         if failure is None or isinstance(failure, SkipTest):
             raise LawBroken(left)
         failure.add_note(left)

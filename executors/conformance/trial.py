@@ -1,5 +1,6 @@
 """The steps that laws are written in.  A trial remembers all that it makes, for the cleanup."""
 
+import re
 import secrets
 from collections.abc import Callable
 from datetime import timedelta
@@ -37,6 +38,19 @@ T = TypeVar("T")
 STAY = "sleep 900"
 """It has an end, in case a broken provider leaves it running."""
 BOOT = BootSpec(start_swactor_command=STAY, stop_time=timedelta(milliseconds=500))
+
+_FOR_MACHINES = {
+    r"\w+ raised ProviderError: (?=\w+\.\w+ (raised|must|has) )": "",
+    r"lookup_endpoint does not answer LeaseAbsent\(\)": "address or list still knows the machine",
+    "lookup_endpoint gives no endpoint of": "address gives nothing that allows a login to",
+    "Without LeaseAbsent": "Otherwise",
+    "create_lease": "create",
+    "find_lease|list_leases": "list",
+    "lookup_endpoint": "address",
+    "destroy_lease": "destroy",
+    "start_bootstrap": "the start of the node",
+    "cancel_bootstrap": "the stop of the node",
+}
 
 
 class Lease(Struct, frozen=True):
@@ -80,6 +94,13 @@ class Trial:
         if close_old:
             self.closed.append(self.open.pop(-2))
             Call(self.subject, "close", old.close).answer()
+
+    def reworded(self, text: str) -> str:
+        """The author of a `Machines` knows only its four methods."""
+        if not hasattr(self.made, "create_lease"):
+            for ours, theirs in _FOR_MACHINES.items():
+                text = re.sub(ours, theirs, text)
+        return text
 
     def begin(self, method: str, *arguments: object) -> Call:
         """Call the provider, without waiting."""

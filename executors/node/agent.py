@@ -145,14 +145,32 @@ class Agent:
 
     def on_stop(self, request: Message) -> None:
         """See `Places.stop`."""
-        self._in_child(request, lambda: self._places.stop(request["name"]))
+        self._in_child(request, self._begin_stop(request))
 
     def on_remove(self, request: Message) -> None:
-        """See `Places.remove`."""
-        self._places.release(request["name"])
-        self._in_child(request, lambda: self._places.remove(request["name"]))
+        """Stop the node and remove its place.  `left` says why its folder has stayed."""
+        name, stop = request["name"], self._begin_stop(request)
+
+        def remove() -> Message:
+            stop()
+            try:
+                self._places.remove(name)
+            except OSError as error:
+                cause = error.strerror or error
+                return {"left": f"{self._places.folder(name)} cannot be removed: {cause}"}
+            return {}
+
+        self._places.release(name)
+        self._in_child(request, remove)
 
     # -- what they share --------------------------------------------------------------------------
+
+    def _begin_stop(self, request: Message) -> Callable[[], None]:
+        """Returns the part that blocks.  An attached keeper is reached also without its folder."""
+        name, seconds = request["name"], request.get("stop_time", 0)
+        if (keeper := self._keepers.get(name)) is not None:
+            keeper.send(encoded({"t": "stop"}))
+        return lambda: self._places.stop(name, seconds, has_term=keeper is not None)
 
     def _carry_out(self, _connection: Connection, request: Message) -> None:
         if time.monotonic() > self._pinged_at + self._reconciler.silence / 10:
@@ -189,12 +207,11 @@ class Agent:
         return self._keepers[name]
 
     def _in_child(
-        self, request: Message, work: Callable[[], None], keep: int | None = None
+        self, request: Message, work: Callable[[], Message | None], keep: int | None = None
     ) -> None:
         def child() -> None:
             close_inherited(keep)
-            work()
-            os.write(1, encoded({}))
+            os.write(1, encoded(work() or {}))
 
         def done(connection: Connection, answer: Message) -> None:
             self._answer(self._awaited.pop(connection, None), answer)

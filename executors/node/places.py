@@ -22,7 +22,7 @@ import signal
 import socket
 import struct
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Iterator
 
 from cluster_reconciler.executors.node.connections import SOCKET
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 PLACE_FILE, START_FILE, ENDED = "place.json", "start.json", "ended"
 ENDED_MAX = 20
+LOCK_S = 2.0
+"""The agent answers nothing while it waits for ROOT/lock."""
 KEPT_S = 7 * 24 * 3600
 """After this, logs and dead places of any run are removed."""
 
@@ -49,6 +51,7 @@ class Places:
         # The hosts of a lab often share their home folders.
         self.root = os.path.realpath(os.path.join(base, f"host-{socket.gethostname()}"))
         self._held: dict[str, int] = {}
+        self._lock_s = LOCK_S
 
     def folder(self, name: str) -> str:
         """The path of a place."""
@@ -72,7 +75,9 @@ class Places:
         """By name."""
         if not os.path.isdir(self.root):
             return {}
-        with self._locked():
+        with ExitStack() as held:
+            with suppress(OSError):  # Without the lock, a dead place may show as alive.
+                held.enter_context(self._locked())
             return self._listing()
 
     def claim(self, name: str, tags: dict[str, str], slots: int | None) -> int | None:
@@ -112,22 +117,25 @@ class Places:
             os.chdir("/")
         return connection
 
-    def stop(self, name: str) -> None:
-        """End all processes of the node.  This blocks for its stop time."""
-        kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", 0) + 2.0
+    def stop(self, name: str, stop_time: float, *, has_term: bool) -> None:
+        """End all processes of the node.  This blocks for its stop time.
+
+        `stop_time` counts if the folder has none.  `has_term`: its keeper was told to stop it.
+        """
+        kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", stop_time) + 2.0
         while (keeper := self.connect(name)) is not None:
             if time.monotonic() > kill_at + KILL_S:
                 raise OSError("the node's keeper does not end")
+            has_term = True
             with keeper, suppress(OSError):
                 _signal(keeper, signal.SIGKILL if time.monotonic() > kill_at else signal.SIGCONT)
                 keeper.sendall(encoded({"t": "stop"}))
                 keeper.recv(1)
         if not self.read(name, STATE_FILE).get("clean"):
-            _kill_marked(self.folder(name))
+            _end_marked(self.folder(name), kill_at, has_term=has_term)
 
     def remove(self, name: str) -> None:
-        """Stop the node and remove its place.  If it has failed, its logs are kept."""
-        self.stop(name)
+        """Remove the place of a stopped node.  If it has failed, its logs are kept."""
         folder, ended = self.folder(name), os.path.join(self.root, ENDED, name)
         if self.read(name, STATE_FILE).get("reason"):
             with suppress(OSError):
@@ -154,13 +162,25 @@ class Places:
     @contextmanager
     def in_use(self, name: str) -> Iterator[None]:
         """Wait until nobody else works on its files.  Raises FileNotFoundError if it is gone."""
-        with self._locked(os.path.join(name, "busy")):
+        lock = _lock(os.path.join(self.root, name, "busy"), fcntl.LOCK_EX)
+        try:
             os.stat(os.path.join(self.root, name, PLACE_FILE))
             yield
+        finally:
+            os.close(lock)
 
     @contextmanager
-    def _locked(self, file: str = "lock") -> Iterator[None]:
-        lock = _lock(os.path.join(self.root, file), fcntl.LOCK_EX)
+    def _locked(self) -> Iterator[None]:
+        path, end = os.path.join(self.root, "lock"), time.monotonic() + self._lock_s
+        while True:
+            with suppress(BlockingIOError):
+                lock = _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            if time.monotonic() > end:
+                self._lock_s = 0.05  # The waits of many requests must not add up.
+                raise OSError(f"another process holds {path}; find it with `lslocks`, and end it")
+            time.sleep(0.005)
+        self._lock_s = LOCK_S
         try:
             yield
         finally:
@@ -175,10 +195,10 @@ class Places:
         }
 
     def _is_alive(self, name: str) -> bool:
+        path = os.path.join(self.root, name, "held")
+        mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS locks only what may be written.
         try:
-            with suppress(FileNotFoundError), open(
-                os.path.join(self.root, name, "held"), "r+b"
-            ) as held:
+            with suppress(FileNotFoundError), open(path, mode) as held:
                 fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
             keeper = self.connect(name)
         except OSError:  # It is held, or nobody can tell.
@@ -210,16 +230,19 @@ def _signal(keeper: socket.socket, number: int) -> None:
             os.kill(pid, number)
 
 
-def _kill_marked(folder: str) -> None:
-    """End what a killed keeper has left."""
-    deadline = time.monotonic() + KILL_S
+def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
+    """End a node whose keeper was killed, or has lost its socket with the folder."""
+    deadline = max(kill_at, time.monotonic()) + KILL_S
     while pids := marked([folder]).get(folder):
         if time.monotonic() > deadline:
             raise OSError(f"some processes of the node do not end: {pids}")
-        for pid in pids:
+        is_late = time.monotonic() > kill_at
+        for pid in pids if is_late or not has_term else ():
             with suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
-        time.sleep(0.02)
+                os.kill(pid, signal.SIGKILL if is_late else signal.SIGTERM)
+                os.kill(pid, signal.SIGCONT)
+        has_term = True
+        time.sleep(0.05)
 
 
 def _remove_tree(path: str) -> None:

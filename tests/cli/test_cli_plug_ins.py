@@ -136,6 +136,15 @@ def test_a_masked_error_keeps_its_meaning_and_no_method_is_added():
     )
 
 
+def test_an_exit_in_a_plug_in_is_a_masked_error_with_its_place():
+    class Exiting:
+        def create(self):
+            sys.exit("bad open-sesame")
+
+    with pytest.raises(Exception, match=r"^bad \*\*\* \(.*test_cli_plug_ins.py, line \d+\)$"):
+        PlugInProxy(Exiting(), "lab", ["open-sesame"]).create()
+
+
 REFUSED = EventKind.RETRY, "w-0", 1, "busy, next try in 2 s"
 
 

@@ -33,3 +33,13 @@ def test_nodes_run_in_a_copy_of_the_folder_below_the_home_of_the_host(up, tmp_pa
         assert done.wait() == 0, done.errors
         assert done.errors.count("| copied") == 2
         assert host.processes("sleep") == []
+
+
+def test_the_example_runs(up, tmp_path, repository):
+    with Lab(tmp_path / ".ssh") as lab:
+        for name in ("gpu1", "gpu2"):
+            lab.configure(f"Host {name}\n HostName 127.0.0.1\n Port {lab.host().port}")
+        example = str(repository / "examples/ssh.toml")
+        done = up(example, "--once", "--logs", HOME=str(tmp_path), SSH_AUTH_SOCK="")
+        assert done.wait() == 0, done.errors
+        assert "worker-0 runs on" in done.errors and "worker-1 runs on" in done.errors

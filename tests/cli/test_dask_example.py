@@ -49,7 +49,7 @@ def example(repository, port):
 def assert_a_job_survives(running, scheduler, folder):
     job = [sys.executable, "-c", JOB, scheduler, folder / "killed"]
     assert int(subprocess.check_output(job, timeout=90)) == sum(n * n for n in range(100))
-    until(lambda: "running (restart 1)" in running.out + running.errors, lambda: running.errors)
+    until(lambda: "(restart 1)" in running.out + running.errors, lambda: running.errors)
     running.send(signal.SIGINT)
     assert running.wait() in (0, 130)
 

@@ -34,7 +34,11 @@ class OnlyInMemory(Here):
     [
         (IgnoresTags, TAGS, "no machine has all of"),
         (ForgetsTags, "a_lost_reply_is_adopted", "all the tags that create got"),
-        (DestroyLies, "a_destroyed_machine_is_gone", "answered True, but .* is still listed"),
+        (
+            DestroyLies,
+            "a_destroyed_machine_is_gone",
+            "^destroy answered True, but .* is still listed",
+        ),
         (OnlyInMemory, "a_new_object_lists_the_old_machines", "in any object"),
     ],
 )

@@ -20,6 +20,8 @@ import pytest
 
 IMAGE = "localhost/busybox:test"
 
+PODMAN_BRIDGE = Path("/sys/class/net/cni-podman0")
+
 _APART = """
 for folder in /run /etc/docker /etc/cni /opt /var/lib /dev/shm; do
   [ ! -d $folder ] || mount -t tmpfs none $folder
@@ -131,6 +133,7 @@ def own_engine(program="dockerd", *, own_network=False):
     network of this machine, and has its default bridge."""
     need(program, "busybox", "unshare")
     unshare = ["unshare", "--pid", "--mount-proc", "--kill-child", *["--net"] * own_network]
+    had_bridge = PODMAN_BRIDGE.exists()
     # In /tmp, because the path of a socket must be short.
     with (
         tempfile.TemporaryDirectory(prefix="engine", dir="/tmp") as name,
@@ -160,6 +163,7 @@ def own_engine(program="dockerd", *, own_network=False):
             engine.add_image(IMAGE, root_files())
             yield engine
             engine.clear()
+            assert had_bridge or not PODMAN_BRIDGE.exists(), 'a container lacks network="host"'
         finally:
             for first in children(process.pid) if process.poll() is None else ():
                 os.kill(first, signal.SIGKILL)

@@ -11,7 +11,7 @@ import pytest
 
 from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
 from cluster_reconciler.executors.providers.docker import pull
-from tests.docker_engine.docker_kit import IDLE, Node, seconds, shape
+from tests.docker_engine.docker_kit import IDLE, Node, Told, seconds, shape
 from tests.docker_engine.engines import IMAGE, own_engine, root_files, until
 from tests.docker_engine.servers import Registry, Relay, own_sshd, serving
 
@@ -128,11 +128,44 @@ def test_a_new_provider_attaches_and_its_close_ends_the_node(make, engine, tmp_p
     assert (tmp_path / "starts").read_text() == "\n"
 
 
+def test_a_node_that_is_found_and_not_wanted_keeps_its_stop_time(make, tmp_path):
+    command = "trap 'sleep 0.3; echo >/t/saved; exit' TERM; echo on; sleep 1000 & wait"
+    first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
+    Node(first, command).start().prints("on").provider.close()
+    node, heard = Node(make(), command), Told()
+    node.provider.send_notices_to(heard)
+    node.endpoint()
+    until(lambda: heard.waiting)
+
+    node.destroy()
+
+    assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.parametrize("last", ["made", "started", "verifying"])
+def test_a_start_that_was_cut_off_is_finished_once(make, tmp_path, monkeypatch, last):
+    first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"
+    checks = ("echo >>/t/starts; echo checks; until [ -e /t/go ]; do sleep 0.05; done",)
+    if last == "made":
+        monkeypatch.setattr(first, "_start", lambda identity: None)
+    node = Node(first, command, verify_commands=checks)
+    if last == "verifying":
+        node.start().prints("checks")
+    first.close()
+
+    node = Node(make(), command, verify_commands=checks).start().prints("checks")
+    (tmp_path / "go").touch()
+
+    node.ready()
+    assert (tmp_path / "starts").read_text() == "\n"
+
+
 def test_containers_end_with_a_killed_reconciler(engine, repository):
     program = (
         "import os; from cluster_reconciler import DockerProvider\n"
         "from tests.docker_engine.docker_kit import Node\n"
-        f"Node(DockerProvider(host={engine.host!r}, image={IMAGE!r}, lost_after=600)).start().ready()\n"
+        f"made = DockerProvider(host={engine.host!r}, image={IMAGE!r}, network='host', lost_after=600)\n"
+        "Node(made).start().ready()\n"
         "os.kill(os.getpid(), 9)"
     )
 
@@ -162,17 +195,26 @@ def test_a_node_reaches_another_at_its_endpoint():
     with own_engine(own_network=True) as engine:
         engine.api.create_network("ours")
         with closing(
-            DockerProvider(host=engine.host, image=IMAGE, network="ours", ports=["80"])
+            DockerProvider(host=engine.host, image=IMAGE, network="ours", ports=["81"])
         ) as provider:
-            server = Node(provider, "httpd -f", ready=ReadyCheck(port=80))
+            server = Node(
+                provider,
+                "echo $CLUSTER_RECONCILER_ADDRESS; httpd -f",
+                ready=ReadyCheck(port=80),
+                options={"ports": "80 82"},
+            )
             host = server.endpoint().host
-            server.start().ready()
+            server.start().ready().prints(host)
 
             Node(
                 provider, f"echo GET / | nc {host} 80 >/dev/null && echo reached; {IDLE}", attempt=2
             ).start().prints("reached")
 
-            assert engine.api.port(server.name, 80)
+            published = [
+                {port["PrivatePort"] for port in one["Ports"] if port["PublicPort"]}
+                for one in engine.containers()
+            ]
+            assert sorted(published, key=len) == [{81}, {80, 82}]
 
 
 def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):

@@ -175,6 +175,9 @@ def test_a_failure_is_told_before_its_other_processes_have_ended(make):
     node = Node(make(), "trap '' TERM; sleep 1000 & exit 5", stop_time=seconds(600)).start()
 
     assert node.reason().startswith("exited with code 5")
+    assert Node(make()).start().reason().startswith("exited with code 5"), (
+        "also to the next process"
+    )
 
 
 def test_lines_of_a_file_are_shown(make):

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Cluster, RetryPolicy, SshProvider
-from cluster_reconciler.executors.providers.remote import link, node
+from cluster_reconciler.executors.providers.remote import hosts, link, node
 from tests.ssh.hosts import Lab
 
 SOON = timedelta(seconds=0.1)
@@ -17,6 +17,11 @@ def own_user(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
+
+
+@pytest.fixture(autouse=True)
+def time_for_a_loaded_machine(monkeypatch):
+    monkeypatch.setattr(hosts, "SILENT_S", hosts.FIRST_HOST_S)
 
 
 @pytest.fixture

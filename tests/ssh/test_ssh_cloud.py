@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from cluster_reconciler import EventKind, MachinesProvider
-from cluster_reconciler.executors.machines import Machine, SshAddress
-from cluster_reconciler.executors.providers.remote import node
+from cluster_reconciler.executors.machines import CommandAddress, Machine, SshAddress
+from cluster_reconciler.executors.providers.remote import checked_machines, links, node
 from cluster_reconciler.messages import AttemptIdentity
 from tests.process.process_kit import wait_until
 from tests.ssh.hosts import new_key
@@ -128,3 +128,38 @@ def test_a_wrong_answer_is_named(cloud, start):
 
     with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
         assert "Cloud.address must return an SshAddress" in first(cluster, EventKind.RETRY)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_slow_address_is_used_and_keeps_no_machine(cloud, start, monkeypatch, returns):
+    monkeypatch.setattr(checked_machines, "ADDRESS_S", 0.05)
+    answers = threading.Semaphore(0)
+    cloud.address = lambda machine: answers.acquire(timeout=90) and Cloud.address(cloud, machine)
+    cluster = start(workers(1), provider=MachinesProvider(cloud))
+    wait_until(lambda: "has not returned" in str(cluster.status().nodes), "it shows")
+    if returns:
+        answers.release()
+        cluster.wait_converged(30)
+
+    cluster.drain(20)
+
+    assert cloud.machines == {}
+    answers.release()
+
+
+def test_a_failing_login_is_printed_without_secrets(cloud, start, monkeypatch):
+    monkeypatch.setattr(links, "BOOT_S", 0)
+    cloud.address = lambda machine: CommandAddress(("sh", "-c", "echo bad open-sesame >&2"))
+
+    with start(workers(1), provider=MachinesProvider(cloud, secrets=["open-sesame"])) as cluster:
+        assert "no login yet to 127.0.0.1: login: bad ***;" in first(cluster, EventKind.PROGRESS)
+
+
+def test_an_exception_names_method_file_and_line(cloud, start):
+    cloud.address = lambda machine: {}["ip"]
+    where = f"({__file__}, line {cloud.address.__code__.co_firstlineno})"
+
+    with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
+        assert first(cluster, EventKind.RETRY).startswith(
+            f"Cloud.address raised KeyError: 'ip' {where}"
+        )

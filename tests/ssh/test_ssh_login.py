@@ -76,7 +76,7 @@ def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch
     [
         "ProxyJump h0",
         "ProxyJump h0\nConnectTimeout 1m # a slow line",
-        "ProxyCommand ssh -F {} -W %h:%p h0",
+        "ProxyCommand ssh -F {} -W $(echo %h):%p h0 2>/dev/null",
     ],
 )
 def test_a_jump_host_is_used(lab, start, way):
@@ -179,3 +179,54 @@ def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatc
 
     assert first(cluster, EventKind.PROGRESS) == "h0 answers again"
     assert (len(tries) >= 20, len(host.processes("sleep")), restarts(cluster)) == (True, 1, 0)
+
+
+def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
+    right, wrong = lab.host("AcceptEnv A B"), lab.host()
+    known = lab.known_hosts.rename(tmp_path / "known hosts")
+    ours = (
+        f'UserKnownHostsFile /none "{known}"\nIdentityFile "{lab.key.rename(tmp_path / "a key")}"'
+    )
+    old = f'SetEnv A="a b" B=c\nHost old # replaced by h0\n Port {wrong.port}'
+    lab.config.write_text(f"{ours}\n{old}\n{lab.config.read_text()}")
+
+    cluster = start(workers(1, "echo $HOME $A $B; sleep 1000"), ["h0"])
+
+    assert first(cluster, EventKind.OUTPUT).endswith(f"{right.home} a b c")
+
+
+def test_a_login_needs_no_ssh_program(lab, start, monkeypatch):
+    lab.host()
+    monkeypatch.setenv("PATH", str(lab.folder))
+
+    start(workers(1)).wait_converged(30)
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [("sh -c 'echo token expired >&2'", "token expired"), ("no-such %h", "not found")],
+)
+def test_a_proxy_command_that_fails_is_quoted(lab, start, line, said):
+    lab.configure(f"ProxyCommand {line}")
+
+    warning = first(start(workers(1), ["h0"]), EventKind.WARNING)
+
+    assert "its ProxyCommand fails" in warning and said in warning
+
+
+@pytest.mark.parametrize("stream", [1, 2])
+def test_an_account_that_runs_no_command_is_not_told_to_install_python(lab, start, stream):
+    lab.host(f"ForceCommand echo It has expired >&{stream}")
+
+    assert "h0: login: It has expired; check" in refusal(start)
+
+
+def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start, monkeypatch):
+    monkeypatch.setattr(hosts, "SILENT_S", 0.1)
+    monkeypatch.setattr(hosts, "FIRST_HOST_S", 600)
+    monkeypatch.setattr(ssh, "LOGIN_S", 600)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        start(workers(1), [f"127.0.0.1:{server.getsockname()[1]}"]) as cluster,
+    ):
+        assert "no answer yet" in first(cluster, EventKind.RETRY)

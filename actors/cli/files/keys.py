@@ -89,6 +89,7 @@ class Group(messages.RunNodeGroupSpec, frozen=True):
     memory: str | None = None
     cpus: float | None = None
     network: str | None = None
+    ports: tuple[str, ...] | None = None
     shm_size: str | None = None
     user: str | None = None
     copy: str | None = None
@@ -311,6 +312,8 @@ def _advice(wanted: type[Struct], key: str, given: Collection[str]) -> str | Non
     fields = wanted.__struct_fields__
     if "ready" in fields and key in _ONLY_IN_READY:
         return "if it says when a node is ready, move it to [groups.NAME.ready]"
+    if wanted is Group and key == "depends_on":
+        return 'to wait for a node, ask for its address: env = { DB = "address:db-0" }'
     if wanted is messages.ReadyCheck and key in _HTTP_KEYS:
         return _CURL_HINT
     word = WORDS_ELSEWHERE.get(key, key)

@@ -96,6 +96,8 @@ def _judge_value(document: Document, place: Path, value: Any) -> None:  # noqa: 
 def _judge_docker_value(document: Document, place: Path, value: Any) -> None:  # noqa: ANN401
     from cluster_reconciler.executors.providers.docker.settings import expected
 
+    if place[-1] == "ports" and isinstance(value, str):  # The long form.
+        value = tuple(value.split())
     key, is_list = str(place[-1]), isinstance(value, tuple)
     inside: dict[str, Path] = {}
     for path, text in _entries(document, place, value) if is_list else [(place, as_text(value))]:
@@ -196,12 +198,14 @@ def _judge_containers(
         if not (has_image or _was_tried(document, "image", path, place)):
             hint = 'write one here or in its provider, such as image = "python:3.12"'
             document.fault(path, "an image", "none", hint=hint)
-    nodes = sum(group.count for group in groups.values())
-    for number, text in enumerate(entry.ports or ()):
-        if nodes > 1 and not expected("ports", text) and (outer := int(port(text)[1] or 0)):
-            cause = f"{nodes} nodes cannot all have port {outer} of the host"
-            advice = "name only the port inside, or give one node a provider of its own"
-            document.caution((*place, "ports", number), f"{cause}; {advice}")
+    wishes = [(path, group.ports, group.count) for path, group in groups.items()]
+    wishes.append((place, entry.ports, sum(count for _, own, count in wishes if own is None)))
+    for path, texts, nodes in wishes:
+        for number, text in enumerate(texts or ()):
+            if nodes > 1 and not expected("ports", text) and (outer := int(port(text)[1] or 0)):
+                cause = f"{nodes} nodes cannot all have port {outer} of the host"
+                advice = "name only the port inside, or set ports in a group of one node"
+                document.caution((*path, "ports", number), f"{cause}; {advice}")
 
 
 def _judge_module(document: Document, place: Path, kind: str) -> None:

@@ -11,7 +11,7 @@ from cluster_reconciler.messages import ProviderKind
 ENTRY_POINTS = "cluster_reconciler.providers"
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
 
-DOCKER_OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user")
+DOCKER_OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user", "ports")
 OPTIONS = (*DOCKER_OPTIONS, "copy")
 """Short forms of a group that become entries of `shape.options`."""
 MACHINE_KEYS = ("image", "mounts", *OPTIONS)
@@ -22,7 +22,7 @@ LOGIN_KEYS = ("copy", "python", "ssh_config", "state_dir", "lost_after")
 KEYS = {
     "process": ("state_dir", "containment", "address"),
     "ssh": ("hosts", "slots", *LOGIN_KEYS),
-    "docker": ("image", "mounts", *DOCKER_OPTIONS, "ports", "host", "address", "lost_after"),
+    "docker": ("image", "mounts", *DOCKER_OPTIONS, "host", "address", "lost_after"),
 }
 """The built-in kinds."""
 

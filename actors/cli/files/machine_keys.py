@@ -20,8 +20,10 @@ def full_mount(file: str, text: str) -> str:
     return source + colon + rest
 
 
-def as_text(value: str | float) -> str:
+def as_text(value: str | float | tuple[str, ...]) -> str:
     """An option as `shape.options` has it.  2 and 2.0 are the same."""
+    if isinstance(value, tuple):
+        return " ".join(value)
     return value if isinstance(value, str) else str(value).removesuffix(".0")
 
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.runtime.takeover import LocksRuns
 from cluster_reconciler.executors import provider
+from cluster_reconciler.executors.foreign_code import where_raised
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import ListedLease, ProviderError
 from cluster_reconciler.executors.redaction.secret_references import mask
@@ -36,16 +37,14 @@ class PlugInProxy:
             answer = method(*(_renamed(each, self.kind, self._inner_kind) for each in given))
             if isinstance(answer, Generator):  # It raises only when it is read.
                 answer = [*answer]
-        except Exception as error:
+        except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
             text = mask(str(error), self._secrets)
-            if text == str(error):
-                raise
             if isinstance(error, ProviderError):
                 raise ProviderError(
                     text, error.error.disposition, error.error.retry_after
                 ) from None
             # Messages name the type, whose constructor may need other arguments.
-            raise type(type(error).__name__, (Exception,), {})(text) from None
+            raise type(type(error).__name__, (Exception,), {})(text + where_raised(error)) from None
         return _renamed(answer, self._inner_kind, self.kind)
 
 

@@ -3,7 +3,6 @@
 import inspect
 import os
 import sys
-import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
@@ -16,6 +15,7 @@ from cluster_reconciler.actors.cli.files import kinds
 from cluster_reconciler.actors.cli.files.rules import full_reference
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape
 from cluster_reconciler.actors.cli.up.plug_in_proxy import PlugInProxy
+from cluster_reconciler.executors.foreign_code import where_raised
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import Provider, ProviderError
@@ -51,7 +51,12 @@ def plug_in(name: str, entry: kinds.ProviderEntry, loaded: LoadedShape) -> Provi
         from cluster_reconciler.executors.providers.remote import MachinesProvider  # noqa: PLC0415  # slow
 
         return MachinesProvider(
-            cast("Machines", proxy), kind=name, run_name=loaded.name, unattended=unattended, **login
+            cast("Machines", proxy),
+            kind=name,
+            secrets=secrets,
+            run_name=loaded.name,
+            unattended=unattended,
+            **login,
         )
     if unused := sorted(login.keys() - arguments):
         raise ProviderError(f"{kind} has no key {quoted(unused[0])}; remove it")
@@ -99,13 +104,8 @@ def _explained(what: str, secrets: list[str]) -> Iterator[None]:
     try:
         yield
     except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
-        ours = os.path.dirname(__file__), "<", inspect.getfile(import_module)
-        frames = traceback.extract_tb(error.__traceback__)
-        theirs = [frame for frame in frames if not frame.filename.startswith(ours)]
-        lines = [frame.lineno for frame in theirs if frame.filename == theirs[0].filename]
-        where = f" ({theirs[0].filename}, line {lines[-1]})" if lines else ""
         cause = secret_references.mask(said(error), secrets)
-        raise ProviderError(f"{what}: {cause}{where}") from None
+        raise ProviderError(f"{what}: {cause}{where_raised(error)}") from None
 
 
 def _parameters(make: Callable[..., object]) -> Mapping[str, inspect.Parameter] | None:

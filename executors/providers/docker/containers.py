@@ -40,7 +40,9 @@ def describe(
     values = {**defaults, **own, "image": spec.shape.image or defaults["image"]}
     if not values["image"]:
         raise ProviderError("no image is named; set image for the provider or the group")
-    for key, text in values.items():
+    if "ports" in spec.shape.options:
+        ports = spec.shape.options["ports"].split()
+    for key, text in (*values.items(), *(("ports", one) for one in ports)):
         if wanted := settings.expected(key, text):
             raise ProviderError(f"{key}: expected {wanted}, found {text!r}")
     published: dict[str, list[Json]] = {}

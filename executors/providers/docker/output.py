@@ -67,6 +67,11 @@ class Output:
         elif connection := self._connection:
             connection.cut()
 
+    def begin(self) -> None:
+        """Begin, unless that was done."""
+        if self._thread.ident is None:
+            self.follow(was_ready=False)
+
     def stop(self, seconds: float = ANSWER_S) -> None:
         """Read no more.  Waits so long for the thread."""
         self._stop.set()

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user")
-"""What a group may set for itself in `shape.options`."""
+"""What a group may set for itself in `shape.options`, beside `ports` with blanks between them."""
 
 _NAME = r"[a-zA-Z0-9][\w.-]*"
 _LEAST_MEMORY = 6 * 1024**2

@@ -113,6 +113,7 @@ class Watch:
         """Find out why the shell is gone."""
         if (session := self.session) is None:
             return None
+        session.output.begin()  # In a container that is stopping, no shell gets that far.
         session.output.has_ended.wait(0.5)
         found = self._engine.inspect(self.container)
         if self._stop.is_set():

@@ -11,6 +11,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from cluster_reconciler.executors.picklable import PicklableError
+from cluster_reconciler.executors.redaction.secret_references import mask
 
 
 class Phase(StrEnum):
@@ -45,6 +46,11 @@ class Channel(Struct, frozen=True):
     write: Callable[[bytes], None]
     stdout: Readable
     stderr: Readable
+
+
+def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
+    """The end of what a program has printed, for a message."""
+    return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
 
 
 @asynccontextmanager

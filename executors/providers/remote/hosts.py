@@ -38,6 +38,8 @@ from cluster_reconciler.messages import (
 
 FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
 """The start waits so long for the first host, and then so long for each further one."""
+SILENT_S = 3.0
+"""While no sshd has answered, a call waits only so long: other providers wait for it."""
 LISTING_S = 3.0
 NAMED_MAX = 3
 
@@ -182,6 +184,15 @@ class Hosts:
             self._link(address)
         return asyncio.create_task(self._await_hosts())
 
+    @cached_property
+    def _first_wait(self) -> asyncio.Task[None]:
+        return asyncio.create_task(self._await_start())
+
+    async def _await_start(self) -> None:
+        await asyncio.wait([self._connecting], timeout=SILENT_S)
+        if any(link.heard.is_set() for link in self._places):
+            await self._connecting
+
     async def _await_hosts(self) -> None:
         """Without this, all nodes would go to the host that answers first."""
         untried = {asyncio.create_task(link.tried.wait()) for link in self._places}
@@ -207,7 +218,7 @@ class Hosts:
         return False
 
     async def _list(self) -> Sequence[Machine]:
-        await self._connecting
+        await self._first_wait
         await asyncio.gather(*map(self._look, self._places))
         if all(link.fault and link.fault.lasts and not link.machine for link in self._places):
             raise ProviderError(_some([link.trouble() for link in self._places]))
@@ -223,7 +234,7 @@ class Hosts:
         return [*found.values()]
 
     async def _create(self, name: str, tags: dict[str, str]) -> str:
-        await self._connecting
+        await self._await_start()
         node, faults, full = tags[NODE], [], []
         left = [link for link in self._places if link.name in self.names]
 
@@ -251,8 +262,10 @@ class Hosts:
         raise ProviderError(f"no host is free: {_some(faults)}")
 
     async def _claim(self, link: Link, name: str, tags: dict[str, str]) -> bool:
-        if not link.up.is_set() or name in link.abandoned:
+        if not link.up.is_set():
             raise Unreachable(link.trouble())
+        if name in link.abandoned:
+            raise ProviderError(f"{link.name}: the place of the last try is still being removed")
         self._claiming[link] += 1
         try:
             slot = (await link.ask("claim", name=name, tags=tags, slots=self._slots))["slot"]
@@ -266,7 +279,7 @@ class Hosts:
         return slot is not None
 
     async def _address(self, machine: str) -> SshAddress | None:
-        await self._connecting
+        await self._first_wait
         host, _, name = machine.rpartition("/")
         for link, places in self._places.items():
             if link.name == host:

@@ -6,6 +6,8 @@ Both sides count silence as a break.  A break says nothing about the nodes: thei
 
 import asyncio
 import itertools
+import os
+import re
 import shlex
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -22,7 +24,13 @@ from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.keeper_program import ARGUMENTS, agent_program
-from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase, by_command
+from cluster_reconciler.executors.providers.remote.channel import (
+    Channel,
+    Fault,
+    Phase,
+    by_command,
+    last_line,
+)
 from cluster_reconciler.executors.providers.remote.host_names import host_text
 
 Message = dict[str, Any]
@@ -47,6 +55,8 @@ class Settings(Struct, frozen=True):
     state_dir: str | None
     lost_after: float
     unattended: float
+    secrets: tuple[str, ...]
+    """Masked in what the program of a `CommandAddress` prints."""
 
     @property
     def orphan_after(self) -> float:
@@ -66,7 +76,9 @@ class Link:
     ) -> None:
         """`changed` is called when `fault` has.  Raises ProviderError if an extra is missing."""
         self.address, self.settings, self._changed = address, settings, changed
-        self.name, self._open = _opener(address, settings)
+        self.heard = asyncio.Event()
+        """Its sshd has answered once."""
+        self.name, self._open = _opener(address, settings, self.heard.set)
         self.silence = PING_S * PINGS_MAX
         self.up, self.tried = asyncio.Event(), asyncio.Event()
         self.down_since = monotonic()
@@ -84,7 +96,7 @@ class Link:
         self._ids = itertools.count(1)
         self._asked: dict[int, asyncio.Future[Message | None]] = {}
         self._unanswered = 0
-        self._last_words = b""
+        self._last_words = self._greeting = b""
         self._task = asyncio.create_task(self._keep())
 
     @property
@@ -163,7 +175,7 @@ class Link:
 
     async def _serve(self, channel: Channel) -> Fault:
         """Start the agent, and talk to it.  Returns why that has ended."""
-        self._channel, self._last_words = channel, b""
+        self._channel, self._last_words, self._greeting = channel, b"", b""
         with suppress(OSError):
             channel.write(agent_program())
         self._send({
@@ -189,18 +201,20 @@ class Link:
             self._went_down()
 
     def _no_python(self, *, has_ended: bool) -> Fault:
-        said = self._last_words.decode("utf-8", "replace").strip().rpartition("\n")[2][:300]
+        secrets = self.settings.secrets
+        said = last_line(self._last_words, secrets) or last_line(self._greeting, secrets)
         if not has_ended:
             text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
             return Fault(Phase.PYTHON, text)
-        advice = "install Python 3.8 or later there, or set `python` to its path"
-        text = f"{said or f'{self.settings.python} ended without a word'}; {advice}"
         # A program that reaches a machine also fails while that boots.
-        return Fault(
-            Phase.PYTHON,
-            text,
-            lasts=not self.machine and not isinstance(self.address, CommandAddress),
-        )
+        lasts = not self.machine and not isinstance(self.address, CommandAddress)
+        if re.search(f"needs Python|{re.escape(os.path.basename(self.settings.python))}", said):
+            advice = "install Python 3.8 or later there, or set `python` to its path"
+            return Fault(Phase.PYTHON, f"{said}; {advice}", lasts=lasts)
+        advice = "check that the machine runs, and that this user can run commands there"
+        if said.startswith("SyntaxError"):
+            advice = "see whether a login script reads input"
+        return Fault(Phase.LOGIN, f"{said or 'it ended without a word'}; {advice}", lasts=lasts)
 
     def _went_down(self) -> None:
         # If our end of this connection reaches the agent, it must not look like our death.
@@ -235,6 +249,8 @@ class Link:
                     self._take(msgspec.json.decode(line))
             if self.up.is_set():
                 self._unanswered = 0
+            else:
+                self._greeting = self._greeting[-4096:] + data
             await asyncio.sleep(0)  # One machine's output must not keep the others waiting.
 
     async def _read_errors(self, channel: Channel) -> None:
@@ -262,12 +278,12 @@ _WORK = {
     **dict.fromkeys(("upload", "unpack"), "the folder cannot be copied"),
     **dict.fromkeys(("start", "attach"), "the command cannot be started"),
     "stop": "the command cannot be stopped",
-    "remove": "the node's folder cannot be removed",
+    "remove": "the command cannot be stopped",
 }
 
 
 def _opener(
-    address: Address, settings: Settings
+    address: Address, settings: Settings, heard: Callable[[], None]
 ) -> tuple[str, Callable[[], AbstractAsyncContextManager[Channel]]]:
     """The machine's name, and the function that starts Python there."""
     line = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
@@ -276,7 +292,7 @@ def _opener(
     require("ssh")
     from cluster_reconciler.executors.providers.remote.ssh import Dialer  # noqa: PLC0415 - an extra
 
-    return host_text(address), partial(Dialer(address, settings.ssh_config).run, line)
+    return host_text(address), partial(Dialer(address, settings.ssh_config, heard).run, line)
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:

@@ -5,6 +5,7 @@ import threading
 from collections import Counter
 from collections.abc import Coroutine
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from time import monotonic
 from typing import Any, TypeVar
 
 from cluster_reconciler.executors.machines import Address
@@ -16,6 +17,8 @@ from cluster_reconciler.messages import Disposition
 T = TypeVar("T")
 
 CLOSE_S = 1.2
+BOOT_S = 5.0
+"""For so long nothing is printed about a new machine that cannot be reached."""
 _CLOSED = "the provider is closed: make another one"
 
 
@@ -29,6 +32,7 @@ class Links:
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
         self._warned: dict[Link, Phase] = {}
+        self._awaited: dict[Link, Phase] = {}
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = threading.Thread(target=self._live, name="links", daemon=True)
@@ -73,6 +77,7 @@ class Links:
             del self._users[link.address], self._links[link.address]
             if self._warned.pop(link, None):
                 self.notices.warn(f"link {id(link)}", None)
+            self._awaited.pop(link, None)
             await link.close()
 
     async def send_notices_to(self, notices: Notices) -> None:
@@ -88,7 +93,12 @@ class Links:
             if self._warned.pop(link, None):
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")
-        elif (self._are_booted or link.machine) and self._warned.get(link) != link.fault.phase:
+        elif not (self._are_booted or link.machine):
+            is_late = monotonic() >= link.down_since + BOOT_S
+            if is_late and self._awaited.get(link) != link.fault.phase:
+                self._awaited[link] = link.fault.phase
+                self.notices.progress(f"no login yet to {link.trouble()}")
+        elif self._warned.get(link) != link.fault.phase:
             self._warned[link] = link.fault.phase
             self.notices.warn(f"link {id(link)}", link.trouble())
 

@@ -14,6 +14,7 @@ from time import monotonic
 from msgspec import Struct
 
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.command import DETAILS
 from cluster_reconciler.executors.node.protocol import Hello, Spec, State
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
@@ -111,7 +112,10 @@ class Node:
         self.waits(None)
         await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
         try:
-            await self.link.ask("remove" if remove else "stop", name=self.name)
+            what = "remove" if remove else "stop"
+            done = await self.link.ask(what, name=self.name, stop_time=self._stop_time)
+            if "left" in done:
+                logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
         except Unreachable as error:
             if self._may_run and (seconds := self._stopped_at() - monotonic()) > 0:
                 self.waits(Wait(f"an answer of {self.link.name}", seconds, unreachable=True))

@@ -23,7 +23,10 @@ from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.node_spec import join_after_of, node_spec
 from cluster_reconciler.executors.providers.ownership import DIGEST, OWNER, Ownership
 from cluster_reconciler.executors.providers.remote.archive import Archives
-from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
+from cluster_reconciler.executors.providers.remote.checked_machines import (
+    CheckedMachines,
+    NoAddressYet,
+)
 from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node, Session
@@ -78,11 +81,13 @@ class MachinesProvider:
         lost_after: timedelta | float = LOST_AFTER,
         unattended: timedelta | float = 0,
         run_name: str = "",
+        secrets: Sequence[str] = (),
     ) -> None:
         """Make a provider.  Durations are timedeltas or seconds.
 
-        `kind` is its name in shapes; None: that of `machines`, or "machines".  For the others see
-        docs/ssh.md.  Raises ValueError or ProviderError.
+        `kind` is its name in shapes; None: that of `machines`, or "machines".  `secrets` are
+        masked in what the program of a `CommandAddress` prints.  For the others see docs/ssh.md.
+        Raises ValueError or ProviderError.
         """
         self._machines = CheckedMachines(machines)
         self.kind = ProviderKind(kind or str(getattr(machines, "kind", "machines")))
@@ -94,6 +99,7 @@ class MachinesProvider:
             os.fspath(state_dir) if state_dir else None,
             duration("lost_after", lost_after, above=timedelta(0)).total_seconds(),
             self.unattended.total_seconds(),
+            tuple(secrets),
         )
         self._copy, self._run_name = _full(copy) if copy else "", run_name
         self._ownership = Ownership(self.kind)
@@ -137,7 +143,11 @@ class MachinesProvider:
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
         """A machine has an endpoint when it answers.  That counts more than any listing."""
-        node = self._node(identity, lease.lease_id)
+        try:
+            node = self._node(identity, lease.lease_id)
+        except NoAddressYet as late:
+            self._links.notices.waits(identity, Wait(f"its address: {late}"))
+            return EndpointLookup()
         if node is not None:
             link = node.link
             self._links.run(happens(link.tried, RECONNECT_S))
@@ -228,7 +238,13 @@ class MachinesProvider:
         node = self._nodes.get(identity)
         if node is not None and node.session is not None:
             return node
-        address = self._machines.address(machine)
+        ask = self._machines.address_soon if self._slots is None else self._machines.address
+        try:
+            address = ask(machine)
+        except NoAddressYet:
+            if node is None:
+                raise
+            return node
         if node is None or node.link.address != address:
             self._forget(identity)
             if address is not None:
@@ -248,6 +264,8 @@ class MachinesProvider:
     def _forget(self, identity: AttemptIdentity) -> None:
         if (node := self._nodes.pop(identity, None)) is not None:
             self._links.run(node.forget())
+        else:
+            self._links.notices.waits(identity, None)
 
     # -- sessions ---------------------------------------------------------------------------------
 

@@ -5,16 +5,18 @@ import os
 import re
 import shlex
 import socket
-import subprocess
 import tempfile
 import warnings
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
+from cluster_reconciler.executors.providers.remote.proxy_command import ProxyCommand
+from cluster_reconciler.executors.providers.remote.ssh_settings import read_by_ssh
 
 with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
     warnings.simplefilter("ignore")
@@ -24,23 +26,20 @@ LOGIN_S = 15.0
 """From the look-up of the name to the end of the login, unless `ConnectTimeout` is longer."""
 JUMPS_MAX = 8
 _KEY_FILES = ("~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa")
-_USED = re.compile(
-    r"hostname|hostkeyalias|port |user|globalknown|identit|certif|proxy[cj]|connectt.*\d"
-)
 
 
 class Dialer:
     """Runs programs on one host."""
 
-    def __init__(self, address: SshAddress, config: str | None) -> None:
-        """`config`: a file in place of `~/.ssh/config`."""
-        self._address, self._config = address, config
+    def __init__(self, address: SshAddress, config: str | None, heard: Callable[[], None]) -> None:
+        """`config`: a file in place of `~/.ssh/config`.  `heard` is called when its sshd answers."""
+        self._address, self._config, self._heard = address, config, heard
         self._first_keys: list[asyncssh.SSHKey] = []
 
     @asynccontextmanager
     async def run(self, command: str) -> AsyncIterator[Channel]:
         """Run a shell line on a new connection.  Raises Fault."""
-        with ExitStack() as opened:
+        async with AsyncExitStack() as opened:
             connection = await self._log_in(self._address, None, opened, 0)
             try:
                 async with asyncio.timeout(LOGIN_S):
@@ -59,13 +58,13 @@ class Dialer:
         self,
         address: SshAddress,
         through: asyncssh.SSHClientConnection | None,
-        opened: ExitStack,
+        opened: AsyncExitStack,
         depth: int,
     ) -> asyncssh.SSHClientConnection:
         """asyncssh can jump by itself, but then an error does not say which host it is about."""
-        login = _Login(address, self._config, self._first_keys)
+        login = _Login(address, self._config, self._first_keys, None if depth else self._heard)
         try:
-            jumps = await asyncio.to_thread(login.prepare, opened)
+            jumps = await asyncio.to_thread(login.prepare)
             if depth > JUMPS_MAX:
                 raise ValueError("ProxyJump leads in a circle")
         except (OSError, ValueError) as error:
@@ -77,7 +76,7 @@ class Dialer:
             except Fault as fault:
                 text = f"jump host {host_text(jump)}: " * ("jump host" not in fault.text)
                 raise Fault(fault.phase, text + fault.text, lasts=fault.lasts) from fault
-        connection = await login.connect(through)
+        connection = await login.connect(through, opened)
         opened.callback(connection.abort)
         return connection
 
@@ -86,8 +85,14 @@ class _Login(asyncssh.SSHClient):
     """One try to log in.  It notes how far it has come, because a timeout does not say that."""
 
     def __init__(
-        self, address: SshAddress, config: str | None, first: list[asyncssh.SSHKey]
+        self,
+        address: SshAddress,
+        config: str | None,
+        first: list[asyncssh.SSHKey],
+        heard: Callable[[], None] | None,
     ) -> None:
+        self._heard = heard
+        self._close_file: Callable[[], None] = lambda: None
         self._address, self._config, self._first_keys = address, config, first
         self._options: dict[str, Any] = {
             "host": address.host,
@@ -98,20 +103,15 @@ class _Login(asyncssh.SSHClient):
         self._seconds = LOGIN_S
         self._host, self._port, self._user = address.host, 22, ""
         self._is_connected = self._has_begun_login = self._has_known_key = False
-        self._offered = self._agent = ""
+        self._offered = self._agent = self._proxy = ""
         self._keys: list[asyncssh.SSHKeyPair] = []
         self._public: list[bytes] = []
         self._only_these = self._saves_keys = False
 
-    def prepare(self, opened: ExitStack) -> list[SshAddress]:
+    def prepare(self) -> list[SshAddress]:
         """Read settings and keys, and return the jump hosts.  Unlike asyncssh, and like `ssh`, skip
         files that are missing.  Raises OSError or ValueError."""
-        try:
-            read = self._read_settings()
-        except ValueError:
-            if not self._let_ssh_read(opened):
-                raise
-            read = self._read_settings()
+        read = self._read_settings()
         config: Any = read.config
         address = self._address
         self._host, self._port, self._user = read.host, read.port, read.username
@@ -136,26 +136,22 @@ class _Login(asyncssh.SSHClient):
         return [parse_host(jump) for jump in (config.get("ProxyJump") or "").split(",") if jump]
 
     def _read_settings(self) -> asyncssh.SSHClientConnectionOptions:
-        return asyncssh.SSHClientConnectionOptions(
+        if plain := read_by_ssh(shlex.split(self._typed("ssh"))[1:], LOGIN_S):
+            file = tempfile.TemporaryFile("w+")  # noqa: SIM115 - it lives as long as this object
+            self._close_file = weakref.finalize(self, file.close)
+            file.write(plain[0])
+            file.flush()
+            self._options["config"] = [f"/proc/self/fd/{file.fileno()}"]
+        read = asyncssh.SSHClientConnectionOptions(
             **self._options, client_keys=None, agent_identities=None
         )
-
-    def _let_ssh_read(self, opened: ExitStack) -> bool:
-        """asyncssh refuses some files that `ssh` takes, for a comment behind a value for example.
-        Then `ssh` prints this host's settings in a plain form.  False: it cannot."""
-        config = self._config or os.path.expanduser("~/.ssh/config")
-        words = ["ssh", "-G", "-F", config, *shlex.split(self._typed("ssh"))[1:]]
-        try:
-            done = subprocess.run(
-                words, input="", capture_output=True, text=True, timeout=LOGIN_S, check=True
-            )
-        except (OSError, subprocess.SubprocessError):
-            return False
-        file = opened.enter_context(tempfile.TemporaryFile("w+"))  # noqa: SIM115
-        file.writelines(line for line in done.stdout.splitlines(True) if _USED.match(line))
-        file.flush()
-        self._options["config"] = [f"/proc/self/fd/{file.fileno()}"]
-        return True
+        self._proxy = str(read.config.get("ProxyCommand") or "")
+        if plain:
+            name = self._address.host
+            tokens = {"h": read.host, "p": str(read.port), "r": read.username, "n": name}
+            tokens |= {"k": read.host_key_alias or name, "%": "%"}
+            self._proxy = re.sub("%(.)", lambda found: tokens.get(found[1], found[0]), plain[1])
+        return read
 
     async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
         """A server hangs up after six keys, so the named ones come before the agent's others."""
@@ -169,10 +165,14 @@ class _Login(asyncssh.SSHClient):
         return [*{key.public_data: key for key in keys}.values()]
 
     async def connect(
-        self, through: asyncssh.SSHClientConnection | None
+        self, through: asyncssh.SSHClientConnection | None, lasting: AsyncExitStack
     ) -> asyncssh.SSHClientConnection:
         """Raises Fault."""
+        proxy = None
         try:
+            if self._proxy and through is None:
+                proxy = ProxyCommand(self._proxy, lasting)
+                self._options["sock"] = proxy.socket
             async with asyncio.timeout(self._seconds), AsyncExitStack() as opened:
                 return await asyncssh.connect(
                     **self._options, tunnel=through, client_factory=lambda: self,
@@ -180,13 +180,22 @@ class _Login(asyncssh.SSHClient):
                     client_keys=await self._keys_in_order(opened) or None,
                 )  # fmt: skip
         except (OSError, ValueError, asyncssh.Error) as error:
-            raise self._fault(error) from error
+            fault = self._fault(error)
+            if self._proxy and through is None and fault.phase is Phase.CONNECTION:
+                said = (proxy.last_words() if proxy else "") or str(error) or "no answer"
+                advice = f"see whether `{self._typed('ssh')}` works"
+                fault = Fault(Phase.CONNECTION, f"its ProxyCommand fails: {said}; {advice}")
+            raise fault from error
+        finally:
+            self._close_file()
 
     def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:  # noqa: ARG002
         self._is_connected = True
 
     def begin_auth(self, username: str) -> None:  # noqa: ARG002
         self._has_begun_login = True
+        if self._heard is not None:
+            self._heard()
 
     def validate_host_public_key(
         self, host: str, addr: str, port: int, key: asyncssh.SSHKey  # noqa: ARG002
