@@ -132,6 +132,7 @@ class Places:
                 keeper.sendall(encoded({"t": "stop"}))
                 keeper.recv(1)
         if not self.read(name, STATE_FILE).get("clean"):
+            has_term |= not os.path.isdir(self.folder(name))  # A keeper stops by itself then.
             _end_marked(self.folder(name), kill_at, has_term=has_term)
 
     def remove(self, name: str) -> None:

@@ -28,7 +28,15 @@ def test_a_group_overrides_the_defaults_of_its_provider():
         ProviderMount("v", "/v"),
     )
     assert loading.cautions == ()
-    assert kinds.DOCKER_OPTIONS == settings.OPTIONS
+    assert (*settings.OPTIONS, "ports") == kinds.DOCKER_OPTIONS
+
+
+@pytest.mark.parametrize(
+    ("own", "ports"), [("", "80"), ('ports = ["1:2", "3"]', "1:2 3"), ("ports = []", None)]
+)
+def test_a_group_may_have_its_own_ports(own, ports):
+    [group] = docker('image = "a"\nports = ["80"]', own).loaded.shape.groups
+    assert group.shape.options.get("ports") == ports
 
 
 def test_a_changed_default_replaces_nodes_and_needs_no_new_start():

@@ -43,12 +43,17 @@ def start(lab):
     """Starts a cluster, by default on all hosts of the lab."""
     retry = RetryPolicy(initial_delay=SOON, max_delay=3 * SOON, endpoint_probe_interval=SOON)
 
-    def started(shape, hosts=None, provider=None, **settings):
+    def started(shape, hosts=None, provider=None, store=None, **settings):
         names = hosts or [host.name for host in lab.hosts]
         provider = provider or SshProvider(names, **{"ssh_config": lab.config, **settings})
         opened.callback(provider.close)
         cluster = Cluster.start(
-            shape, providers=[provider], retry=retry, lease_check=0.5, debug_invariants=True
+            shape,
+            providers=[provider],
+            retry=retry,
+            store=store,
+            lease_check=0.5,
+            debug_invariants=True,
         )
         opened.callback(cluster.close, drain=False)
         return cluster
