@@ -4,9 +4,8 @@ from functools import partial
 
 import pytest
 
-from cluster_reconciler import EventKind
 from tests.process.process_kit import wait_until
-from tests.ssh.ssh_kit import assert_clean, await_commands, first, restarts, states, workers
+from tests.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
 
 
 @pytest.fixture
@@ -35,7 +34,7 @@ def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path
     before = [host.processes("sleep") for host in hosts]
 
     cluster = resume(workers(1), copy=app, ssh_config=(config := refusing(lab)))
-    wait_until(lambda: states(cluster) == ["unreachable"], "it shows")
+    wait_until(lambda: cluster.status().nodes[0].unreachable, "it shows")
     config.write_text(lab.config.read_text())
 
     cluster.wait_converged(30)
@@ -54,11 +53,13 @@ def test_a_node_on_a_host_that_left_the_list_is_stopped_and_moves(lab, resume):
 
 def test_the_longer_times_of_the_earlier_process_count(lab, resume):
     lab.host(), lab.host()
-    leave(resume(workers(1, stop_time=1200)))
+    leave(resume(shape := workers(1, stop_time=1200)))
 
-    cluster = resume(workers(0), ["h1"], ssh_config=refusing(lab), unattended=0, lost_after=1)
+    cluster = resume(shape, ["h1"], ssh_config=refusing(lab), unattended=0, lost_after=1)
 
-    assert "stops by itself within 30m" in first(cluster, EventKind.RETRY)
+    wait_until(lambda: cluster.status().nodes[0].unreachable, "it shows")
+    status = cluster.status()
+    assert (status.nodes[0].until - status.at).total_seconds() > 600 + 1200
 
 
 @pytest.mark.proof

@@ -32,7 +32,7 @@ class Dialer:
     """Runs programs on one host."""
 
     def __init__(self, address: SshAddress, config: str | None, heard: Callable[[], None]) -> None:
-        """`config`: a file in place of `~/.ssh/config`.  `heard` is called when its sshd answers."""
+        """`config`: a file in place of `~/.ssh/config`.  `heard` is called when sshd answers."""
         self._address, self._config, self._heard = address, config, heard
         self._first_keys: list[asyncssh.SSHKey] = []
 
