@@ -56,6 +56,14 @@ PROOFS = {
         """tests.proofs.simulation --seeds 100000 --seconds 20
         tests.proofs.simulation --seeds 100000 --seconds 20 --fresh""",
     ),
+    "takeover": Proof(
+        "the reconciler is killed between any two steps, and started again",
+        """tests.proofs.simulation --kills --seeds 100000 --seconds 600 --fresh --workers N
+        tests.proofs.search one --kills 1""",
+        """tests.proofs.simulation --kills --seeds 100000 --seconds 10
+        tests.proofs.search one --kills 1 --faults 2""",
+    ),
+    "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
     "tick": Proof(
         "the safety tick finds plans that are out of date",
         "tests.proofs.unwatched_lives",

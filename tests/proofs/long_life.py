@@ -11,6 +11,7 @@ import time
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
+from statistics import mean
 from unittest.mock import patch
 
 from loguru import logger as loguru
@@ -30,7 +31,7 @@ from tests.proofs.command_line import parser_of
 WAYS = ("refused", "broken", "silent", "crashing", "vanishing")
 """The groups, each named by how its nodes fail."""
 STEP_S = 10
-GROWTH_MAX = {"blocks": 1.02, "file": 1.25, "log": 1.25}
+GROWTH_MAX = {"blocks": 1.01, "file": 1.15, "log": 1.15}
 """Of the last third over the middle third. In the first third the histories fill up."""
 
 
@@ -56,6 +57,11 @@ class Failing(MemoryProvider):
             self.end_session(context.identity, "exited with 1")
         elif not context.identity.node.startswith("silent"):
             self.join(context.identity)
+
+    def destroy_lease(self, identity, handle):
+        is_gone = super().destroy_lease(identity, handle)
+        self.world._forget_old(identity)  # It counts the calls for vanished machines for ever.
+        return is_gone
 
     def end_old_nodes(self, now):
         for lease in self.world.leases:
@@ -125,8 +131,8 @@ def grown(hours):
     return [
         name
         for name, most in GROWTH_MAX.items()
-        if min(getattr(hour, name) for hour in hours[-third:])
-        > most * max(getattr(hour, name) for hour in hours[third:-third])
+        if mean(getattr(hour, name) for hour in hours[-third:])
+        > most * mean(getattr(hour, name) for hour in hours[third:-third])
     ]
 
 

@@ -96,8 +96,8 @@ def _to_a_node(happens):
     def carry_out(world, nth, *values):
         nodes = sorted(world.cluster.state.nodes)
         if nodes:
-            identity = world.identity(nodes[nth % len(nodes)])
-            kind = world.node(identity.node).record.desired.provider
+            slot = nodes[nth % len(nodes)]
+            identity, kind = world.identity(slot), world.node(slot).record.desired.provider
             provider = next(one for one in world.providers if one.kind == kind)
             happens(world, provider, identity, *values)
 

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.runtime.run_record import RunRecord
 from cluster_reconciler.actors.runtime.store import decoded, encoded
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
+from cluster_reconciler.actors.testing.words import T0
 from cluster_reconciler.actors.testing.world import _WayOut
 from cluster_reconciler.decider import expand_shape, later
 from cluster_reconciler.decider.folding.sessions import is_mere_news
@@ -57,7 +58,7 @@ def with_kills(life):
                 edited,
             )
             moves.append(Move(name, move.at, KILL, values))
-    return replace(life, moves=tuple(moves), halfway=halfway, first_attempt=1)
+    return replace(life, moves=tuple(moves), halfway=halfway, first_attempt=1, start=T0)
 
 
 class KilledWorld(SimulatedWorld):
@@ -117,11 +118,11 @@ class KilledWorld(SimulatedWorld):
         return what
 
     def submit(self, effect):
-        identity, fired = self.identity(effect.node), len(self.faults.fired)
+        identity, fired = self.identity(effect.node), self.faults.counts.total()
         try:
             return super().submit(effect)
         finally:
-            if len(self.faults.fired) > fired and self._attaching.get(identity) == self.now:
+            if self.faults.counts.total() > fired and self._attaching.get(identity) == self.now:
                 self.told_lost.add(identity)
 
     def session_fate(self, call, provider):
@@ -173,8 +174,9 @@ class KilledWorld(SimulatedWorld):
             # Only the listings know the machines, so they must be complete.
             self._was_forgetful = True
             down += max(draw.settle_time for draw in self.life.providers)
-            listing, older = "true", self.chance.pick(f"{move.name}/older", self._files)
-            stored = older if file == "stale" else None
+            older = 1 + self.chance.below(f"{move.name}/older", len(self._files))
+            del self._files[older if file == "stale" else 0 :]
+            listing, stored = "true", self._files[-1] if self._files else None
         self._end_process(down)
         stored = stored and decoded(encoded(stored), "the file")
         listings = {one.kind: self._listing(one, listing) for one in self.providers}
@@ -184,6 +186,7 @@ class KilledWorld(SimulatedWorld):
         self._excuse(stored, first.shape, file)
         self._start_process(first.shape, first)
         self.changes._stopped = set(first.shape.stopped)  # A stale file has old orders.
+        self.excused -= {one.identity for one in first.attempts if one.is_listed}
         oracle.restarted()
 
     def _end_process(self, down):

@@ -1,0 +1,63 @@
+"""Short forms of the proofs with a killed reconciler, and planted faults that they must find."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.runtime import first_state, store_writer
+from cluster_reconciler.executors.operations.carrier import Carrier
+from tests.proofs.search.place import one_node
+from tests.proofs.search.search import Broken
+from tests.proofs.simulation.kills import with_kills
+from tests.proofs.simulation.running import Mode, run
+from tests.proofs.simulation.schedule import draw
+from tests.proofs.test_search import searched
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+ONE_KILL = replace(one_node(faults=1), kills=1)
+
+
+def without(**facts):
+    real = first_state.InheritedNode
+    return first_state, "InheritedNode", lambda *values: replace(real(*values), **facts)
+
+
+FAULTS = {
+    "executors create without a look": (Carrier, "inherit", lambda _self, _lease: None),
+    "no digest fits": (first_state, "_fits", lambda _machine, _spec: False),
+    "nothing waits for the file": (store_writer, "must_be_stored", lambda _effect: False),
+    "readiness is forgotten": without(attach_time=None),
+    "addresses are forgotten": without(addresses=()),
+    "a second machine takes the slot": (first_state, "surplus_id", lambda node, _attempt: node),
+}
+
+
+def first_failure(seeds, mode):
+    failures = (run(with_kills(draw(seed)), mode).failure for seed in seeds)
+    return next(filter(None, failures), None)
+
+
+def test_lives_with_kills_keep_all_laws():
+    assert first_failure(range(4, 8), Mode.LIVENESS) is None
+
+
+def test_one_node_has_a_way_home_from_a_kill_at_any_place():
+    _, found = searched(ONE_KILL)
+
+    assert found.left == 0
+    assert found.ways_home == found.states > 2_000
+
+
+@pytest.mark.parametrize("fault", list(FAULTS)[:2])
+def test_the_search_finds_a_planted_fault(monkeypatch, fault):
+    monkeypatch.setattr(*FAULTS[fault])
+
+    with pytest.raises(Broken, match=r"two machines|nobody knows of|ready and alive"):
+        searched(ONE_KILL)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_simulation_finds_a_planted_fault(monkeypatch, fault):
+    monkeypatch.setattr(*FAULTS[fault])
+
+    assert first_failure(range(400), Mode.SAFETY).kind in ("InvariantBroken", "AssertionError")
