@@ -5,12 +5,16 @@ import sys
 
 import pytest
 
-# The histories are short, so that they are full within the first hours.
+# The histories and caches are short, so that they are full within the first hours.
 PROGRAM = """
-from cluster_reconciler.actors.runtime import host, subscriptions
+from functools import partial
+from cluster_reconciler.actors.driver import machines
+from cluster_reconciler.actors.runtime import assembly, event_log, host
 from cluster_reconciler.actors.system.mailbox import Ring
 from tests.proofs import long_life
-Ring.__init__.__defaults__, subscriptions.PAST_MAX = (100,), 100
+Ring.__init__.__defaults__, machines._FORGOTTEN_MIN = (100,), 10
+assembly.Subscriptions = partial(assembly.Subscriptions, past_max=10)
+event_log._without_numbers = event_log._without_numbers.__wrapped__
 {}
 raise SystemExit(long_life.main())
 """
