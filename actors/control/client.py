@@ -100,7 +100,7 @@ class Run:
                 raise unknown_name(name, groups)
 
         def nodes() -> list[str]:
-            return sorted({*names, *(n.node for n in _named(self._folder.last_status(), names))})
+            return sorted({*names, *self.node_names(*names)})
 
         chosen = {node: reader.attempts(node)[::-1][previous:][:1] for node in nodes()}
         if previous and not any(chosen.values()):
@@ -114,6 +114,10 @@ class Run:
         return self._follow(
             by_time(lines), lambda: by_time(x for n in nodes() for x in reader.read(n)), idle
         )
+
+    def node_names(self, *names: str) -> list[str]:
+        """The nodes of these groups, or all, as stored last.  It never waits for the reconciler."""
+        return [node.node for node in _named(self._folder.last_status(), names)]
 
     def events(
         self, *names: str, tail: int | None = None, steps: bool = False, follow: bool = False,
@@ -333,8 +337,8 @@ class Run:
 def damaged(folder: RunFolder) -> str:
     """The message for a folder whose record cannot be read."""
     return (
-        f"{folder.path}/run.json is damaged, or of a newer version; remove that file, "
-        "and `up -d FILE` finds the machines again"
+        f"{folder.path}/run.json is damaged, or of a newer version; "
+        "`up -d FILE` finds the machines again"
     )
 
 

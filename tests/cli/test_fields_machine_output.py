@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from loguru import logger
 
+from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.bench.report import BenchReport
 from cluster_reconciler.actors.cli.plan.reports import (
     EventLine,
@@ -176,7 +177,8 @@ def test_stdout_has_documents_of_the_documented_shape_and_nothing_else(here, wor
 
 def test_every_verb_is_checked():
     verbs = set(re.findall(r"^ {4}(\w+) {2,}", run_verb("--help").out, re.MULTILINE))
-    assert verbs - {"init", "schema"} == {
+    # Those for a running cluster are checked in tests/control.
+    assert verbs - {"init", "schema", "gc", *VERBS} == {
         words.split()[0] for words, kind, _ in DOCUMENTS if kind is not UsageFault
     }
 

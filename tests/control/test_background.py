@@ -51,7 +51,8 @@ def test_changes_nodes_and_output_outlast_the_reconciler(user):
 
     # then the next one keeps all, also after TERM
     assert "2 kept" in user("up -d")
-    user.kill(signal.SIGTERM)
+    os.kill(list_runs()[0].pid, signal.SIGTERM)
+    until(lambda: not connect().status(details=False).converged)
     assert "still holds" in user("up -d")
     assert user.commands(2) == before
     assert user("logs w-0") == "up b\n"

@@ -39,7 +39,11 @@ def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
     ):
         assert user.json(wrong, 2)["type"] == "error"
 
-    user("down")
+    for line in ("wait", "apply", "start w-1", "status w"):
+        assert user.json(line)["converged"]
+    assert user.json("events -n 1")["type"] == "run_event"
+
+    assert user.json("down")["drained"]
     assert [line.node for line in followed.result(30)] == ["w-2", "w-0", "w-1"]
 
 

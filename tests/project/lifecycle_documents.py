@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster_reconciler.actors.control import reports
 from cluster_reconciler.actors.cli.bench.report import BenchReport
 from cluster_reconciler.actors.cli.plan.reports import (
     EventLine,
@@ -39,7 +40,8 @@ DOCS = Path(__file__).resolve().parent.parent.parent / "docs"
 
 JSON = (
     ValidateReport, PlanReport, UpReport, EventLine, ShapeLine, HeaderEntry, Entry, TraceSummary,
-    ReplayReport, BenchReport, UsageFault,
+    ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
+    reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport,
 )  # fmt: skip
 """What a line or a document of `--json` can be."""
 

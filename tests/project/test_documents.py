@@ -84,6 +84,9 @@ def test_commands_and_snippets_run_and_leave_no_lease(document, words, tmp_path)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)  # what it left in the background
+        for lock in state.glob("cluster-reconciler/runs/*/lock"):
+            down = [sys.executable, "-m", "cluster_reconciler", "down", lock.parent.name]
+            subprocess.run(down, env={**os.environ, "XDG_STATE_HOME": str(state)}, check=False)
         process.communicate()
 
 

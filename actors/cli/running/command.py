@@ -96,7 +96,7 @@ def logs(options: Options, output: Output) -> int:
         *names, tail=options.tail, previous=options.previous, follow=options.follow,
         idle=partial(_check_reader, output),
     )  # fmt: skip
-    width = 0
+    width = max(map(len, run.node_names(*names)), default=0)
     for line in lines:
         width = max(width, len(line.node))
         head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "

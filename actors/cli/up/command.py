@@ -105,6 +105,8 @@ class UpSession:
         if self._cluster is not None:
             code = (self._drain if self._drains else self._leave)(self._cluster, code)
         self._hosting.end(self._left(), self._report.error)
+        if code == exit_codes.READER_GONE and self._signal is signal.SIGHUP:
+            code = exit_codes.after_signal(signal.SIGHUP)  # A closed terminal causes both.
         is_read = self._end(code)
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from time import monotonic
 
+from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
 from cluster_reconciler.actors.cli.faults import printable, told
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, load
@@ -12,7 +13,7 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
 from cluster_reconciler.actors.cli.up import identity
 from cluster_reconciler.actors.control.client import ANSWER_S, Run
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
@@ -43,19 +44,31 @@ def up(options: Options, output: Output) -> int:
         folder = identity.folder_of(loaded)
     except ProviderError as error:
         raise RequestRefused(str(error)) from None
-    news, began = Run(folder).news(), monotonic()
+    was_up = folder.pid() is not None
     try:
-        if folder.pid() is not None or not _launched(folder, options):
-            _tell_living(folder, loaded, options, output)
-        limit = options.timeout and options.timeout - timedelta(seconds=monotonic() - began)
-        run = Run(folder, progress(options, output))
-        code = tell_result(run.wait_after(news, limit, once_timeout(loaded.shape)), options, output)
+        try:
+            status = _started(folder, loaded, options, output)
+        except NoAnswer:
+            if not was_up or folder.pid() is not None:
+                raise
+            output.say("that reconciler has just ended, so a new one starts")
+            status = _started(folder, loaded, options, output)
+        code = tell_result(status, options, output)
     except KeyboardInterrupt:
         output.say("Ctrl-C ends only the wait; `status` shows the run, `down` ends it")
         raise
     if not options.quiet:
         output.say("`status` and `logs` show the run, `down` ends it")
     return code
+
+
+def _started(folder: RunFolder, loaded: LoadedShape, options: Options, output: Output) -> RunStatus:
+    news, began = Run(folder).news(), monotonic()
+    if folder.pid() is not None or not _launched(folder, options):
+        _tell_living(folder, loaded, options, output)
+    limit = options.timeout and options.timeout - timedelta(seconds=monotonic() - began)
+    run = Run(folder, progress(options, output))
+    return run.wait_after(news, limit, once_timeout(loaded.shape))
 
 
 def _launched(folder: RunFolder, options: Options) -> bool:
@@ -77,6 +90,8 @@ def _launched(folder: RunFolder, options: Options) -> bool:
 
 def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, output: Output) -> None:
     run, record = Run(folder).status(details=False).run, folder.record()
+    if run.pid is None:
+        return
     if record is not None and identity.is_foreign(loaded, record):
         raise identity.foreign_run(record)
     where = "" if run.background else ", in a terminal"

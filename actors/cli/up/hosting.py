@@ -56,7 +56,7 @@ class Hosting:
         if loaded is None or self._finishes:
             file = start = run.to_finish()
             serving.is_ending = True
-            self._say("no reconciler was there to finish `down`, so this one does")
+            self._say("a new reconciler carries out `down`")
             self._down()
         else:
             file, start = run.to_start(
@@ -114,6 +114,8 @@ class Hosting:
 
     def leave(self, why: str | None) -> None:
         """Say that the nodes stay."""
+        if self._serving is not None:
+            self._serving.leave()
         self._say(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:

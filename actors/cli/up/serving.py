@@ -66,6 +66,13 @@ class Serving:
             thread.start()
             self._threads.append(thread)
 
+    def leave(self) -> None:
+        """The reconciler ends, so nobody may take the run as attended any more."""
+        self._store_status()
+        with self._storing:
+            self._closed.set()
+            self._wanted = None
+
     def close(self) -> None:
         """Call it after the cluster is closed."""
         self._closed.set()
@@ -159,21 +166,21 @@ class Serving:
         self._started.wait(START_S)
         if self.is_ending or self._run.folder.is_ending():
             raise RequestRefused("the run is ending, so it cannot be changed")
-        if self._wanted is None:
-            raise RequestRefused("the reconciler has not started yet; try again")
+        if (wanted := self._wanted) is None:
+            raise RequestRefused("the reconciler is starting or ending; try again")
         if isinstance(request, protocol.Plan | protocol.Apply):
-            return self._apply(request, self._wanted)
-        with self._wanted.lock:
+            return self._apply(request, wanted)
+        with wanted.lock:
             match request:
                 case protocol.Scale(counts):
-                    self._wanted.scale(counts)
+                    wanted.scale(counts)
                     self.note(f"scaled: {', '.join(f'{g}={n}' for g, n in counts.items())}")
                 case protocol.Restart(names):
-                    self._wanted.cluster.restart(names)
+                    wanted.cluster.restart(names)
                 case protocol.Stop(names):
-                    self._wanted.cluster.stop_nodes(names)
+                    wanted.cluster.stop_nodes(names)
                 case protocol.Start(names):
-                    self._wanted.cluster.start_nodes(names)
+                    wanted.cluster.start_nodes(names)
                 case _:
                     assert_never(request)
         self._has_news = True

@@ -63,6 +63,8 @@ class StoredRun:
             file, start = _resumed(given, record, stored, say)
         if record is not None:
             start = _with_earlier_providers(start, record, stored)
+        for name in sorted(start.providers.keys() - file.providers.keys()):
+            say(f"provider {name} is not in the file, and is still needed to end its machines")
         default = BACKGROUND_UNATTENDED if background else timedelta(0)
         limit = next(each for each in (unattended, file.unattended, default) if each is not None)
         self.record = Record(
