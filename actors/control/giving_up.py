@@ -50,7 +50,7 @@ class Failures:
         if counts[way] != TRIES_MAX or MAY_PASS.match(cause):
             return None
         if self._only_waits:
-            return f"{lead} {cause}\nit failed {TRIES_MAX} times the same way; to wait on, set a timeout"
+            return f"{lead} {cause}\nit failed {TRIES_MAX} times the same way; the wait ends"
         return (
             f"{lead} {cause}\nit failed {TRIES_MAX} times the same way, so `up --once` does not "
             f"{again} again; to go on trying for an hour, add `--timeout 1h`"

@@ -12,13 +12,13 @@ import msgspec
 import pytest
 from loguru import logger
 
-from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.bench.report import BenchReport
 from cluster_reconciler.actors.cli.plan.reports import (
     EventLine,
     PlanReport,
     UpReport,
 )
+from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,
     HeaderEntry,

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.folder import find_run, run_folders
+from cluster_reconciler.actors.control.folder import find_run, run_folders, runs_dir
 from tests.cli.process_kit import until
 
 COMMAND = "echo up $WORD; exec sleep 300"
@@ -80,3 +81,4 @@ def user(tmp_path, monkeypatch, capfd):
         if pid != os.getpid():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+    shutil.rmtree(runs_dir(), ignore_errors=True)  # This ends a reader that still follows.

@@ -39,7 +39,9 @@ def lose_and_find(user, settings, machines, other_terminal=lambda: None):
 def test_on_an_ssh_host(user, monkeypatch):
     monkeypatch.setenv("HOME", str(user.folder))
     monkeypatch.setenv("SSH_AUTH_SOCK", "")
-    settings = 'kind = "ssh"\nhosts = ["h0"]\nslots = 2\nssh_config = "lab/config"\nstate_dir = "~/n"'
+    settings = (
+        'kind = "ssh"\nhosts = ["h0"]\nslots = 2\nssh_config = "lab/config"\nstate_dir = "~/n"'
+    )
     with Lab(user.folder / "lab") as lab:
         host = lab.host()
         lose_and_find(user, settings, lambda: host.processes("sleep"))
@@ -51,6 +53,8 @@ def test_in_docker_also_from_a_terminal_with_another_engine(user, monkeypatch):
     with own_engine() as engine:
         monkeypatch.setenv("DOCKER_HOST", engine.host)
         lose_and_find(
-            user, f'kind = "docker"\nimage = "{IMAGE}"\nnetwork = "host"', engine.containers,
+            user,
+            f'kind = "docker"\nimage = "{IMAGE}"\nnetwork = "host"',
+            engine.containers,
             lambda: monkeypatch.setenv("DOCKER_HOST", f"unix://{user.folder}/none"),
         )

@@ -39,7 +39,7 @@ def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
     ):
         assert user.json(wrong, 2)["type"] == "error"
 
-    for line in ("wait", "apply", "start w-1", "status w"):
+    for line in ("wait", "apply -y", "start w-1", "status w"):
         assert user.json(line)["converged"]
     assert user.json("events -n 1")["type"] == "run_event"
 

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.actors.control import reports
 from cluster_reconciler.actors.cli.bench.report import BenchReport
 from cluster_reconciler.actors.cli.plan.reports import (
     EventLine,
@@ -32,6 +31,7 @@ from cluster_reconciler.actors.cli.trace.document import (
 from cluster_reconciler.actors.cli.up.following import ShapeLine
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
+from cluster_reconciler.actors.control import reports
 from cluster_reconciler.decider import ROWS
 from tests.decider.decider_walk import walk
 from tests.trace.trace_kit import Recording, run_verb

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from datetime import timedelta
 from time import monotonic
 
-from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
 from cluster_reconciler.actors.cli.faults import printable, told
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, load
@@ -16,6 +15,7 @@ from cluster_reconciler.actors.control.client import ANSWER_S, Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import Launch
+from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape
