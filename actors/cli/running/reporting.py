@@ -62,6 +62,8 @@ def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
 
 def tell_result(status: RunStatus, options: Options, output: Output) -> int:
     """Print the end of a change or a wait."""
+    for warning in status.warnings:
+        output.say(printable(f"warning: {warning}"))
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
