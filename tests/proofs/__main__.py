@@ -59,7 +59,7 @@ PROOFS = {
     "takeover": Proof(
         "the reconciler is killed between any two steps, and started again",
         """tests.proofs.simulation --kills --seeds 100000 --seconds 600 --fresh --workers N
-        tests.proofs.search one --kills 1""",
+        tests.proofs.search one --kills 1 --faults 3""",
         """tests.proofs.simulation --kills --seeds 100000 --seconds 10
         tests.proofs.search one --kills 1 --faults 2""",
     ),

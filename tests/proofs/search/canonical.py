@@ -98,7 +98,9 @@ def _only_destroys(node, side):
 
 def windows(side):
     """When the lease and the session that an attempt may have made must show in reads."""
-    lease = side.lease.call_ended_at
+    lease, running = side.lease.call_ended_at, side.running
+    if lease is None and side.lease.unresolved and running and running.call == "find_lease":
+        lease = running.began_at  # The create of a killed process ended before the first look.
     session = side.session.call_ended_at if side.session.unresolved else None
     return tuple(at and later(at, SETTLE_TIME) for at in (lease, session))
 

@@ -96,7 +96,7 @@ class KilledWorld(SimulatedWorld):
                 del self._attaching[identity]
             elif self.now > until or (self.now == until and self.now > self._started_at):
                 self.told_lost.add(identity)
-            elif self.now < until and identity not in self.told_lost:
+            elif self.now < until and identity in self.live - self.told_lost:
                 self._check_turn(identity, node)
 
     def _check_turn(self, identity, node):
@@ -183,6 +183,9 @@ class KilledWorld(SimulatedWorld):
         first = first_state.first_state(stored, listings, shape, refused=stored is None)
         if file not in ("stale", "lost"):
             assert first.first_attempt >= self.cluster.state.next_attempt_id, "ids are used again"
+        else:  # An id that neither file nor listing has may be used again.
+            self.excused &= self.live
+            self.told_lost |= self.provider_of.keys() - self.live
         self._excuse(stored, first.shape, file)
         self._start_process(first.shape, first)
         self.changes._stopped = set(first.shape.stopped)  # A stale file has old orders.
@@ -222,8 +225,10 @@ class KilledWorld(SimulatedWorld):
             # A file that is behind may not say that it was ready.
             is_known = entry is None or entry.ready or (file == "up to date" and node.record.ready)
             self._attaching[identity] = later(self.now, UNATTENDED * is_known)
-            if identity not in self.live or (
-                not entry and wanted.get(node_id) != node.record.desired
+            if (
+                self.drained
+                or identity not in self.live
+                or (not entry and wanted.get(node_id) != node.record.desired)
             ):
                 self.told_lost.add(identity)
 
