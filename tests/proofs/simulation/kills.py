@@ -191,6 +191,15 @@ class KilledWorld(SimulatedWorld):
         self.changes._stopped = set(first.shape.stopped)  # A stale file has old orders.
         self.excused -= {one.identity for one in first.attempts if one.is_listed}
         oracle.restarted()
+        if not self._was_forgetful:
+            self._check_addresses()
+
+    def _check_addresses(self):
+        """A node knows what its command was given, so it need not wait for the nodes it names."""
+        for node_id, node in self.cluster.state.nodes.items():
+            for context in self.contexts[node_id]:
+                if context.identity.attempt == node.attempt and not node.deleting_since:
+                    assert dict(node.addresses) == context.env, f"{node_id} has lost its addresses"
 
     def _end_process(self, down):
         self._is_down = True
