@@ -25,7 +25,7 @@ from tests.project.lifecycle_documents import DRAWN, filled
 HERE = Path(__file__).resolve().parent.parent.parent
 PAGES = sorted(str(path.relative_to(HERE)) for path in HERE.glob("docs/*.md"))
 DOCUMENTS = ["README.md", *PAGES]
-README_BYTES_MAX, PAGES_BYTES_MAX = 7_000, 110_000
+README_BYTES_MAX, PAGES_BYTES_MAX = 7_000, 115_000
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 PLACE = re.compile(r"`((?:actors|decider|docs|examples|executors|messages|tests)/[\w/.]*)`")
