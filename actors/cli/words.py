@@ -39,7 +39,8 @@ def summary(status: ClusterStatus) -> str:
     """Return a text such as `3 of 5 nodes are running, 1 starting, 1 restarting`."""
     others = Counter(map(events.state_word, status.nodes))
     del others["running"]
-    running = status.counts.ready - others["unreachable"]
+    silent = (node for node in status.nodes if events.state_word(node) == "unreachable")
+    running = status.counts.ready - sum(node.ready for node in silent)
     parts = [f"{number} {word}" for word, number in others.items()]
     if status.counts.wanted or not parts:
         parts.insert(0, f"{running} of {status.counts.wanted} nodes are running")

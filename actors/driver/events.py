@@ -168,7 +168,7 @@ def state_word(node: NodeStatus) -> str:
     """One of starting, running, unreachable, restarting, stopping, stopped or failed."""
     if not node.desired:
         return "stopped" if node.stage is DESTROYED else "stopping"
-    if node.ready and node.intent is ACTIVE:
+    if (node.ready or node.unreachable) and node.intent is ACTIVE:
         return "unreachable" if node.unreachable else "running"
     if node.until is None and node.waits_for and not node.waits_for.endswith(TO_BE_RUNNING):
         return "failed"  # It will not continue by itself.

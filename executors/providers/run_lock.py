@@ -33,7 +33,8 @@ class RunLock:
         try:
             self._name = _bound_name(path)
             os.ftruncate(self._descriptor, 0)
-            os.write(self._descriptor, f"{os.getpid()}\n".encode())
+            with contextlib.suppress(OSError):  # The lock holds on a full disk too.
+                os.write(self._descriptor, f"{os.getpid()}\n".encode())
         except BaseException:
             self.close()
             raise

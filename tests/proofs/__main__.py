@@ -79,6 +79,7 @@ PROOFS = {
     "planted": Proof("which proof notices which planted fault", "tests.proofs.planted_faults"),
     "survivors": Proof("no process of a node outlives `up`", "tests.proofs.survivors"),
     "ssh": Proof("many SSH hosts, a partition and a power cut", "tests.proofs.ssh_hosts"),
+    "kills": Proof("real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 
