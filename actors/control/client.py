@@ -328,9 +328,10 @@ class Run:
             return f"the end of run {run.name} was not finished; `down` finishes it"
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
+        file = record.first_file if (record := self._folder.record()) else run.file
         return (
             f"no reconciler keeps run {run.name}, and its nodes {nodes}; "
-            f"`up -d {run.file}` takes over, `down` ends their machines"
+            f"`up -d {file}` takes over, `down` ends their machines"
         )
 
 

@@ -218,4 +218,4 @@ def find_run(name: str | None) -> RunFolder:
         for run in found or runs
     )
     cause = "there are several runs" if found else f"there is no run {name}"
-    raise RequestRefused(f"{cause}; name one of: {known}")
+    raise RequestRefused(f"{cause}; name one with `-r`: {known}")

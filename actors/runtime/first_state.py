@@ -69,6 +69,7 @@ class Found(Struct, frozen=True):
         if not counts:
             return "found no machine of an earlier start"
         parts = ", ".join(f"{number} {name}" for name, number in counts.items())
+        parts = parts.replace("replaced", "to replace")  # That may wait for `max_unavailable`.
         return f"found {counted(sum(counts.values()), 'machine')} of an earlier start: {parts}"
 
 

@@ -69,7 +69,7 @@ def test_it_keeps_replaces_and_removes_and_its_trace_replays(run, tmp_path):
 
     assert sorted(run.attempts()) == [1, 5, 6]
     assert cluster.found == Found(("a-0",), ("b-0",), ("c-0",), ("a-1",))
-    assert str(cluster.found).endswith("earlier start: 1 kept, 1 replaced, 1 removed, 1 gone")
+    assert str(cluster.found).endswith("earlier start: 1 kept, 1 to replace, 1 removed, 1 gone")
     assert cluster.status().unattended == Keeping.unattended
     assert run.provider.world.size == 3
     run.leave()

@@ -60,7 +60,7 @@ def gc(options: Options, output: Output) -> int:
         output.data(table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
         if not options.yes:
             output.say("no run knows these; add --yes to remove them")
-    else:
+    elif not report.errors:
         output.data("found no machine without a run; `gc FILE` also asks the providers of a file")
     return LEFT_OR_DIED if report.errors else DONE
 

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.cli.up.wanted import Wanted
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import STARTED
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.provider import LeaseState, ProviderError
 
 
 class Hosting:
@@ -58,6 +58,11 @@ class Hosting:
             serving.is_ending = True
             self._say("a new reconciler carries out `down`")
             self._down()
+        elif options.once and run.record is not None and run.record.background:
+            raise RequestRefused(
+                "`up --once` would end the nodes that this run has in the background; "
+                "keep them with `up -d`, or end them with `down`"
+            )
         else:
             file, start = run.to_start(
                 loaded, options.unattended, self._say, background=options.service
@@ -72,6 +77,9 @@ class Hosting:
         self._has_started = True
         if cluster.found:
             self._say(str(cluster.found))
+        for one in cluster.leftovers:
+            if one.state is LeaseState.DEAD:
+                serving.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
         return Wanted(cluster, file)
 
     def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:

@@ -46,7 +46,7 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
     run_id, places, file = loaded.shape.run_id, places_of(loaded), full_name(loaded.file)
     stored = [(f, r) for f in run_folders() if (r := f.record()) and r.run_id == run_id]
     found = [folder for folder, record in stored if {*places} & {*record.places}]
-    found += [folder for folder, record in stored if record.background and file in record.files]
+    found += [f for f, r in stored if (r.background or r.unattended) and file in r.files]
     key = sha256(ascii(places).encode()).hexdigest()[:6]
     return found[0] if found else RunFolder(runs_dir() / f"{run_id}-{key}")
 

@@ -10,11 +10,16 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.files.shape_file import LoadedShape
 from cluster_reconciler.actors.cli.up import identity
-from cluster_reconciler.actors.cli.up.wanted import scales, successor, with_scales
+from cluster_reconciler.actors.cli.up.resumed import (
+    refuse_without_secrets,
+    resumed,
+    with_earlier_providers,
+)
 from cluster_reconciler.actors.control.client import damaged
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Record, RunFolder
-from cluster_reconciler.actors.runtime.store import RunStore, Stored, StoreRefused
+from cluster_reconciler.actors.runtime.store import RunStore, StoreRefused
+from cluster_reconciler.executors.durations import format_duration
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
 
@@ -55,18 +60,24 @@ class StoredRun:
             stored = RunStore(self.folder.store).read()
         if record is None and not self._is_new:
             say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
-        elif record is not None and identity.is_foreign(given, record):
+        if record is not None and identity.is_foreign(given, record):
             if record.unattended or record.background:
                 raise identity.foreign_run(record)
             say(f"run {record.run_id} was last started from {record.file}; its rest is cleaned up")
-        elif record is not None and stored is not None and not stored.draining:
-            file, start = _resumed(given, record, stored, say)
+        elif not self._is_new and not (stored and stored.draining):
+            file, start = resumed(given, record, stored or self.folder.last_status(), say)
+            if stored is not None and (record is None or record.unattended):
+                refuse_without_secrets(start, stored)
         if record is not None:
-            start = _with_earlier_providers(start, record, stored)
+            start = with_earlier_providers(start, record, stored)
         for name in sorted(start.providers.keys() - file.providers.keys()):
             say(f"provider {name} is not in the file, and is still needed to end its machines")
         default = BACKGROUND_UNATTENDED if background else timedelta(0)
         limit = next(each for each in (unattended, file.unattended, default) if each is not None)
+        if record is not None and record.unattended > limit.total_seconds():
+            before = format_duration(timedelta(seconds=record.unattended))
+            now = format_duration(limit) if limit else "0: the nodes end with this process"
+            say(f"unattended was {before}, and is now {now}")
         self.record = Record(
             VERSION, file.name, file.shape.run_id, file.file, given.file, background,
             limit.total_seconds(), datetime.now(UTC), identity.places_of(start),
@@ -118,46 +129,3 @@ class StoredRun:
             self.record = self._earlier
             self.update(error=None)
         self.folder.release()
-
-
-def _resumed(
-    given: LoadedShape, record: Record, stored: Stored, say: Callable[[str], None]
-) -> tuple[LoadedShape, LoadedShape]:
-    """What `apply`, `scale` and `stop` have changed holds, unless the file was edited there."""
-    last, before = identity.stored_file(record) or given, identity.stored_file(record, given.file)
-    file = given
-    if last.file != given.file and before is not None:
-        if identity.is_same(before, given):
-            file = last
-            say(f"{last.file} was applied to this run and still holds; `apply FILE` changes that")
-        else:
-            say(f"{given.file} was edited, so it replaces {last.file}, which was applied")
-    shape = successor(stored.shape, with_scales(file.shape, last.shape, stored.shape))
-    for text in scales(file.shape, shape):
-        say(f"{text}; `apply` returns to the file")
-    return file, replace(file, shape=shape, file=given.file)
-
-
-def _with_earlier_providers(
-    start: LoadedShape, record: Record, stored: Stored | None
-) -> LoadedShape:
-    """A provider that still has machines is needed to end them, whatever the file says."""
-    earlier = identity.as_started(record)
-    if earlier is None or stored is None:
-        return start
-    used = {stored.specs[attempt.spec].provider for attempt in stored.attempts}
-    needed = {name: entry for name, entry in earlier.providers.items() if name in used}
-    for name, old in needed.items() if record.unattended else ():
-        if old.kind == "docker":
-            identity.use_engine(record.environment)
-        for key in ("kind", "state_dir", "host"):
-            if getattr(start.providers.get(name, old), key) != getattr(old, key):
-                raise RequestRefused(
-                    f"providers.{name}.{key} has changed, so the machines of this run would not be "
-                    "found; end them with `down` first"
-                )
-    places = identity.places_of(start)
-    needed = {
-        name: old for name, old in needed.items() if identity.place_of(name, old) not in places
-    }
-    return replace(start, providers=needed | start.providers)

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from hashlib import sha256
 
 import msgspec
@@ -18,7 +19,7 @@ from cluster_reconciler.actors.cli.plan.reports import PlanReport
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.reports import RunPlan
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape
+from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, NodeStage
 
 
 def counts_of(shape: ClusterShape) -> dict[str, int]:
@@ -87,12 +88,26 @@ class Wanted:
             shape = self.shape_for(new, keeps_scales=keeps_scales)
             # The shape first: it may be refused, and then nothing changes.
             if is_new := shape != self.cluster.shape:
+                corrected = self._corrected(shape)
                 self.cluster.update_desired(shape)
+                if corrected:
+                    self.cluster.restart(corrected)
             if new.retry != self.file.retry:
                 self.cluster.update_retry(new.retry)
             self.file = replace(new, shape=next_generation(self.file.shape, new))
             self.changed()
             return is_new
+
+    def _corrected(self, shape: ClusterShape) -> list[str]:
+        """Nodes that would wait out the backoff of a description that they no longer have."""
+        status = self.cluster.status(details=False)
+        if not status.counts.backing_off:
+            return []
+        old, new = self.cluster.shape.expand(), shape.expand()
+        soon = status.at + timedelta(seconds=2)  # One that has restarted by then needs no second.
+        waiting = (n for n in status.nodes if n.stage is NodeStage.DESTROYED and n.desired)
+        late = (n.node for n in waiting if n.until is not None and n.until > soon)
+        return [node for node in late if node in new and new[node] != old.get(node)]
 
     def scale(self, counts: Mapping[str, int]) -> None:
         """Raises RequestRefused, and what the cluster raises."""
