@@ -8,11 +8,14 @@ from datetime import UTC, datetime
 import pytest
 
 from cluster_reconciler import RequestRefused, Run
+from cluster_reconciler.actors.cli import log
+from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.control import journal, protocol
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.journal import Journal, OutputReader
 from cluster_reconciler.actors.control.reports import RunEvent
 from cluster_reconciler.actors.control.server import CLIENTS_MAX, Server
+from tests.cli.process_kit import until
 
 
 @pytest.fixture
@@ -105,3 +108,23 @@ def test_a_full_disk_is_reported_until_there_is_room(tmp_path):
     file.unlink()
     printed(kept, [3])
     assert (kept.fault, OutputReader(tmp_path).read("w-0")[-1].text) == (None, "3")
+
+
+def test_the_reconcilers_own_log_is_bounded(tmp_path, monkeypatch):
+    monkeypatch.setattr(log, "KEPT_MAX", 1000)
+    log.keep_log(tmp_path / "log", Options(verbose=0))
+    try:
+        for number in range(60):
+            log.logger.warning("line {}.", number)
+            until(lambda: f"line {number}." in _all_text(tmp_path))
+    finally:
+        log.restore_log()
+
+    assert len(_all_text(tmp_path)) < 2300 and "line 0." not in _all_text(tmp_path)
+
+
+def _all_text(folder):
+    try:
+        return "".join(path.read_text() for path in folder.iterdir())
+    except FileNotFoundError:  # It was renamed just now.
+        return _all_text(folder)

@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
+from textwrap import wrap
 
 from msgspec.structs import replace
 
@@ -71,7 +72,7 @@ def status(options: Options, output: Output) -> int:
         news = found.run.state, nodes, found.differences, len(found.warnings), found.output
         if redraws:
             width, height = shutil.get_terminal_size()
-            lines = [line[:width] for line in text.split("\n")]
+            lines = [part for line in text.split("\n") for part in wrap(line, width) or [""]]
             if len(lines) >= height:
                 lines[height - 2 :] = [f"and {len(lines) - height + 2} more lines"]
             output.data("\x1b[H\x1b[J" + "\n".join(lines))
