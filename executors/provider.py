@@ -141,6 +141,8 @@ class ListedLease(Struct, frozen=True, gc=False):
     """Shown to people: where the lease is, and since when."""
     digest: str = ""
     """`digest_of` the spec that it was made for, if the machine carries that."""
+    out_of_reach: bool = False
+    """This process can neither take it over nor end it.  It is named, and left alone."""
 
 
 class Provider(Protocol):

@@ -41,7 +41,13 @@ from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.provider import GivesNotices, ListedLease, Provider, Stream
+from cluster_reconciler.executors.provider import (
+    GivesNotices,
+    LeaseState,
+    ListedLease,
+    Provider,
+    Stream,
+)
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -130,6 +136,9 @@ class Assembly:
         self._warnings: dict[str, str] = {
             f"leftover {lease.identity}": f"left by an earlier process: {named_leftover(lease)}"
             for lease in takeover.remaining
+        }
+        self._dead = {
+            one.identity: one for one in takeover.leftovers if one.state is LeaseState.DEAD
         }
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened)
@@ -273,6 +282,8 @@ class Assembly:
             record = node.record
             identity = identity_in(record.run_id, result.node, node.attempt)
             self._lease_checks[record.desired.provider].ended(identity, node.record.lease.lease_id)
+            if dead := self._dead.pop(identity, None):
+                logger.warning("left by an earlier process, reclaimed: {}", named_leftover(dead))
 
     def _observed(self, identity: AttemptIdentity, observation: NodeObservation) -> None:
         self.actor.tell(NodeObserved(identity.node, identity.attempt, observation))

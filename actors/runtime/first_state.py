@@ -117,7 +117,9 @@ def first_state(
     slots: dict[LogicalNodeId, InheritedNode] = {}
     taken: dict[NodeAttemptId, Earlier] = {}
     found: dict[str, list[LogicalNodeId]] = {}
-    for one in every:
+    listed = (lease for listing in listings.values() for lease in listing.leases or ())
+    beyond = {lease.identity for lease in listed if lease.out_of_reach}
+    for one in (one for one in every if one.identity not in beyond):
         node, node_id = one.node, one.identity.node
         listing, slot = listings.get(node.spec.provider), node_id
         if listing is not None:

@@ -10,7 +10,13 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
-from cluster_reconciler.actors.runtime.errors import LeftLease, RunLocked, StartFailed, StrayLease
+from cluster_reconciler.actors.runtime.errors import (
+    LeftLease,
+    RunLocked,
+    StartFailed,
+    StrayLease,
+    named_leftover,
+)
 from cluster_reconciler.actors.runtime.first_state import (
     Earlier,
     Listing,
@@ -21,6 +27,7 @@ from cluster_reconciler.actors.runtime.lease_check import some_of
 from cluster_reconciler.actors.runtime.store import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.runtime.takeover import (
     LISTING_TIMEOUT,
+    STILL_ALIVE,
     LocksRuns,
     Resumed,
     Takeover,
@@ -67,6 +74,10 @@ def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) 
         }
         _expect(providers, ((identity, *known) for identity, known in told.items()))
         listings = _listings(providers, run_id, are_needed=not told)
+        listed = tuple(lease for one in listings.values() for lease in one.leases or ())
+        beyond = tuple(lease for lease in listed if lease.out_of_reach)
+        for lease in beyond:
+            logger.warning(STILL_ALIVE, named_leftover(lease))
         first = first_state(stored, listings, shape, refused=aside is not None)
         news = ((one.identity, one.node.spec, one.lease) for one in first.attempts)
         _expect(providers, (one for one in news if told.get(one[0]) != one[1:]))
@@ -78,9 +89,8 @@ def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) 
                 f"start with it once more, or end them there and delete {store.path} after the run"
             )
         store.notes = (stored.notes if stored else {}) | store.notes
-        listed = tuple(lease for one in listings.values() for lease in one.leases or ())
         resumed = Resumed(store, first, aside, tuple(warnings), left)
-        return Takeover(first.first_attempt, listed, (), (locks.pop_all(),), resumed)
+        return Takeover(first.first_attempt, listed, beyond, (locks.pop_all(),), resumed)
 
 
 def _read(

@@ -30,6 +30,8 @@ from cluster_reconciler.messages import NodeAttemptId, RunId
 LISTING_TIMEOUT = timedelta(seconds=30)
 """After this the start fails: without the list, new leases might get the names of existing ones."""
 
+STILL_ALIVE = "left by an earlier process and still alive, end it there: {}"
+
 T = TypeVar("T")
 
 
@@ -124,7 +126,7 @@ def _reclaimed(
     """Whether the lease is ended now."""
     named = named_leftover(lease)
     if lease.state is LeaseState.LIVE and not reclaim:
-        logger.warning("left by an earlier process and still alive, end it there: {}", named)
+        logger.warning(STILL_ALIVE, named)
         return False
     try:
         gone = _within(

@@ -1,5 +1,7 @@
 """Starts after a kill that could lose, double or end healthy nodes."""
 
+import json
+
 import pytest
 
 from cluster_reconciler.actors.cli.files.shape_file import load
@@ -77,3 +79,19 @@ def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
     file.write_text(text.format("exec sleep 300"))
 
     assert "1 of 1" in user("apply -y --timeout 30s")
+
+
+def test_the_node_of_another_machine_with_this_home_is_named_and_holds_nothing_up(user):
+    user.write(count=1)
+    user("up -d --unattended 0")
+    user.kill()
+    until(lambda: not user.processes())
+    [file] = user.folder.glob("state*/*/run-*/*/identity.json")
+    record = json.loads(file.read_text())
+    record["owner"]["boot_id"] = "another"
+    file.write_text(json.dumps(record | {"machine": "lab2"}))
+
+    assert "on lab2" in user("up -d --timeout 20s")
+
+    user("down")
+    assert file.exists()

@@ -50,7 +50,7 @@ class Mine(LeaseCreated, frozen=True):
 
 
 LEASE_ID = "lease.lease_id must be str (ProviderLeaseId), found int"
-ENDPOINT = "endpoint must be SshEndpoint, LocalEndpoint or None, found str"
+ENDPOINT = "endpoint must be SshEndpoint, LocalEndpoint, HostEndpoint or None, found str"
 STATE = "state must be LeaseState ('live' or 'dead'), found str"
 MORE = "more must be object, found an object that cannot be written"
 ATTEMPT = "identity.attempt must be int (NodeAttemptId), found str"

@@ -222,7 +222,10 @@ class ProcessProvider:
         if not is_live and (start := kept.read_start(path)) and not (is_live := start.runs()):
             detail = f"{kept.why_ended(path, start)}; {detail}"
         state = LeaseState.LIVE if is_live else LeaseState.DEAD
-        return ListedLease(record.identity, self._created(path).lease, state, detail, record.digest)
+        lease = self._created(path).lease
+        return ListedLease(
+            record.identity, lease, state, detail, record.digest, record.is_elsewhere
+        )
 
     def list_runs(self) -> Sequence[RunId]:
         """See `ListsRuns`."""
