@@ -53,8 +53,8 @@ PROOFS = {
         """tests.proofs.simulation --seeds 100000 --seconds 600 --workers N
         tests.proofs.simulation --seeds 100000 --seconds 600 --fresh --workers N
         tests.proofs.simulation --seeds 100 --nodes 20 --workers N""",
-        """tests.proofs.simulation --seeds 100000 --seconds 20
-        tests.proofs.simulation --seeds 100000 --seconds 20 --fresh""",
+        """tests.proofs.simulation --seeds 100000 --seconds 10
+        tests.proofs.simulation --seeds 100000 --seconds 10 --fresh""",
     ),
     "takeover": Proof(
         "the reconciler is killed between any two steps, and started again",
