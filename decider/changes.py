@@ -26,6 +26,7 @@ from cluster_reconciler.decider.state import (
     is_lost,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.addresses import references_in
 
 
 def decide_paced(
@@ -64,12 +65,17 @@ def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) 
 
 def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Whether the attempt is outdated, and goes on until its turn."""
-    may_run = node.attach_until is not None and not steps.holds_nothing(node)
-    if not (node.record.ready or may_run):
+    if not (node.record.ready or _can_be_attached(node)):
         return False
     if _differs(node, observed, desired):
         return node.record.group_id in desired.max_unavailable
     return desired.shape.restarts.get(node.record.logical_node_id) == node.attempt
+
+
+def _can_be_attached(node: ManagedNode) -> bool:
+    """Without the addresses that it was given, its start would have the references as values."""
+    may_run = node.attach_until is not None and not steps.holds_nothing(node)
+    return may_run and len(node.addresses) == len(references_in(node.record.desired.boot.env))
 
 
 def trial_end(

@@ -9,6 +9,7 @@ from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, Reconcil
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import ACTIVE, DESTROYED, ClusterState, is_live
 from cluster_reconciler.messages import LogicalNodeId
+from cluster_reconciler.messages.addresses import references_in
 
 
 class Paced:
@@ -34,8 +35,9 @@ class Paced:
         if differs or desired.shape.restarts.get(node_id) == node.attempt:
             self.outdated.add(node_id)
             found = node.attach_until and (record.lease or node.retry.ambiguous_operation)
+            is_whole = node.addresses or not references_in(record.desired.boot.env)
             limited = not differs or record.group_id in desired.max_unavailable
-            if limited and is_live(node) and (record.ready or found):
+            if limited and is_live(node) and (record.ready or (found and is_whole)):
                 self._spared.add(node_id)
                 if runs and node.pending is None:
                     self._queued.add(node_id)
