@@ -40,7 +40,11 @@ def decide_paced(
         return NodeDecision(Restart(node_id, node.attempt, UNASSIGNED, spec, "change"))
     if is_spared(node, observed, desired):
         if not is_steady(node, record.desired):
-            return reconcile_node(node, record.desired, now)
+            return (
+                decide_with_addresses(node, observed, desired, now)
+                if _lacks_addresses(node)
+                else reconcile_node(node, record.desired, now)
+            )
         reason = why_replaced(node, observed, desired)
         return NodeDecision(BeginDelete(node_id, node.attempt, reason, in_turn=True))
     if node.intent is ACTIVE and desired.shape.restarts.get(node_id) == node.attempt:
@@ -65,17 +69,17 @@ def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) 
 
 def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Whether the attempt is outdated, and goes on until its turn."""
-    if not (node.record.ready or _can_be_attached(node)):
+    may_run = node.attach_until is not None and not steps.holds_nothing(node)
+    if not (node.record.ready or may_run):
         return False
     if _differs(node, observed, desired):
-        return node.record.group_id in desired.max_unavailable
+        return node.record.group_id in desired.max_unavailable and not _lacks_addresses(node)
     return desired.shape.restarts.get(node.record.logical_node_id) == node.attempt
 
 
-def _can_be_attached(node: ManagedNode) -> bool:
-    """Without the addresses that it was given, its start would have the references as values."""
-    may_run = node.attach_until is not None and not steps.holds_nothing(node)
-    return may_run and len(node.addresses) == len(references_in(node.record.desired.boot.env))
+def _lacks_addresses(node: ManagedNode) -> bool:
+    """Only a listing has named it, so nobody knows what its command was given."""
+    return not node.addresses and bool(references_in(node.record.desired.boot.env))
 
 
 def trial_end(

@@ -36,8 +36,8 @@ class Paced:
             self.outdated.add(node_id)
             found = node.attach_until and (record.lease or node.retry.ambiguous_operation)
             is_whole = node.addresses or not references_in(record.desired.boot.env)
-            limited = not differs or record.group_id in desired.max_unavailable
-            if limited and is_live(node) and (record.ready or (found and is_whole)):
+            limited = not differs or (is_whole and record.group_id in desired.max_unavailable)
+            if limited and is_live(node) and (record.ready or found):
                 self._spared.add(node_id)
                 if runs and node.pending is None:
                     self._queued.add(node_id)
@@ -48,6 +48,11 @@ class Paced:
                 return
         if runs:
             self._down.remove(node_id)
+
+    def exempt_from_addresses(self) -> set[LogicalNodeId]:
+        """The outdated nodes, except those that stay and have no addresses yet."""
+        nodes = self._observed.nodes
+        return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
 
     def check(self, plan: ReconcilePlan) -> None:
         """As many running nodes are taken down as each group allows, and the others wait."""

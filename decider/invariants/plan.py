@@ -68,7 +68,7 @@ def check_actions(
     _check_one_action_each(plan)
     paced = Paced(observed, desired, now)
     paced.check(plan)
-    ending, waiting = check_addresses(observed, desired, plan, paced.outdated)
+    ending, waiting = check_addresses(observed, desired, plan, paced.exempt_from_addresses())
     if paced.outdated:
         observed, desired, plan = paced.for_the_table(plan)
     if ending:  # They go by the rules for nodes that are not desired.

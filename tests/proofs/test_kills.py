@@ -40,7 +40,7 @@ def test_lives_with_kills_keep_all_laws():
     assert first_failure(range(4, 8), Mode.LIVENESS) is None
 
 
-@pytest.mark.parametrize("seed", [1177206205, 1177206235])
+@pytest.mark.parametrize("seed", [1177206205, 1177206235, 3614114994])
 def test_a_found_node_whose_addresses_are_lost_is_never_started_without_them(seed):
     assert first_failure([seed], Mode.SAFETY) is None
 

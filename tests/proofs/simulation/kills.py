@@ -189,15 +189,16 @@ class KilledWorld(SimulatedWorld):
         self._excuse(stored, first.shape, file)
         self._start_process(first.shape, first)
         self.changes._stopped = set(first.shape.stopped)  # A stale file has old orders.
-        self.excused -= {one.identity for one in first.attempts if one.is_listed}
+        self.excused -= {a.identity for a in first.attempts if a.is_listed or not a.node.ending}
         oracle.restarted()
         if not self._was_forgetful:
-            self._check_addresses()
+            self._check_addresses({one.attempt for one in stored.attempts})
 
-    def _check_addresses(self):
+    def _check_addresses(self, in_file):
         """A node knows what its command was given, so it need not wait for the nodes it names."""
         for node_id, node in self.cluster.state.nodes.items():
-            for context in self.contexts[node_id]:
+            # After a destroy that has lied, only a listing has the attempt.
+            for context in self.contexts[node_id] if node.attempt in in_file else ():
                 if context.identity.attempt == node.attempt and not node.deleting_since:
                     assert dict(node.addresses) == context.env, f"{node_id} has lost its addresses"
 
