@@ -105,6 +105,9 @@ class KilledWorld(SimulatedWorld):
             return
         del self._attaching[identity]
         spec = self.wanted.nodes.get(identity.node)
+        if self._was_forgetful and node and (own := node.record.desired) != spec:  # noqa: SIM102
+            if own.boot.env and not node.addresses:
+                return  # Its addresses went with the file, so its old spec cannot be attached.
         if spec is not None and spec.group_id in self.wanted.max_unavailable:
             raise InvariantBroken(f"{identity.node} was ready, and is ended out of turn")
 
