@@ -5,8 +5,11 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
-from cluster_reconciler.actors.cli.faults import Caution, Fault, printable, told
-from cluster_reconciler.actors.cli.files.shape_file import Loading, load
+from cluster_reconciler.actors.shapes.faults import Caution
+from cluster_reconciler.actors.shapes.faults import Fault
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.system.text import counted
 
@@ -60,9 +63,9 @@ def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -
     """Check one file.  `old`: the file it would replace.  `strict`: warnings make it invalid."""
     loaded, faults = new.loaded, new.faults
     if loaded and old and old.loaded:
-        from cluster_reconciler.actors.cli.plan import command  # noqa: PLC0415  # slow
+        from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow
 
-        faults = command.succession_faults(old.loaded, loaded)
+        faults = comparison.succession_faults(old.loaded, loaded)
     valid = not faults and not (strict and new.cautions)
     report = FileReport(file=new.file, valid=valid, faults=faults, warnings=new.cautions)
     if loaded is None:

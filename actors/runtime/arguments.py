@@ -6,7 +6,7 @@ Only looks whether the needed methods exist; it calls none of them.
 from collections.abc import Iterable
 from pathlib import Path
 
-from cluster_reconciler.actors.runtime.store import RunStore
+from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to

@@ -25,8 +25,8 @@ from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
-from cluster_reconciler.actors.runtime.run_record import RunRecord
-from cluster_reconciler.actors.runtime.store_writer import StoreWriter
+from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_time import WallTime

@@ -46,10 +46,10 @@ from cluster_reconciler.actors.runtime.errors import (
     left_unknown,
     possibly_left,
 )
-from cluster_reconciler.actors.runtime.first_state import Found
+from cluster_reconciler.actors.store.first_state import Found
 from cluster_reconciler.actors.runtime.node_orders import NodeOrders
 from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
-from cluster_reconciler.actors.runtime.store import RunStore
+from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy

@@ -17,14 +17,14 @@ from cluster_reconciler.actors.runtime.errors import (
     StrayLease,
     named_leftover,
 )
-from cluster_reconciler.actors.runtime.first_state import (
+from cluster_reconciler.actors.store.first_state import (
     Earlier,
     Listing,
     first_state,
     unknown_spec,
 )
 from cluster_reconciler.actors.runtime.lease_check import some_of
-from cluster_reconciler.actors.runtime.store import RunStore, Stored, StoreRefused
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.runtime.takeover import (
     LISTING_TIMEOUT,
     STILL_ALIVE,

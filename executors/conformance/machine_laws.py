@@ -10,7 +10,7 @@ from cluster_reconciler.executors.conformance.subject import LawBroken, require
 from cluster_reconciler.executors.conformance.trial import Lease, Trial
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.ownership import NODE, RUN
+from cluster_reconciler.executors.providers.common.ownership import NODE, RUN
 from cluster_reconciler.messages import Disposition, LeaseAbsent, LeaseFacts
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.cli.plan.reports import UpReport
+from cluster_reconciler.actors.cli.up.reports import UpReport
 
 SHAPE = "run_id: 7\ngroups:\n- {group_id: w, role: r, count: 1, provider: process}\n"
 

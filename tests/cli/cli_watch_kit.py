@@ -17,7 +17,7 @@ from loguru import logger
 from cluster_reconciler.actors import ClusterStatus, NotConverged
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.up import following
+from cluster_reconciler.actors.service import file_watcher
 from cluster_reconciler.actors.cli.up.command import UpSession
 from cluster_reconciler.actors.driver.status import StatusCounts
 from cluster_reconciler.messages import ClusterShape
@@ -185,7 +185,7 @@ class Watched:
 @pytest.fixture
 def watch(tmp_path, monkeypatch):
     """Begin a session; it and its cluster."""
-    monkeypatch.setattr(following, "INTERVAL_S", LOOKS_S)
+    monkeypatch.setattr(file_watcher, "INTERVAL_S", LOOKS_S)
 
     def begin(*flags, **options):
         watched = Watched(tmp_path, *flags, **options)

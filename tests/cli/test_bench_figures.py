@@ -10,16 +10,16 @@ from contextlib import nullcontext
 
 import pytest
 
-from cluster_reconciler.actors.cli.bench import run
-from cluster_reconciler.actors.cli.bench.events import EventCost
-from cluster_reconciler.actors.cli.bench.figures import FIGURES, Measure, Value, value_of
-from cluster_reconciler.actors.cli.bench.loop import Work
-from cluster_reconciler.actors.cli.bench.memory import MemoryCost
-from cluster_reconciler.actors.cli.bench.passes import PassCost
-from cluster_reconciler.actors.cli.bench.profile import ProfileLine
-from cluster_reconciler.actors.cli.bench.repairs import RepairCost
-from cluster_reconciler.actors.cli.bench.run import Wanted, measure
-from cluster_reconciler.actors.cli.bench.tracing import TraceCost
+from cluster_reconciler.actors.bench import run
+from cluster_reconciler.actors.bench.events import EventCost
+from cluster_reconciler.actors.bench.figures import FIGURES, Measure, Value, value_of
+from cluster_reconciler.actors.bench.loop import Work
+from cluster_reconciler.actors.bench.memory import MemoryCost
+from cluster_reconciler.actors.bench.passes import PassCost
+from cluster_reconciler.actors.bench.profile import ProfileLine
+from cluster_reconciler.actors.bench.repairs import RepairCost
+from cluster_reconciler.actors.bench.run import Wanted, measure
+from cluster_reconciler.actors.bench.tracing import TraceCost
 
 USUAL = Wanted().measures
 COSTS = {

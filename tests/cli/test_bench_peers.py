@@ -11,11 +11,11 @@ from importlib import metadata
 
 import pytest
 
-from cluster_reconciler.actors.cli.bench import peers as bench_peers
-from cluster_reconciler.actors.cli.bench.comparison import Compared, Missing, Times, compared
-from cluster_reconciler.actors.cli.bench.peers import PEERS, Peer, measure_peers
-from cluster_reconciler.actors.cli.bench.peers_dask import DaskCluster
-from cluster_reconciler.actors.cli.bench.peers_ours import OurCluster
+from cluster_reconciler.actors.bench import peers as bench_peers
+from cluster_reconciler.actors.bench.comparison import Compared, Missing, Times, compared
+from cluster_reconciler.actors.bench.peers import PEERS, Peer, measure_peers
+from cluster_reconciler.actors.bench.peers_dask import DaskCluster
+from cluster_reconciler.actors.bench.peers_ours import OurCluster
 
 THERE = "msgspec"
 """A package that is always installed."""

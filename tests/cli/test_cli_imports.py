@@ -9,7 +9,7 @@ import pytest
 
 from tests.cli.shape_file_kit import TOML, YAML
 
-OF_READING_SHAPES = ["cluster_reconciler.actors.cli.files.shape_file", "tomllib"]
+OF_READING_SHAPES = ["cluster_reconciler.actors.shapes.shape_file", "tomllib"]
 LATE = (
     "asyncio", "cluster_reconciler.actors.driver.driver",
     "cluster_reconciler.actors.runtime.driver_actor", "cluster_reconciler.actors.trace.replay",

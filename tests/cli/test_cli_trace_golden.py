@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster_reconciler.actors.cli.bench.replies import session_of
+from cluster_reconciler.actors.bench.replies import session_of
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.trace.document import (
     Change,

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from loguru import logger
 
-from cluster_reconciler.actors.cli.plan.reports import EventLine
+from cluster_reconciler.actors.cli.up.reports import EventLine
 from tests.cli.cli_kit import SHAPE, report_of, run, up_here
 
 __all__ = ["run", "up_here"]

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler.actors import ClusterEvent, EventKind
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.plan.reports import UpReport
+from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.system import writer
 from tests.cli.cli_watch_kit import json_lines

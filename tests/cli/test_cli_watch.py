@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from cluster_reconciler.actors.cli.up import following
-from cluster_reconciler.actors.cli.up.following import SHORTER_RESTS, Following
+from cluster_reconciler.actors.service import file_watcher
+from cluster_reconciler.actors.service.file_watcher import SHORTER_RESTS, Following
 from tests.cli.cli_watch_kit import SHAPE, with_count
 
 WRONG = 'groups[0].count "two"'
@@ -66,7 +66,7 @@ def test_a_new_content_is_told_once_and_only_when_two_looks_agree(looks):
 def test_a_file_that_is_written_while_it_is_read_waits(looks, monkeypatch):
     with monkeypatch.context() as patched:
         seen = [with_count(3), with_count(3), "other"]
-        patched.setattr(following, "content_of", lambda _: seen.pop(0))
+        patched.setattr(file_watcher, "content_of", lambda _: seen.pop(0))
         assert looks.saw(with_count(3), rests=1) == []
     assert looks.saw() == ["count 3"]
 

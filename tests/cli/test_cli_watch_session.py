@@ -1,6 +1,6 @@
 """`up --watch`: what an edit does to a cluster that runs, what it says, and what interrupts it."""
 
-from cluster_reconciler.actors.cli.up import following
+from cluster_reconciler.actors.service import file_watcher
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.messages import ShapeRefused
 from tests.cli.cli_watch_kit import (
@@ -118,7 +118,7 @@ def test_a_cluster_that_has_converged_is_not_drained_for_an_edit_that_does_not(c
 def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_it(
     converged, heard, monkeypatch
 ):
-    monkeypatch.setattr(following, "SECOND_THOUGHTS_S", 1.0)
+    monkeypatch.setattr(file_watcher, "SECOND_THOUGHTS_S", 1.0)
     watched, cluster = converged("--json")
     watched.save(with_count(5))
     heard.wait_for("converged: 5 of 5")
@@ -131,7 +131,7 @@ def test_that_most_nodes_go_is_told_before_it_happens_and_another_edit_prevents_
         (False, "the file has changed again"),
         (True, None),
     ]
-    monkeypatch.setattr(following, "SECOND_THOUGHTS_S", 0.1)
+    monkeypatch.setattr(file_watcher, "SECOND_THOUGHTS_S", 0.1)
     watched.save(with_count(1))
     heard.wait_for("converged: 1 of 1", times=2)
     watched.end()

@@ -7,7 +7,7 @@ import subprocess
 
 import msgspec
 
-from cluster_reconciler.actors.cli.plan.reports import UpReport
+from cluster_reconciler.actors.cli.up.reports import UpReport
 from tests.cli.process_kit import command
 
 __all__ = ["command"]

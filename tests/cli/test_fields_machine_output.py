@@ -12,12 +12,10 @@ import msgspec
 import pytest
 from loguru import logger
 
-from cluster_reconciler.actors.cli.bench.report import BenchReport
-from cluster_reconciler.actors.cli.plan.reports import (
-    EventLine,
-    PlanReport,
-    UpReport,
-)
+from cluster_reconciler.actors.bench.report import BenchReport
+from cluster_reconciler.actors.cli.up.reports import EventLine
+from cluster_reconciler.actors.shapes.plans import PlanReport
+from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.files.keys import SwarmSettings
-from cluster_reconciler.actors.cli.files.kinds import ProviderEntry
-from cluster_reconciler.actors.cli.files.shape_file import (
+from cluster_reconciler.actors.shapes.keys import SwarmSettings
+from cluster_reconciler.actors.shapes.kinds import ProviderEntry
+from cluster_reconciler.actors.shapes.shape_file import (
     load,
     next_generation,
 )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.cli.plan.command import node_lines, plan_report
+from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
 from tests.cli.process_kit import up
 from tests.cli.shape_file_kit import read, told
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from cluster_reconciler.actors.cli.files.newer_toml import newer_forms
+from cluster_reconciler.actors.shapes.newer_toml import newer_forms
 from tests.cli.shape_file_kit import read
 
 

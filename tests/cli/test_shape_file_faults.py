@@ -8,8 +8,8 @@ import tomllib
 
 import pytest
 
-from cluster_reconciler.actors.cli.files import yaml_tree
-from cluster_reconciler.actors.cli.files.places import Places
+from cluster_reconciler.actors.shapes import yaml_tree
+from cluster_reconciler.actors.shapes.key_positions import Places
 from tests.cli.shape_file_kit import TOML, YAML, read, told, unknown
 
 BOOT = f"{TOML}[groups.boot]\n"

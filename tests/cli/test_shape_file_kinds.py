@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import ProviderMount
-from cluster_reconciler.actors.cli.files import kinds
-from cluster_reconciler.actors.cli.plan.command import plan_report
+from cluster_reconciler.actors.shapes import kinds
+from cluster_reconciler.actors.shapes.comparison import plan_report
 from cluster_reconciler.executors.providers.docker import settings
 from tests.cli.shape_file_kit import read, told
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.cli.files.shape_file import load
+from cluster_reconciler.actors.shapes.shape_file import load
 
 
 @pytest.fixture(autouse=True)

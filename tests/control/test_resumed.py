@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from cluster_reconciler.actors.cli.files.shape_file import load
-from cluster_reconciler.actors.cli.up.identity import folder_of
-from cluster_reconciler.actors.cli.up.stored_run import StoredRun
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import find_run
 from tests.cli.process_kit import until

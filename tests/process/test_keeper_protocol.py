@@ -15,7 +15,7 @@ import pytest
 
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.machine import read
-from cluster_reconciler.executors.providers.keeper_program import ARGUMENTS, keeper_program
+from cluster_reconciler.executors.providers.common.keeper_program import ARGUMENTS, keeper_program
 from cluster_reconciler.executors.providers.process.processes import kill_lease, processes_of_lease
 from tests.process.process_kit import DEADLINE_S, SLEEP, STUBBORN, wait_until
 

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers import keeper_program
+from cluster_reconciler.executors.providers.common import keeper_program
 from cluster_reconciler.executors.providers.process import ProcessProvider, open_files, spawning
 from tests.process.process_kit import SLEEP, STUBBORN, Ground
 

@@ -15,8 +15,8 @@ import pytest
 
 from cluster_reconciler import actors
 from cluster_reconciler.actors.cli import exit_codes, signals
-from cluster_reconciler.actors.cli.files import kinds
-from cluster_reconciler.actors.cli.files.keys import ShapeFile
+from cluster_reconciler.actors.shapes import kinds
+from cluster_reconciler.actors.shapes.keys import ShapeFile
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import ShapeRefused

@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime import first_state, store_writer
+from cluster_reconciler.actors.store import first_state
+from cluster_reconciler.actors.store import writer
 from cluster_reconciler.executors.operations.carrier import Carrier
 from tests.proofs.search.place import one_node
 from tests.proofs.search.search import Broken

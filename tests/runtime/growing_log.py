@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from loguru import logger
 
-from cluster_reconciler.actors.cli.bench.replies import outcome_of, replies_to, session_of
+from cluster_reconciler.actors.bench.replies import outcome_of, replies_to, session_of
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.host import RuntimeHost

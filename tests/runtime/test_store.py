@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import RunLocked, StartFailed
-from cluster_reconciler.actors.runtime import store_writer
-from cluster_reconciler.actors.runtime.store import RunStore, StoreRefused, decoded
+from cluster_reconciler.actors.store import writer
+from cluster_reconciler.actors.store.file import RunStore, StoreRefused, decoded
 from cluster_reconciler.actors.testing.words import group, shape
 from tests.process.process_kit import wait_until
 from tests.runtime.cluster_kit import identity, nodes, start, started
@@ -48,7 +48,7 @@ def test_a_file_that_is_cut_off_or_has_a_changed_byte_is_refused():
 
 
 def test_the_file_has_each_fact_before_the_call_that_needs_it(store, monkeypatch):
-    monkeypatch.setattr(store_writer, "WAIT_S", 20)
+    monkeypatch.setattr(writer, "WAIT_S", 20)
     provider, seen = Keeping(), []
 
     def look(_call, effect):
@@ -81,8 +81,8 @@ def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
             raise OSError(errno.ENOSPC, "No space left on device")
 
     with started(Keeping(), store=store) as cluster:
-        monkeypatch.setattr(store_writer, "WAIT_S", 0.1)
-        monkeypatch.setattr(store_writer, "RETRY_S", 0.01)
+        monkeypatch.setattr(writer, "WAIT_S", 0.1)
+        monkeypatch.setattr(writer, "RETRY_S", 0.01)
         monkeypatch.setattr(os, "fsync", fsync)
 
         cluster.update_desired(nodes(3, generation=2))

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.cli.bench.replies import outcome_of, session_of
+from cluster_reconciler.actors.bench.replies import outcome_of, session_of
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor

@@ -12,12 +12,12 @@ from typing import TypeAlias
 from loguru import logger
 
 from cluster_reconciler.actors.cli.bench.arguments import BenchOptions
-from cluster_reconciler.actors.cli.bench.comparison import NODES_MAX, Compared, Missing
-from cluster_reconciler.actors.cli.bench.figures import Measure, Value
-from cluster_reconciler.actors.cli.bench.machine import Machine, this_machine
-from cluster_reconciler.actors.cli.bench.profile import ProfileLine
-from cluster_reconciler.actors.cli.bench.report import BenchReport
-from cluster_reconciler.actors.cli.bench.run import Progress, Wanted, measure
+from cluster_reconciler.actors.bench.comparison import NODES_MAX, Compared, Missing
+from cluster_reconciler.actors.bench.figures import Measure, Value
+from cluster_reconciler.actors.bench.machine import Machine, this_machine
+from cluster_reconciler.actors.bench.profile import ProfileLine
+from cluster_reconciler.actors.bench.report import BenchReport
+from cluster_reconciler.actors.bench.run import Progress, Wanted, measure
 from cluster_reconciler.actors.cli.bench.tables import show_report
 from cluster_reconciler.actors.cli.exit_codes import INVALID, after_signal
 from cluster_reconciler.actors.cli.log import restore_log
@@ -66,7 +66,7 @@ def _measured(options: BenchOptions, progress: Progress) -> Iterator[Found]:
 
 def compare(nodes: int, progress: Progress) -> Iterator[Compared | Missing]:
     """Compare with each peer, for clusters of `nodes` nodes."""
-    from cluster_reconciler.actors.cli.bench.peers import (  # noqa: PLC0415  # slow to import
+    from cluster_reconciler.actors.bench.peers import (  # noqa: PLC0415  # slow to import
         measure_peers,
     )
 

@@ -5,11 +5,11 @@ The main table has a line for each figure and a column for each number of nodes.
 
 from collections.abc import Iterable
 
-from cluster_reconciler.actors.cli.bench.comparison import Compared
-from cluster_reconciler.actors.cli.bench.figures import FIGURES, Aim, Figure, Value
-from cluster_reconciler.actors.cli.bench.machine import Machine
-from cluster_reconciler.actors.cli.bench.profile import ProfileLine
-from cluster_reconciler.actors.cli.bench.report import BenchReport
+from cluster_reconciler.actors.bench.comparison import Compared
+from cluster_reconciler.actors.bench.figures import FIGURES, Aim, Figure, Value
+from cluster_reconciler.actors.bench.machine import Machine
+from cluster_reconciler.actors.bench.profile import ProfileLine
+from cluster_reconciler.actors.bench.report import BenchReport
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.words import aligned, counted, one_line
 

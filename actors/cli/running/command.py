@@ -123,7 +123,7 @@ def events(options: Options, output: Output) -> int:
 def apply(options: Options, output: Output) -> int:
     """Show the plan, ask, and change the run."""
     if options.run is None and len(options.names) == 1 and len(run_folders()) > 1:
-        from cluster_reconciler.actors.cli.up.identity import run_of_file  # noqa: PLC0415  # slow
+        from cluster_reconciler.actors.service.run_identity import run_of_file  # noqa: PLC0415  # slow
 
         options.run = run_of_file(options.names[0])
     run, files = _chosen(options, output, most=1)

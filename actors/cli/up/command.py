@@ -23,17 +23,17 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, words
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.faults import printable
-from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, load
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.cli.log import configure_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.plan.reports import UpReport
+from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.detached import once_timeout
-from cluster_reconciler.actors.cli.up.following import Following
-from cluster_reconciler.actors.cli.up.hosting import Hosting
+from cluster_reconciler.actors.service.file_watcher import Following
+from cluster_reconciler.actors.service.run_service import Hosting
 from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.cli.up.wanted import Wanted
+from cluster_reconciler.actors.service.desired_shape import Wanted
 from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.driver.events import EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus

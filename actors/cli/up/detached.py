@@ -6,11 +6,12 @@ from datetime import timedelta
 from time import monotonic
 
 from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
-from cluster_reconciler.actors.cli.faults import printable, told
-from cluster_reconciler.actors.cli.files.shape_file import LoadedShape, load
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
-from cluster_reconciler.actors.cli.up import identity
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.control.client import ANSWER_S, Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
@@ -40,8 +41,8 @@ def up(options: Options, output: Output) -> int:
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     try:
-        finish_down(identity.folder_of(loaded), output.say)
-        folder = identity.folder_of(loaded)
+        finish_down(run_identity.folder_of(loaded), output.say)
+        folder = run_identity.folder_of(loaded)
     except ProviderError as error:
         raise RequestRefused(str(error)) from None
     was_up = folder.pid() is not None
@@ -92,11 +93,11 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
     run, record = Run(folder).status(details=False).run, folder.record()
     if run.pid is None:
         return
-    if record is not None and identity.is_foreign(loaded, record):
-        raise identity.foreign_run(record)
+    if record is not None and run_identity.is_foreign(loaded, record):
+        raise run_identity.foreign_run(record)
     where = "" if run.background else ", in a terminal"
     output.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
-    if record and (last := identity.stored_file(record)) and not identity.is_same(last, loaded):
+    if record and (last := run_identity.stored_file(record)) and not run_identity.is_same(last, loaded):
         file = printable(options.file)
         output.say(
             f"{file} differs from what runs, and is not used; `apply {file}` changes the run"

@@ -11,9 +11,10 @@ from datetime import UTC, datetime
 from msgspec import Struct
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.faults import Caution, Fault, told
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted
-from cluster_reconciler.actors.cli.plan.reports import EventLine, UpReport
+from cluster_reconciler.actors.cli.up.reports import EventLine
+from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.live_view import LiveView
 from cluster_reconciler.actors.cli.up.node_output import NodeOutput
 from cluster_reconciler.actors.cli.words import counted, event_line, node_lines, one_line

@@ -37,8 +37,8 @@ from cluster_reconciler.executors.providers.docker.settings import check
 from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_killed
 from cluster_reconciler.executors.providers.docker.watch import Watch
 from cluster_reconciler.executors.providers.extras import require
-from cluster_reconciler.executors.providers.node_spec import node_spec
-from cluster_reconciler.executors.providers.ownership import DIGEST, Ownership
+from cluster_reconciler.executors.providers.common.node_spec import node_spec
+from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.messages import (
     AttemptIdentity,

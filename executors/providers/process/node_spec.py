@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cluster_reconciler.executors.node.protocol import Hello, Spec
 from cluster_reconciler.executors.provider import BootstrapContext
-from cluster_reconciler.executors.providers.node_spec import node_spec
+from cluster_reconciler.executors.providers.common.node_spec import node_spec
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import BootstrapSessionSpec
 

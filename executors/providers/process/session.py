@@ -16,7 +16,7 @@ from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded, replace_
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext
-from cluster_reconciler.executors.providers.keeper_reports import STAGES, KeeperReports
+from cluster_reconciler.executors.providers.common.keeper_reports import STAGES, KeeperReports
 from cluster_reconciler.executors.providers.process.files import read_regular_file
 from cluster_reconciler.executors.providers.process.kept import STOPPED_EARLIER
 from cluster_reconciler.executors.providers.process.node_spec import HELLO

@@ -21,7 +21,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.logs import KEEPER_LOG
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.keeper_program import ARGUMENTS, keeper_program
+from cluster_reconciler.executors.providers.common.keeper_program import ARGUMENTS, keeper_program
 from cluster_reconciler.executors.providers.process.files import open_log
 
 PROBE_SECONDS = 10

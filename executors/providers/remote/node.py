@@ -18,8 +18,8 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.command import DETAILS
 from cluster_reconciler.executors.node.protocol import Hello, Spec, State
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
-from cluster_reconciler.executors.providers.keeper_reports import KeeperReports
-from cluster_reconciler.executors.providers.ownership import OWNER
+from cluster_reconciler.executors.providers.common.keeper_reports import KeeperReports
+from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links

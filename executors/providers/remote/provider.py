@@ -20,8 +20,8 @@ from cluster_reconciler.executors.provider import (
     Wait,
 )
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.executors.providers.node_spec import join_after_of, node_spec
-from cluster_reconciler.executors.providers.ownership import DIGEST, OWNER, Ownership
+from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
+from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNER, Ownership
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import (
     CheckedMachines,

@@ -5,8 +5,8 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.inherited import inherit
-from cluster_reconciler.actors.runtime import first_state
-from cluster_reconciler.actors.runtime.run_record import RunRecord
+from cluster_reconciler.actors.store import first_state
+from cluster_reconciler.actors.store.run_record import RunRecord
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect

@@ -13,10 +13,11 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.inherited import inherit
-from cluster_reconciler.actors.runtime import first_state, store_writer
+from cluster_reconciler.actors.store import first_state
+from cluster_reconciler.actors.store import writer
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
-from cluster_reconciler.actors.runtime.run_record import RunRecord
-from cluster_reconciler.actors.runtime.store import decoded, encoded
+from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.file import decoded, encoded
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
 from cluster_reconciler.actors.testing.words import T0
@@ -84,7 +85,7 @@ class KilledWorld(SimulatedWorld):
 
     def _before(self, effect):
         needed = self._record.versions.get(effect.node, 0)
-        if store_writer.must_be_stored(effect) and needed > self._written:
+        if writer.must_be_stored(effect) and needed > self._written:
             self._write()
 
     def _changed(self, touched):

@@ -1,0 +1,101 @@
+"""Measure a pass over a converged cluster, and planning after one event.
+
+This calls `decider` directly, without a driver or messages.
+"""
+
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+from statistics import median
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.bench.loop import Ready
+from cluster_reconciler.actors.bench.replies import POLICY
+from cluster_reconciler.actors.bench.stopwatch import quiet, spread, took, took_briefly
+from cluster_reconciler.decider import ClusterState, IncrementalReconciler, observe, reconcile
+from cluster_reconciler.messages import LogicalNodeId, NodeLost
+
+
+class PassCost(Struct, frozen=True):
+    """Times in microseconds, each the minimum of all turns.
+
+    Other programs on the machine can only make a turn slower, so the minimum is the best estimate.
+    """
+
+    full: float
+    """CPU time of a full pass."""
+    walk: float
+    """CPU time of `bare_walk`."""
+    after_one_event: float
+    """Wall time to plan after one event.  The time of a turn is the median of its nodes."""
+
+
+def pass_cost(ready: Ready, *, turns: int, planned: int) -> PassCost:
+    """Measure all three times on the same cluster, in turns.
+
+    Each turn measures planning after one event for `planned` nodes, or for all if there are fewer.
+    """
+    state, desired = ready.copy(), ready.desired
+    now = _when_stable(state)
+    planner = IncrementalReconciler()
+    planner.reconcile(state, desired, now)
+    nodes = list(state.nodes)
+
+    def full() -> None:
+        actions = reconcile(state, desired, now).actions
+        assert not actions, "there is something to do"
+
+    def walk() -> None:
+        found = bare_walk(state, desired.nodes)
+        assert found == len(state.nodes), "something is pending"
+
+    fulls, walks, plans = [], [], []
+    with quiet():
+        for turn in range(turns):
+            fulls.append(took(full))
+            walks.append(took(walk))
+            first = turn % len(nodes)  # So that turns use different nodes.
+            chosen = spread(nodes[first:] + nodes[:first], planned)
+            plans.append(median(_after_loss(planner, state, ready, now, n) for n in chosen))
+    return PassCost(min(fulls), min(walks), min(plans))
+
+
+def bare_walk(state: ClusterState, wanted: Iterable[LogicalNodeId]) -> int:
+    """Look up each wanted node, and return how many have nothing pending.
+
+    Every pass that checks all nodes has to do at least this work.
+    """
+    nodes = state.nodes
+    found = 0
+    for node_id in wanted:
+        if nodes[node_id].pending is None:
+            found += 1
+    return found
+
+
+def _after_loss(
+    planner: IncrementalReconciler,
+    state: ClusterState,
+    ready: Ready,
+    now: datetime,
+    node_id: LogicalNodeId,
+) -> float:
+    """Return microseconds to plan after the loss of one node, then restore the state."""
+    before = state.nodes[node_id]
+    state.nodes[node_id] = observe(before, NodeLost("its power failed"), now, POLICY)
+    planner.touch(node_id)
+
+    def plan() -> None:
+        actions = planner.reconcile(state, ready.desired, now).actions
+        assert len(actions) == 1, f"one node was lost, the plan has {len(actions)} actions"
+
+    time = took_briefly(plan)
+    state.nodes[node_id] = before
+    planner.touch(node_id)
+    planner.reconcile(state, ready.desired, now)
+    return time
+
+
+def _when_stable(state: ClusterState) -> datetime:
+    latest = max(node.ready_at for node in state.nodes.values() if node.ready_at is not None)
+    return latest + POLICY.stable_after + timedelta(seconds=1)

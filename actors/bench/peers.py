@@ -1,0 +1,123 @@
+"""Measure the reconcilers of other tools (peers) and ours with the same work, in one process.
+
+Code for a single peer is in its own module, which imports the peer only when it is measured.  No
+process is started and no connection is opened.
+
+The speed of a machine changes over time, so the peer and ours alternate, and the median counts.
+Times are CPU time of one thread, so other programs do not affect them.  Garbage is not collected
+during a turn.  Before the first turn the peer starts a few nodes without being timed.  This shows
+whether the installed version works, and keeps the time for imports out of the results.
+
+What is comparable: both start without nodes and request all nodes at once, without a limit on
+simultaneous operations.  Every request is fulfilled before the next pass, and no log is written.
+Only the reconciler is timed, not the code that fulfils its requests.  `peers_ray` and `peers_dask`
+describe the differences.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from importlib import metadata
+from typing import Protocol
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.bench.comparison import Compared, Missing, Times, compared
+from cluster_reconciler.actors.bench.peers_dask import DaskCluster
+from cluster_reconciler.actors.bench.peers_ours import OurCluster
+from cluster_reconciler.actors.bench.peers_ray import RayCluster
+from cluster_reconciler.actors.bench.stopwatch import quiet
+
+TURNS = 3
+"""Number of turns for the peer and for ours.  Each turn starts a new cluster."""
+STEADY_PASSES = 5
+"""Number of passes to time in each turn after the cluster has converged."""
+TRIAL_NODES = 3
+
+
+class Side(Protocol):
+    """A cluster of the peer or of ours, which starts without nodes."""
+
+    def converge(self) -> float:
+        """Start all nodes and return seconds of CPU time; call this only once."""
+
+    def steady(self) -> float:
+        """Return seconds of CPU time for one pass with nothing to do; call `converge` first."""
+
+    def close(self) -> None:
+        """Release all resources."""
+
+
+class OurSide(Side, Protocol):
+    """A cluster of ours, which has a second kind of pass."""
+
+    def full_pass(self) -> float:
+        """Return seconds of CPU time for one pass over every node; call `converge` first."""
+
+
+class Peer(Struct, frozen=True):
+    """The reconciler of another tool."""
+
+    name: str
+    """The name of its package."""
+    install: str
+    """The requirement to install with pip."""
+    begin: Callable[[int], Side]
+    """Create a cluster for a number of nodes."""
+
+
+PEERS = (
+    Peer("ray", "ray>=2.60", RayCluster),
+    Peer("distributed", "distributed>=2026.8", DaskCluster),
+)
+
+
+def measure_peers(
+    nodes: int,
+    progress: Callable[[str], None],
+    *,
+    peers: Sequence[Peer] = PEERS,
+    ours: Callable[[int], OurSide] = OurCluster,
+) -> Iterator[Compared | Missing]:
+    """Yield the comparison with each peer, or `Missing` if it is not installed or does not work.
+
+    This calls `progress` before each turn.
+    """
+    for peer in peers:
+        yield _measure(peer, nodes, progress, ours)
+
+
+def _measure(
+    peer: Peer, nodes: int, progress: Callable[[str], None], ours: Callable[[int], OurSide]
+) -> Compared | Missing:
+    try:
+        found = metadata.version(peer.name)
+    except metadata.PackageNotFoundError:
+        return Missing(peer.name, peer.install, "not installed")
+    try:
+        with closing(peer.begin(TRIAL_NODES)) as trial:
+            trial.converge()
+            trial.steady()
+    except Exception as error:  # noqa: BLE001 - private code can fail in any way
+        return Missing(peer.name, peer.install, f"{found} is unusable: {error!r}")
+    theirs, own = Times(), Times()
+    for turn in range(TURNS):
+        progress(f"{peer.name} {found}: turn {turn + 1} of {TURNS}, {nodes} nodes")
+        for is_peer in (True, False) if turn % 2 == 0 else (False, True):
+            if is_peer:
+                _their_turn(peer, nodes, theirs)
+            else:
+                _our_turn(ours, nodes, own)
+    return compared(peer.name, found, nodes, theirs, own)
+
+
+def _their_turn(peer: Peer, nodes: int, times: Times) -> None:
+    with quiet(), closing(peer.begin(nodes)) as cluster:
+        times.converge.append(cluster.converge())
+        times.steady += [cluster.steady() for _ in range(STEADY_PASSES)]
+
+
+def _our_turn(ours: Callable[[int], OurSide], nodes: int, times: Times) -> None:
+    with quiet(), closing(ours(nodes)) as cluster:
+        times.converge.append(cluster.converge())
+        times.steady += [cluster.steady() for _ in range(STEADY_PASSES)]
+        times.full_pass += [cluster.full_pass() for _ in range(STEADY_PASSES)]

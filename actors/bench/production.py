@@ -1,0 +1,133 @@
+"""Build the driver as it runs in production, with its actor, host and timers.
+
+Only the executors are replaced.  The driver runs on its own threads, or in the caller's thread.
+"""
+
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from time import monotonic, sleep
+from typing import cast
+
+from cluster_reconciler.actors.bench.executors import TakenEffects
+from cluster_reconciler.actors.bench.loop import Ready
+from cluster_reconciler.actors.bench.replies import POLICY
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.runtime.driver_actor import DriverActor
+from cluster_reconciler.actors.runtime.host import RuntimeHost
+from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
+from cluster_reconciler.actors.system.clock import SystemClock
+from cluster_reconciler.actors.system.system import ActorSystem
+from cluster_reconciler.actors.system.timers import ManualTimers, ThreadTimers, Timers
+from cluster_reconciler.actors.trace.writer import TraceWriter
+from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.executors import Executors
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeLost,
+    NodeObserved,
+)
+
+STOP = timedelta(seconds=10)
+RESTED = timedelta(hours=1)
+"""Longer than any backoff, and than the time after which a ready node counts as stable."""
+SECONDS_MAX = 600
+"""Time limit for every wait, so that the bench cannot hang."""
+
+
+class ShiftedClock(SystemClock):
+    """The clock of production, which can also be moved forward."""
+
+    def __init__(self) -> None:
+        self._ahead = 0.0
+        super().__init__(monotonic=lambda: monotonic() + self._ahead)
+
+    def skip(self, span: timedelta) -> None:
+        """Move the clock forward by `span`."""
+        self._ahead += span.total_seconds()
+
+
+class Production:
+    """A driver with its actor, host, timers and optional trace file."""
+
+    def __init__(
+        self,
+        shape: ClusterShape,
+        timers: Callable[[SystemClock], Timers],
+        *,
+        policy: RetryPolicy = POLICY,
+        ready: Ready | None = None,
+        trace: Path | None = None,
+    ) -> None:
+        """Start with the cluster `ready`, which must have the same shape, or with no nodes."""
+        self.clock = ShiftedClock()
+        self.timers = timers(self.clock)
+        self.system = ActorSystem("bench", self.clock)
+        self.host = RuntimeHost(
+            self.clock, self.timers, Subscriptions(), lambda _identity: None, policy.stable_after
+        )
+        self.driver = Driver(shape, policy)
+        self.actor = DriverActor(self.system, self.driver, self.host, self.host.handled)
+        self.writer = (
+            TraceWriter(trace, shape=shape, policy=policy, started_at=self.clock.now())
+            if trace is not None
+            else None
+        )
+        if ready is not None:
+            self.driver.state = ready.copy()
+            self.driver.desired = ready.desired
+
+    def connect(self, executors: TakenEffects) -> None:
+        """Connect the executors; call this before sending the first message."""
+        self.host.connect(self.actor, self.driver, cast(Executors, executors), self.writer)
+
+    def lose(self, node: LogicalNodeId) -> None:
+        """Report to the driver that the node is lost."""
+        attempt = self.driver.state.nodes[node].attempt
+        self.actor.tell(NodeObserved(node, attempt, NodeLost("its power failed")))
+
+    def skip(self, span: timedelta) -> None:
+        """Move the clock forward and fire the timers that are due; only without threads."""
+        assert isinstance(self.timers, ManualTimers), "the time of threads passes by itself"
+        self.clock.skip(span)
+        self.timers.fire_due()
+
+    def wait_converged(self, also: Callable[[], bool] = lambda: True) -> None:
+        """Wait until the cluster has converged and `also` returns true, or raise TimeoutError."""
+        news = self.host.news
+        with news.changed:
+            converged = news.changed.wait_for(lambda: news.converged and also(), SECONDS_MAX)
+        if not converged:
+            raise TimeoutError(f"the cluster has not converged within {SECONDS_MAX} s")
+
+    def wait_ready(self, node: LogicalNodeId, also: Callable[[], bool]) -> None:
+        """Wait until the node is ready and `also` returns true, or raise TimeoutError."""
+        deadline = monotonic() + SECONDS_MAX
+        while not (also() and self.driver.state.nodes[node].record.ready):
+            if monotonic() > deadline:
+                raise TimeoutError(f"{node} has not become ready within {SECONDS_MAX} s")
+            sleep(0)
+
+    def close(self) -> None:
+        """Stop the actors and timers, and close the trace file."""
+        left = self.system.stop(STOP)
+        assert not left, f"these actors have not ended: {left}"
+        if isinstance(self.timers, ThreadTimers):
+            self.timers.close(STOP)
+        if self.writer is not None:
+            self.writer.close()
+
+
+def pumped(
+    shape: ClusterShape, *, ready: Ready | None = None, trace: Path | None = None
+) -> Production:
+    """Return a driver without threads: the caller runs it with `actor.pump_one` and `skip`."""
+    return Production(shape, ManualTimers, ready=ready, trace=trace)
+
+
+def threaded(
+    shape: ClusterShape, *, policy: RetryPolicy = POLICY, ready: Ready | None = None
+) -> Production:
+    """Return a driver that runs on its own threads, once the caller starts its actor."""
+    return Production(shape, ThreadTimers, policy=policy, ready=ready)

@@ -1,0 +1,155 @@
+"""Measure the cost of tracing every message, and the speed of replaying a trace.
+
+Each pair does the same work without a trace and with one: a cluster converges, then nodes are lost
+and repaired one after the other.  The trace goes to a real file.  Neither run writes a log, which
+would make the ratio smaller.
+
+Costs are CPU time.  The two runs of a pair alternate every few messages, so that other programs on
+the machine slow down both equally.  Other programs can only add time, and every pair does the same
+work, so each group of messages counts with its minimum over all pairs.
+
+Most of the work for a trace is done by the thread that writes it, at moments of its own.  So the
+ratio over all threads compares whole runs, and the median of the pairs counts.
+"""
+
+import itertools
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+from time import process_time_ns, thread_time, thread_time_ns
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.bench.executors import InstantReplies
+from cluster_reconciler.actors.bench.production import RESTED, pumped
+from cluster_reconciler.actors.bench.replies import shape_of
+from cluster_reconciler.actors.bench.stopwatch import quiet, spread
+from cluster_reconciler.actors.trace.format import TraceHeader, TraceLine
+from cluster_reconciler.actors.trace.reader import read_trace
+from cluster_reconciler.actors.trace.replay import Replay
+from cluster_reconciler.messages import SafetyTick
+
+STRETCH = 10
+"""Number of messages that are timed together."""
+
+
+class TraceCost(Struct, frozen=True):
+    """The cost of messages with and without a trace, and the speed of reading the trace."""
+
+    untraced: float
+    """Microseconds of CPU time per message without a trace."""
+    traced: float
+    """Microseconds of CPU time per message with a trace, in the driver's thread."""
+    ratio_of_all_threads: float
+    """CPU time of all threads with a trace, divided by that without."""
+    bytes_a_message: float
+    replayed: float
+    """Messages per second of CPU time with the full replay, which also compares plans and effects.
+    Includes the time to read the file."""
+    read: float
+    """Messages per second with the quicker replay that the `trace` command uses."""
+
+
+class Stretch(NamedTuple):
+    """The cost of handling a few consecutive messages."""
+
+    spent: int
+    """Nanoseconds of CPU time."""
+    messages: int
+
+
+def trace_cost(nodes: int, *, pairs: int, repairs: int) -> TraceCost:
+    """Measure tracing with a cluster of `nodes` nodes, of which `repairs` are lost and repaired."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "trace.jsonl"
+        runs = [_pair(nodes, repairs, path) for _ in range(pairs)]
+        messages, replayed = replay_speed(path, quick=False)
+        _, read = replay_speed(path, quick=True)
+        size = path.stat().st_size
+    plain, traced, ratios = zip(*runs, strict=True)
+    return TraceCost(
+        untraced=of_a_message(plain) / 1000,
+        traced=of_a_message(traced) / 1000,
+        ratio_of_all_threads=median(ratios),
+        bytes_a_message=size / messages,
+        replayed=replayed,
+        read=read,
+    )
+
+
+def of_a_message(runs: Sequence[Sequence[Stretch]]) -> float:
+    """Return nanoseconds per message, with the minimum of each stretch over all runs."""
+    stretches = list(zip(*runs, strict=True))
+    least: int = sum(min(one.spent for one in same) for same in stretches)
+    messages: int = sum(same[0].messages for same in stretches)
+    return least / messages
+
+
+def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Stretch], float]:
+    """Alternate between an untraced run and a traced one.  Return the costs of both in the driver's
+    thread, and their ratio over all threads."""
+    path.unlink(missing_ok=True)  # Each run writes a new file, so that their costs are equal.
+    plain: list[Stretch] = []
+    traced: list[Stretch] = []
+    with quiet():
+        before = _of_other_threads()
+        runs = _run(nodes, repairs, None, plain), _run(nodes, repairs, path, traced)
+        for _ in itertools.zip_longest(*runs):
+            pass
+        writing = _of_other_threads() - before
+    ratio = (writing + sum(one.spent for one in traced)) / sum(one.spent for one in plain)
+    return plain[:-1], traced[:-1], ratio  # To close is not the driver's work.
+
+
+def _of_other_threads() -> int:
+    return process_time_ns() - thread_time_ns()
+
+
+def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch]) -> Iterator[None]:
+    """Converge, then lose and repair nodes; yield after each stretch.  The last one closes."""
+    production = pumped(shape_of(nodes), trace=trace)
+    production.connect(InstantReplies(production.actor.tell))
+    production.actor.tell(SafetyTick())
+    handle_all, state = production.actor.pump_one, production.driver.state
+
+    def handle() -> Iterator[None]:
+        more = True
+        while more:
+            begun, count = thread_time_ns(), 0
+            while count < STRETCH and (more := handle_all()):
+                count += 1
+            stretches.append(Stretch(thread_time_ns() - begun, count))
+            yield
+
+    yield from handle()
+    for node in spread(state.nodes, repairs):
+        production.lose(node)
+        yield from handle()
+        production.skip(RESTED)
+        yield from handle()
+    assert all(node.record.ready for node in production.driver.state.nodes.values())
+    begun = thread_time_ns()
+    production.close()
+    stretches.append(Stretch(thread_time_ns() - begun, 0))
+
+
+def replay_speed(path: Path, *, quick: bool) -> tuple[int, float]:
+    """Return the number of messages in the trace, and how many are replayed per second of CPU time.
+
+    `quick` selects the replay that the `trace` command uses.
+    """
+    with quiet():
+        begun = thread_time()
+        lines = read_trace(path)
+        header, messages = next(lines), 0
+        assert isinstance(header, TraceHeader)
+        replay = Replay(header, quick=quick)
+        for line in lines:
+            assert isinstance(line, TraceLine)
+            replay.feed(line)
+            messages += 1
+        spent = thread_time() - begun
+    assert replay.difference is None, replay.difference
+    return messages, messages / spent

@@ -1,0 +1,81 @@
+"""Reads from the trace of a run which lost nodes wait for their restart, and why."""
+
+from collections import deque
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.exit_codes import INVALID
+from cluster_reconciler.actors.shapes.faults import Fault
+from cluster_reconciler.actors.shapes.plans import PlanReport, WaitingNode
+from cluster_reconciler.actors.driver.events import cause_of, waits_for
+from cluster_reconciler.actors.trace.format import TraceError, TraceHeader
+from cluster_reconciler.actors.trace.reader import NoTrace, read_trace
+from cluster_reconciler.actors.trace.replay import Replay
+from cluster_reconciler.decider.state import is_lost
+from cluster_reconciler.messages import ShapeRefused
+
+_HINT = "name the file that the running `up --trace` writes, or leave --trace out"
+
+
+def with_waiting(report: PlanReport, log: Path) -> PlanReport:
+    """Return the plan with the nodes that wait at the end of the trace, or with its fault."""
+    try:
+        replay = _replayed(log, report)
+    except (OSError, ShapeRefused, TraceError) as error:
+        fault = Fault(str(log), "a trace of the run of --from", _found(error, log), hint=_HINT)
+        return PlanReport(report.new, report.old, False, INVALID, (fault,), report.warnings)
+    # A node that the plan removes or replaces needs no turn.
+    kept = {node.node for node in report.nodes if node.change == "kept"}
+    lost = {name for name, node in replay.state.nodes.items() if name in kept and is_lost(node)}
+    waiting = tuple(
+        WaitingNode(node.node, cause_of(node.last_error or ""), waits_for(node))
+        for node in replay.status.nodes
+        if node.node in lost and node.waits_for
+    )
+    return replace(report, waiting=waiting)
+
+
+def _found(error: Exception, log: Path) -> str:
+    """The error as the words that follow "found"."""
+    if isinstance(error, NoTrace):
+        return "a file that is no trace"
+    if isinstance(error, OSError):
+        return f"no file to read ({error.strerror})"
+    return str(error).replace(f"{log}, line", "one whose line", 1)
+
+
+def _replayed(log: Path, report: PlanReport) -> Replay:
+    if report.old is None:
+        raise TraceError("no --from: name the shape file that runs now")
+    items = read_trace(log)
+    header = next(items)
+    if not isinstance(header, TraceHeader):
+        raise TraceError("no header in its first line")
+    if header.shape.run_id != report.run_id:
+        raise TraceError(f"one of run {header.shape.run_id}")
+    replay = Replay(header, quick=True)
+    deque(replay.run(items), maxlen=0)
+    _refuse_damaged(replay)
+    _refuse_other_nodes(replay, report)
+    return replay
+
+
+def _refuse_damaged(replay: Replay) -> None:
+    if replay.altered_line is not None:
+        raise TraceError(f"one that was altered in line {replay.altered_line}")
+    if replay.difference is not None:
+        raise TraceError("one that leads to another state here: `replay` says where")
+    if replay.torn is not None:
+        raise TraceError(f"one without its end ({replay.torn})")
+
+
+def _refuse_other_nodes(replay: Replay, report: PlanReport) -> None:
+    """Specs are not compared, because a trace hides their secrets."""
+    traced = {node.node for node in replay.status.nodes if node.desired}
+    old = {node.node for node in report.nodes if node.change != "added"}
+    if old and not traced:
+        raise TraceError("one of a run that has ended, or wants no nodes")
+    if differ := old ^ traced:
+        node = min(differ)
+        raise TraceError(f"one of another shape, {'without' if node in old else 'with'} {node}")

@@ -1,0 +1,222 @@
+"""What `up` does for other terminals: it answers on the socket, and keeps status and journal."""
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from time import monotonic, sleep
+from typing import assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.service.run_identity import full_name, is_same, settled
+from cluster_reconciler.actors.service.stored_run import StoredRun
+from cluster_reconciler.actors.service.status_view import run_status
+from cluster_reconciler.actors.service.desired_shape import Wanted
+from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.client import POLL_S
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.journal import Journal
+from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
+from cluster_reconciler.actors.control.server import Server
+from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent, EventKind
+from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
+from cluster_reconciler.actors.runtime.subscriptions import is_about_output
+
+TICK_S = 0.2
+START_S = 40.0
+"""How long a change waits for the start of the cluster."""
+
+
+class Serving:
+    """Safe for threads.  The disk is used only by threads that the cluster does not wait for."""
+
+    def __init__(self, run: StoredRun, down: Callable[[], None], watched: str | None) -> None:
+        """`down` begins the end.  `watched` is the file of `--watch`."""
+        self.is_ending = False
+        self._run, self._down, self._watched = run, down, watched and full_name(watched)
+        self._journal = Journal(run.folder.path)
+        self._server: Server | None = None
+        self._wanted: Wanted | None = None
+        self._started, self._closed = threading.Event(), threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._hosts: dict[str, str] = {}
+        self._has_news = True
+        self._storing = threading.Lock()
+
+    def listen(self) -> None:
+        """Raises OSError."""
+        self._server = Server(self._run.folder.path, self._handle)
+
+    def note(self, text: str, kind: EventKind = EventKind.PROGRESS) -> None:
+        """Add an event of the reconciler's own."""
+        self._journal.add(RunEvent(datetime.now(UTC), kind, None, None, text))
+
+    def begin(self, wanted: Wanted) -> None:
+        """The cluster runs.  Raises RuntimeError if no thread can be started."""
+        events = wanted.cluster.events(past=True)
+        self.note(f"the reconciler has started as process {os.getpid()}", EventKind.GENERATION)
+        self._wanted = wanted
+        self._started.set()
+        for work in (lambda: self._record(events), self._tick):
+            thread = threading.Thread(target=work, name="journal", daemon=True)
+            thread.start()
+            self._threads.append(thread)
+
+    def leave(self) -> None:
+        """The reconciler ends, so nobody may take the run as attended any more."""
+        self._store_status()
+        with self._storing:
+            self._closed.set()
+            self._wanted = None
+
+    def close(self) -> None:
+        """Call it after the cluster is closed."""
+        self._closed.set()
+        self._started.set()
+        for thread in self._threads:
+            thread.join(2.0)
+        if self._server is not None:
+            self._server.close()
+        if self._threads and self._run.folder.is_ending():
+            sleep(1.5 * POLL_S)  # Those who follow get the last lines before the files go.
+
+    def _record(self, events: Iterator[ClusterEvent]) -> None:
+        for event in events:
+            if event.kind is EventKind.READY and event.text.startswith("running at "):
+                self._hosts[str(event.node)] = event.text.split()[2]
+            elif event.kind in {EventKind.RESTARTED, EventKind.REAPED}:
+                self._hosts.pop(str(event.node), None)
+            is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
+            if is_news or event.kind is EventKind.OUTPUT:
+                text = event.text.partition(DETAILS_FOLLOW)[0] if is_news else event.text
+                details = event.text[len(text) :]
+                self._journal.add(
+                    RunEvent(event.at, event.kind, event.node, event.attempt, text, details)
+                )
+            if is_news:
+                self._has_news = True
+        self._journal.flush()
+
+    def _tick(self) -> None:
+        due = 0.0
+        while not self._closed.wait(TICK_S):
+            self._journal.flush()
+            if (began := monotonic()) < due:
+                continue
+            self._run.folder.beat()
+            self._run.update()
+            if self._run.folder.is_ending():
+                self._end()
+            self._store_status()
+            due = began + max(1.0, min(30.0, 50 * (monotonic() - began)))
+
+    def _store_status(self) -> None:
+        """For `logs`, for the shell's completion, and for the time without a reconciler."""
+        with self._storing:
+            if not self._has_news or self._closed.is_set():
+                return
+            self._has_news = False
+            try:
+                status = self._status(details=False)
+                self._journal.prune({node.node for node in status.nodes})
+                names = [f"run {status.run.name}", *(f"group {g.group}" for g in status.groups)]
+                names += (f"node {node.node}" for node in status.nodes)
+                lines = "".join(f"{name}\n" for name in names if name.isprintable())
+                self._run.folder.write("status.json", msgspec.json.encode(status))
+                self._run.folder.write("names", lines.encode())
+            except (OSError, UnicodeError, ClusterError):
+                self._has_news = True
+
+    def _end(self) -> None:
+        if not self.is_ending:
+            self.is_ending = True
+            self.note("`down` ends the run")
+            self._down()
+
+    def _status(self, *, details: bool) -> RunStatus:
+        folder, wanted = self._run.folder, self._wanted
+        if wanted is None:
+            return folder.last_status()
+        run = replace(folder.info(), pid=os.getpid())
+        is_ending = self.is_ending or run.state == "stopping"
+        run = replace(run, state="stopping" if is_ending else "running")
+        status = run_status(run, wanted, self._hosts, details=details)
+        faults = filter(None, (self._run.fault, self._journal.fault))
+        edits = _edits(wanted) if details else ()
+        return replace(
+            status, warnings=(*status.warnings, *faults), differences=status.differences + edits
+        )
+
+    def _handle(self, request: protocol.Request) -> protocol.Answer:
+        if isinstance(request, protocol.Down):
+            self._end()
+            return protocol.Done()
+        if isinstance(request, protocol.Status):
+            with suppress(ClusterClosed):
+                status = self._status(details=request.details)
+                self._journal.flush()
+                if status.converged:  # The next verb may need the names of new nodes.
+                    self._store_status()
+                return status
+            return self._run.folder.last_status()
+        self._started.wait(START_S)
+        if self.is_ending or self._run.folder.is_ending():
+            raise RequestRefused("the run is ending, so it cannot be changed")
+        if (wanted := self._wanted) is None:
+            raise RequestRefused("the reconciler is starting or ending; try again")
+        if isinstance(request, protocol.Plan | protocol.Apply):
+            return self._apply(request, wanted)
+        with wanted.lock:
+            match request:
+                case protocol.Scale(counts):
+                    wanted.scale(counts)
+                    self.note(f"scaled: {', '.join(f'{g}={n}' for g, n in counts.items())}")
+                case protocol.Restart(names):
+                    wanted.cluster.restart(names)
+                case protocol.Stop(names):
+                    wanted.cluster.stop_nodes(names)
+                case protocol.Start(names):
+                    wanted.cluster.start_nodes(names)
+                case _:
+                    assert_never(request)
+        self._has_news = True
+        self._store_status()
+        return protocol.Done()
+
+    def _apply(self, request: protocol.Plan | protocol.Apply, wanted: Wanted) -> protocol.Answer:
+        if self._watched not in {None, file := full_name(request.file)}:
+            raise RequestRefused(
+                f"`up --watch` follows {self._watched}, whose next edit would undo this; "
+                "edit that file"
+            )
+        loading = load(file)
+        with wanted.lock:
+            plan = wanted.plan(loading)
+            if isinstance(request, protocol.Plan):
+                return plan
+            if request.token not in {None, plan.token}:
+                raise RequestRefused(
+                    "the run or the file has changed since the plan was made; run `apply` again"
+                )
+            assert loading.loaded is not None, "a file with faults has no plan"
+            wanted.use(loading.loaded, keeps_scales=False)
+        self.note(f"applied {file}: {plan.summary}")
+        self._has_news = True
+        self._store_status()
+        return protocol.Done()
+
+
+def _edits(wanted: Wanted) -> tuple[str, ...]:
+    file, started = settled(wanted.file), wanted.started
+    if (now := load(file.file).loaded) is None:
+        return ("it is gone, or has faults",)
+    if not is_same(file, now):
+        return ("it was edited; `apply` shows the plan",)
+    is_due = any(started.providers.get(name) != entry for name, entry in file.providers.items())
+    if is_due or (file.swarm, file.unattended) != (started.swarm, started.unattended):
+        return ("some settings wait for a new start of the reconciler",)
+    return ()

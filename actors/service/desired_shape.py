@@ -1,0 +1,159 @@
+"""The one place where `--watch`, `apply` and `scale` change what a run wants."""
+
+import threading
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from hashlib import sha256
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
+from cluster_reconciler.actors.shapes.comparison import (
+    change_words,
+    node_lines,
+    plan_report,
+    succession_faults,
+)
+from cluster_reconciler.actors.shapes.plans import PlanReport
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.reports import RunPlan
+from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, NodeStage
+
+
+def counts_of(shape: ClusterShape) -> dict[str, int]:
+    """By group."""
+    return {group.group_id: group.count for group in shape.groups}
+
+
+def with_counts(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
+    """The other groups keep theirs."""
+    groups = (replace(each, count=counts.get(each.group_id, each.count)) for each in shape.groups)
+    return replace(shape, groups=tuple(groups))
+
+
+def with_scales(new: ClusterShape, old: ClusterShape, running: ClusterShape) -> ClusterShape:
+    """The new file's shape, with what `scale` has set where the file's count has not changed."""
+    same = dict(counts_of(new).items() & counts_of(old).items())
+    return with_counts(new, {g: count for g, count in counts_of(running).items() if g in same})
+
+
+def successor(running: ClusterShape, new: ClusterShape) -> ClusterShape:
+    """The new shape with the stopped nodes, and with a generation that the run accepts."""
+    same = replace(new.with_orders_of(running), generation=running.generation)
+    return replace(same, generation=max(new.generation, running.generation + (same != running)))
+
+
+def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
+    """A text for each group whose count is not the file's."""
+    written = counts_of(file)
+    return [
+        f"{group} is scaled to {count}, the file says {written[group]}"
+        for group, count in counts_of(running).items()
+        if written.get(group, count) != count
+    ]
+
+
+class Wanted:
+    """Safe for threads.  Hold `lock` from a comparison until its use."""
+
+    def __init__(self, cluster: Cluster, file: LoadedShape) -> None:
+        self.cluster = cluster
+        self.file = self.started = file
+        """The file that was used last, and the one with the settings of the start."""
+        self.lock = threading.RLock()
+        self.changed: Callable[[], None] = lambda: None
+        """Called after another file was used."""
+
+    def compare(self, loading: Loading, *, keeps_scales: bool) -> PlanReport:
+        """The plan from what runs to this file."""
+        new, running = loading.loaded, self.cluster.shape
+        if new is None or succession_faults(self.file, new):
+            return plan_report(Loading(self.file.file, self.file, (), ()), loading)
+        shape = self.shape_for(new, keeps_scales=keeps_scales)
+        old = replace(self.started, shape=running, retry=self.file.retry)
+        new = replace(new, shape=shape, generation=shape.generation)
+        return plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
+
+    def shape_for(self, new: LoadedShape, *, keeps_scales: bool) -> ClusterShape:
+        """What the cluster would get."""
+        running = self.cluster.shape
+        shape = with_scales(new.shape, self.file.shape, running) if keeps_scales else new.shape
+        return successor(running, shape)
+
+    def use(self, new: LoadedShape, *, keeps_scales: bool) -> bool:
+        """Returns whether the shape has changed.  Raises what the cluster raises."""
+        with self.lock:
+            shape = self.shape_for(new, keeps_scales=keeps_scales)
+            # The shape first: it may be refused, and then nothing changes.
+            if is_new := shape != self.cluster.shape:
+                corrected = self._corrected(shape)
+                self.cluster.update_desired(shape)
+                if corrected:
+                    self.cluster.restart(corrected)
+            if new.retry != self.file.retry:
+                self.cluster.update_retry(new.retry)
+            self.file = replace(new, shape=next_generation(self.file.shape, new))
+            self.changed()
+            return is_new
+
+    def _corrected(self, shape: ClusterShape) -> list[str]:
+        """Nodes that would wait out the backoff of a description that they no longer have."""
+        status = self.cluster.status(details=False)
+        if not status.counts.backing_off:
+            return []
+        old, new = self.cluster.shape.expand(), shape.expand()
+        soon = status.at + timedelta(seconds=2)  # One that has restarted by then needs no second.
+        waiting = (n for n in status.nodes if n.stage is NodeStage.DESTROYED and n.desired)
+        late = (n.node for n in waiting if n.until is not None and n.until > soon)
+        return [node for node in late if node in new and new[node] != old.get(node)]
+
+    def scale(self, counts: Mapping[str, int]) -> None:
+        """Raises RequestRefused, and what the cluster raises."""
+        with self.lock:
+            shape = self.cluster.shape
+            if unknown := sorted(counts.keys() - (known := counts_of(shape))):
+                groups = ", ".join(known) or "none"
+                raise RequestRefused(f"there is no group {unknown[0]}; the groups are: {groups}")
+            shape = replace(with_counts(shape, counts), generation=NEXT_GENERATION)
+            self.cluster.update_desired(shape)
+
+    def plan(self, loading: Loading) -> RunPlan:
+        """What `apply` would do.  Raises RequestRefused."""
+        with self.lock:
+            report, running = self.compare(loading, keeps_scales=False), self.cluster.shape
+            file = self.file
+        if report.faults or loading.loaded is None:
+            raise RequestRefused("\n".join(map(str, report.faults)))
+        if report.refused_providers:
+            raise RequestRefused(
+                f"the reconciler has no provider {', '.join(report.refused_providers)}; "
+                "`kill` it, which leaves the nodes of a background run, and run `up -d` again"
+            )
+        at_once, later = settings_of(report)
+        new, shape = loading.loaded.shape, self.shape_for(loading.loaded, keeps_scales=False)
+        lines = (
+            *node_lines(report), *(f"~ {text}" for text in at_once),
+            *(f"! this undoes `scale`: {text}" for text in _undone(file.shape, running, new)),
+            *(f"! {node} stays stopped" for node in shape.canonical().stopped),
+        )  # fmt: skip
+        compared = msgspec.json.encode((running, file.retry, loading.loaded))
+        return RunPlan(
+            loading.file, sha256(compared).hexdigest(), report.changed, str(report.counts),
+            **asdict(report.counts), lines=lines, needs_restart=later,
+            warnings=tuple(map(str, report.warnings)),
+        )  # fmt: skip
+
+
+def _undone(file: ClusterShape, running: ClusterShape, new: ClusterShape) -> list[str]:
+    scaled = dict(counts_of(running).items() - counts_of(file).items())
+    return scales(new, with_counts(new, scaled))
+
+
+def settings_of(report: PlanReport) -> tuple[tuple[str, ...], ...]:
+    """The changed settings as texts: those that are used at once, and after a new start."""
+    return tuple(
+        tuple(change_words(each) for each in report.settings if each.takes_effect == when)
+        for when in ("at_once", "at_a_new_start")
+    )

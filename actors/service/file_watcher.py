@@ -1,0 +1,145 @@
+"""`up --watch`: detects edits of the shape file, and applies them to the running cluster.
+
+Only the content is compared.  Editors may replace the file or rewrite it in place, and the times of
+network file systems are not exact.
+"""
+
+import stat
+import threading
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from cluster_reconciler.actors.shapes.faults import Caution
+from cluster_reconciler.actors.shapes.faults import Fault
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.shapes.comparison import node_lines
+from cluster_reconciler.actors.shapes.plans import PlanSummary
+from cluster_reconciler.actors.cli.up.screen import UpScreen
+from cluster_reconciler.actors.service.desired_shape import Wanted, scales, settings_of
+from cluster_reconciler.actors.runtime.errors import ClusterError
+from cluster_reconciler.messages import ShapeRefused
+
+INTERVAL_S = 0.5
+RESTS, SHORTER_RESTS = 1, 5
+"""How many more checks must find the same content before it is used.  A file that became shorter
+may be half written and still valid, so it needs more of them."""
+
+SECOND_THOUGHTS_S = 5.0
+"""Seconds between the warning that most nodes will be removed and the removal.  An edit during this
+time prevents it."""
+
+
+class ShapeLine(Struct, frozen=True, tag_field="type", tag="shape"):
+    """A line of `up --watch --json`: the result of one edit of the file."""
+
+    at: datetime
+    file: str
+    generation: int
+    """The generation that is used after the edit."""
+    accepted: bool
+    """Whether the new content is used, except for the settings in `needs_restart`."""
+    reason: str | None = None
+    """Why the new content is not used.  None if there are `faults`."""
+    faults: tuple[Fault, ...] = ()
+    warnings: tuple[Caution, ...] = ()
+    plan: PlanSummary | None = None
+    """The changes of the nodes.  None if the new content is not used."""
+    takes_effect: tuple[str, ...] = ()
+    """Changed settings that are used at once."""
+    needs_restart: tuple[str, ...] = ()
+    """Changed settings that are used after a restart."""
+
+
+def content_of(file: str) -> bytes | str:
+    """Return the content of the file, or why it cannot be read.  Never blocks on a pipe."""
+    try:
+        path = Path(file)
+        return path.read_bytes() if stat.S_ISREG(path.stat().st_mode) else "it is no file"
+    except (OSError, ValueError) as error:
+        return str(error)
+
+
+class Following:
+    """Finds edits of the file and applies them to the cluster, on a thread of its own."""
+
+    def __init__(self, file: str, screen: UpScreen) -> None:
+        """Create it before the file is loaded, so that no edit is missed."""
+        self._file = file
+        self.used = self._content = content_of(file)
+        """What the cluster runs.  `_content` is what was used or refused last."""
+        self._screen = screen
+        self.ended = threading.Event()
+        """Set this to end `run`."""
+
+    def run(self, wanted: Wanted, applied: Callable[[], None]) -> None:
+        """Follow the file that `up` has started with.  Calls `applied` after each new shape."""
+        self._wanted = wanted
+        for loading in self.edits():
+            try:
+                self._apply(loading, applied)
+            except (ShapeRefused, ClusterError) as error:
+                self._refuse(str(error))
+
+    def edits(self) -> Iterator[Loading]:
+        """Yield new content of the file when it no longer changes."""
+        last, rested = self._content, 0
+        while not self.ended.wait(INTERVAL_S):
+            seen = content_of(self._file)
+            last, rested = seen, rested + 1 if seen == last else 0
+            rests = SHORTER_RESTS if len(seen) < len(self.used) else RESTS
+            if seen != self._content and rested >= rests:
+                loading = load(self._file)
+                if content_of(self._file) == seen:  # Otherwise it changed while it was read.
+                    self._content = seen
+                    yield loading
+
+    def _apply(self, loading: Loading, applied: Callable[[], None]) -> None:
+        """Use the new content of the file.  Raises what the cluster raises."""
+        wanted, new = self._wanted, loading.loaded
+        report = wanted.compare(loading, keeps_scales=True)
+        self._screen.faults(report.faults, loading.cautions)
+        if report.faults or new is None:
+            return self._refuse("it has faults", report.faults)
+        lines = tuple(line for line in node_lines(report) if line[0] != "=")
+        plan = PlanSummary(**asdict(report.counts), groups=lines)
+        at_once, later = settings_of(report)
+        scaled = scales(new.shape, wanted.shape_for(new, keeps_scales=True))
+        self._screen.say(self._said(str(plan), *lines, *at_once, *scaled))
+        if later:
+            self._screen.warn(self._said("`up` must be started again for", *later))
+        if why := self._withdrawn(plan):
+            self._content = self.used  # The edit is new again if it comes back.
+            return self._refuse(why)
+        if wanted.use(new, keeps_scales=True):
+            applied()
+        self.used = self._content
+        changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later}
+        return self._line(accepted=True, warnings=loading.cautions, **changed)
+
+    def _withdrawn(self, plan: PlanSummary) -> str:
+        """If most nodes would be removed, warn and wait.  Returns why this must not happen."""
+        total = plan.kept + plan.replaced + plan.removed
+        if plan.removed * 2 <= total:
+            return ""
+        when = f"in {SECOND_THOUGHTS_S:g} s, unless the file changes again"
+        self._screen.warn(self._said(f"{plan.removed} of {total} nodes are removed {when}"))
+        if self.ended.wait(SECOND_THOUGHTS_S):
+            return "`up` ends"
+        return "" if content_of(self._file) == self._content else "the file has changed again"
+
+    def _said(self, *lines: str) -> str:
+        return f"{printable(self._file)}: " + "\n  ".join(lines)
+
+    def _refuse(self, why: str, faults: tuple[Fault, ...] = ()) -> None:
+        self._screen.warn(self._said(f"not used, nothing changes: {printable(why)}"))
+        self._line(accepted=False, reason=None if faults else why, faults=faults)
+
+    def _line(self, **said: Any) -> None:  # noqa: ANN401  # fields of the line
+        generation = self._wanted.cluster.shape.generation
+        self._screen.line(ShapeLine(datetime.now(UTC), self._file, generation, **said))

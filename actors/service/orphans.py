@@ -1,0 +1,185 @@
+"""The verb `gc`: finds and removes machines with this user's mark that no run knows."""
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from datetime import timedelta
+from functools import partial
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
+from cluster_reconciler.actors.shapes.kinds import ProviderEntry
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
+from cluster_reconciler.actors.cli.log import configure_log, restore_log
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.running.reporting import reported
+from cluster_reconciler.actors.cli.running.tables import table
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.start_cluster import make_provider
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import run_folders
+from cluster_reconciler.actors.control.reports import GcReport, Orphan
+from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.takeover import LISTING_TIMEOUT, LocksRuns, begin_call
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
+from cluster_reconciler.executors.operations.checked_provider import checked_listing
+from cluster_reconciler.executors.provider import (
+    GivesNotices,
+    LeaseState,
+    ListedLease,
+    ListsRuns,
+    NoNotices,
+    Provider,
+    ProviderError,
+)
+from cluster_reconciler.executors.providers.run_lock import RunHeld
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.messages import ClusterShape, ProviderKind, RunId
+
+AT_ONCE = 32
+
+
+@reported
+def gc(options: Options, output: Output) -> int:
+    """Returns 1 if something could not be listed or removed."""
+    configure_log(Options(verbose=0, quiet=True, log_file=None), output, output.say)
+    try:
+        report = _Search(removes=options.yes).run([*_sources(options.files)])
+    finally:
+        restore_log()
+    for error in report.errors:
+        output.say(printable(error))
+    if options.json:
+        output.data(as_json(report))
+    elif report.machines:
+        rows = [(m.provider, m.run_id, m.node, _state(m), m.machine) for m in report.machines]
+        output.data(table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
+        if not options.yes:
+            output.say("no run knows these; add --yes to remove them")
+    elif not report.errors:
+        output.data("found no machine without a run; `gc FILE` also asks the providers of a file")
+    return LEFT_OR_DIED if report.errors else DONE
+
+
+def _state(machine: Orphan) -> str:
+    return "removed" if machine.removed else "alive" if machine.alive else "ended"
+
+
+def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
+    """What names providers, each with the variables of its Docker engine."""
+    own = run_identity.engine_variables()
+    for loading in map(load, files):
+        if loading.loaded is None:
+            raise RequestRefused("\n".join(map(str, loading.faults)))
+        yield loading.loaded, own
+    for record in filter(None, (folder.record() for folder in run_folders())):
+        if loaded := run_identity.as_started(record):
+            yield loaded, record.environment
+    with suppress(ProviderError):  # Without a state directory there is nothing in it.
+        names = "process", *(path.name for path in default_state_dir().glob("providers/*"))
+        local = {ProviderKind(name): ProviderEntry(ProviderKind("process")) for name in names}
+        shape = ClusterShape(groups=())
+        yield (
+            LoadedShape(
+                (), providers=local, file="", shape=shape, run_id_line=None, is_short=False
+            ),
+            own,
+        )
+
+
+def _is_known(run_id: RunId, place: str) -> bool:
+    """A run whose record cannot be read may have machines anywhere."""
+    folders = [f for f in run_folders() if f.path.name.startswith(f"{run_id}-")]
+    return any((record := f.record()) is None or place in record.places for f in folders)
+
+
+class _Search(NoNotices):
+    """Asks each provider on a thread of its own.  Every call has a time limit."""
+
+    def __init__(self, *, removes: bool) -> None:
+        self._removes = removes
+        self._found: dict[tuple[str, str], Orphan] = {}
+        self._errors: list[str] = []
+        self._turns: dict[str, threading.Lock] = {}
+        """By place.  Two providers of one place take the same locks of runs."""
+
+    def warn(self, topic: str, text: str | None) -> None:  # noqa: ARG002
+        """A host that does not answer may have machines."""
+        self._errors += filter(None, [text])
+
+    def run(self, sources: list[tuple[LoadedShape, dict[str, str]]]) -> GcReport:
+        threads, seen = [], []
+        run_ids = {loaded.shape.run_id for loaded, _ in sources}
+        for loaded, variables in sources:
+            run_identity.use_engine(variables)
+            for name, entry in loaded.providers.items():
+                if (name, entry, variables) in seen:
+                    continue
+                seen.append((name, entry, variables))
+                try:
+                    given = make_provider(name, entry, loaded), run_identity.place_of(name, entry)
+                    threads.append(
+                        threading.Thread(None, self._ask, args=(*given, run_ids), daemon=True)
+                    )
+                except ProviderError as error:
+                    self._errors.append(str(error))
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        machines = tuple(self._found[key] for key in sorted(self._found))
+        return GcReport(machines, tuple(dict.fromkeys(self._errors)))
+
+    def _ask(self, provider: Provider, place: str, run_ids: set[RunId]) -> None:
+        who = f"provider {provider.kind}"
+        try:
+            if isinstance(provider, ListsRuns):
+                run_ids = {*begin_call(LISTING_TIMEOUT, who, "list its runs", provider.list_runs)()}
+            if isinstance(provider, GivesNotices):
+                provider.send_notices_to(self)
+            for run_id in sorted(run_ids):
+                if not _is_known(run_id, place):
+                    with self._turns.setdefault(place, threading.Lock()), suppress(RunHeld):
+                        self._collect(provider, place, run_id)
+        except Exception as error:  # noqa: BLE001 - the other providers are still asked
+            self._errors.append(str(error) if who in str(error) else f"{who}: {error}")
+        with suppress(StartFailed):
+            begin_call(timedelta(seconds=5), who, "close", provider.close)()
+
+    def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
+        """Raises RunHeld for the cluster of a Python program, which has no folder."""
+        who, listing = f"provider {provider.kind}", partial(checked_listing, provider, run_id)
+        with ExitStack() as held:
+            if isinstance(provider, LocksRuns):
+                held.enter_context(closing(provider.lock_run(run_id)))
+            leases = begin_call(LISTING_TIMEOUT, who, "list its machines", listing)()
+            # After the listing, because a run has its folder before its first machine.
+            if _is_known(run_id, place):
+                return
+            for one in leases:
+                machine, alive = one.lease.lease_id, one.state is LeaseState.LIVE
+                orphan = Orphan(provider.kind, run_id, one.identity.node, machine, alive)
+                self._found[place, machine] = orphan
+            for first in range(0, len(leases) if self._removes else 0, AT_ONCE):
+                end = partial(self._remove, provider, place)
+                for answer in [
+                    begin_call(DRAIN_TIMEOUT, who, f"end {one.lease.lease_id}", partial(end, one))
+                    for one in leases[first : first + AT_ONCE]
+                ]:
+                    try:
+                        answer()
+                    except StartFailed as error:
+                        self._errors.append(str(error))
+
+    def _remove(self, provider: Provider, place: str, one: ListedLease) -> None:
+        deadline = time.monotonic() + DRAIN_TIMEOUT.total_seconds() - 2
+        while not provider.destroy_lease(one.identity, one.lease.handle):
+            if time.monotonic() > deadline:
+                raise ProviderError("it still exists; try again, or end it there")
+            time.sleep(1.0)
+        key = place, one.lease.lease_id
+        self._found[key] = replace(self._found[key], removed=True)

@@ -1,0 +1,98 @@
+"""What holds when a stored run is started again, and which starts would harm its machines."""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.kinds import KEYS, ProviderEntry
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.desired_shape import scales, successor, with_counts, with_scales
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import Record
+from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.executors.redaction import secret_references
+from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.messages import ClusterShape
+
+
+def resumed(
+    given: LoadedShape, record: Record | None, was: Stored | RunStatus, say: Callable[[str], None]
+) -> tuple[LoadedShape, LoadedShape]:
+    """The file that holds, and what to start.  What `apply`, `scale` and `stop` have changed holds,
+    unless the file was edited there.  `was`: the store, or else the status that was stored last."""
+    last = (record and run_identity.stored_file(record)) or given
+    file, before = given, run_identity.stored_file(record, given.file) if record else None
+    if last.file != given.file and before is not None:
+        if run_identity.is_same(before, given):
+            file = last
+            say(f"{last.file} was applied to this run and still holds; `apply FILE` changes that")
+        else:
+            say(f"{given.file} was edited, so it replaces {last.file}, which was applied")
+    running = was.shape if isinstance(was, Stored) else _as_shown(last.shape, was)
+    shape = successor(running, with_scales(file.shape, last.shape, running))
+    for text in scales(file.shape, shape):
+        say(f"{text}; `apply` returns to the file")
+    return file, replace(file, shape=shape, file=given.file)
+
+
+def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
+    shape = with_counts(shape, {each.group: each.count for each in status.groups})
+    stopped = tuple(node.node for node in status.nodes if node.state == "stopped")
+    return replace(shape, stopped=stopped).canonical()
+
+
+def refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
+    """A node is attached only with its secrets, and stops if it is not.  Raises RequestRefused."""
+    running = {stored.specs[each.spec].group_id for each in stored.attempts if each.ready}
+    for group in start.shape.groups:
+        try:
+            secret_references.resolve_env(group.boot.env if group.group_id in running else {})
+        except secret_references.ReferenceUnresolved as unresolved:
+            reason = f"the nodes of {group.group_id} cannot be taken over: {unresolved.reason}"
+            raise RequestRefused(reason) from None
+
+
+def with_earlier_providers(
+    start: LoadedShape, record: Record, stored: Stored | None
+) -> LoadedShape:
+    """A provider that may have machines is needed to end them, whatever the file says.  Raises
+    RequestRefused if the file would hide them."""
+    if (earlier := run_identity.as_started(record)) is None:
+        return start
+    used = holding = {*earlier.providers}
+    if stored is not None:
+        used = {stored.specs[each.spec].provider for each in stored.attempts}
+        holding = {stored.specs[each.spec].provider for each in stored.attempts if each.lease}
+    places, needed = run_identity.places_of(start), {}
+    for name in sorted(used & earlier.providers.keys()):
+        old, new = earlier.providers[name], start.providers.get(name)
+        if run_identity.place_of(name, old) not in places:
+            needed[name] = old
+        elif new is None:
+            raise _hidden(f"provider {name} was renamed")
+        # The machines of a plug-in stay also after a run in the foreground.
+        if record.unattended if old.kind in KEYS else name in holding:
+            if old.kind == "docker":
+                run_identity.use_engine(record.environment)
+            was, now = _whereabouts(old), _whereabouts(new or old)
+            if key := next((key for key in was | now if was.get(key) != now.get(key)), None):
+                raise _hidden(f"providers.{name}.{key} has changed")
+    return replace(start, providers=needed | start.providers)
+
+
+def _whereabouts(entry: ProviderEntry) -> dict[str, object]:
+    """Any argument of a plug-in may be a region or an account.  A secret must be renewable."""
+    own = {
+        key: value
+        for key, value in entry.arguments.items()
+        if not secret_references.is_reference(str(value))
+        and without_secrets(str(value), key) == str(value)
+    }
+    return {"kind": entry.kind, "state_dir": entry.state_dir, "host": entry.host, **own}
+
+
+def _hidden(cause: str) -> RequestRefused:
+    advice = "undo that, or end them with `down` first"
+    return RequestRefused(f"{cause}, so the machines of this run might not be found; {advice}")

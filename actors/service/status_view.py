@@ -1,0 +1,58 @@
+"""Makes the status that a second terminal gets."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.service.desired_shape import Wanted, counts_of, scales
+from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
+from cluster_reconciler.actors.driver.status import NodeStatus
+from cluster_reconciler.messages.addresses import LOOPBACK
+
+
+def run_status(
+    run: RunInfo, wanted: Wanted, hosts: Mapping[str, str], *, details: bool
+) -> RunStatus:
+    """`hosts`: where the nodes of other machines run.  Raises what the cluster raises."""
+    cluster, file = wanted.cluster, wanted.file.shape
+    status, shape = cluster.status(details=details), cluster.shape
+    entries = wanted.started.providers.items()
+    local = {name: each.address or LOOPBACK for name, each in entries if each.kind == "process"}
+    nodes = tuple(_view(n, local.get(n.provider) or hosts.get(n.node)) for n in status.nodes)
+    running = Counter(node.group for node in nodes if node.state == "running")
+    written = counts_of(file)
+    groups = tuple(
+        GroupView(g.group_id, g.provider, g.count, written.get(g.group_id, 0), running[g.group_id])
+        for g in shape.groups
+    )
+    is_heard = not any(node.unreachable for node in status.nodes)
+    return RunStatus(
+        replace(run, wanted=status.counts.wanted, running=running.total()),
+        status.at,
+        status.generation,
+        converged=status.converged and is_heard and run.state == "running",
+        groups=groups,
+        nodes=nodes,
+        differences=(*scales(file, shape), *(f"{node} is stopped" for node in shape.stopped)),
+        warnings=status.warnings,
+        stalled="\n".join(map(str, status.stalled)) or None,
+        found=str(cluster.found) if cluster.found else None,
+    )
+
+
+def _view(node: NodeStatus, host: str | None) -> NodeView:
+    failure = node.last_failure
+    return NodeView(
+        node.node, node.group, node.provider, state_word(node), node.attempt, node.restarts,
+        node.started_at,
+        host=node.details.get("host", host) if node.lease_id else None,
+        machine=node.lease_id,
+        waits_for=waits_for(node) or None,
+        until=node.until,
+        error=cause_of(node.last_error) if node.last_error else None,
+        last_failure=cause_of(failure.reason) if failure else None,
+        last_failure_at=failure.at if failure else None,
+        details=node.details,
+    )  # fmt: skip

@@ -1,0 +1,131 @@
+"""The reconciler's hold on the folder of its run: the lock, and the record for later processes."""
+
+import json
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.resume_rules import (
+    refuse_without_secrets,
+    resumed,
+    with_earlier_providers,
+)
+from cluster_reconciler.actors.control.client import damaged
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import VERSION, Record, RunFolder
+from cluster_reconciler.actors.store.file import RunStore, StoreRefused
+from cluster_reconciler.executors.durations import format_duration
+
+BACKGROUND_UNATTENDED = timedelta(hours=1)
+
+
+class StoredRun:
+    """Safe for threads."""
+
+    def __init__(self, folder: RunFolder, *, create: bool = True) -> None:
+        """Lock the folder.  Raises RequestRefused or OSError."""
+        if not folder.acquire(create=create):
+            holder = folder.pid() or "unknown"
+            raise RequestRefused(f"process {holder} keeps this run already: end it first")
+        self.folder = folder
+        self.record = self._written = self._earlier = folder.record()
+        self.fault: str | None = None
+        """Why the record is not up to date."""
+        self._is_new = not folder.store.exists() and not (folder.path / "run.json").exists()
+        self._lock = threading.RLock()
+
+    def to_finish(self) -> LoadedShape:
+        """What to start in order to end the run.  Raises RequestRefused."""
+        if self.record is None or (loaded := run_identity.as_started(self.record)) is None:
+            raise RequestRefused(damaged(self.folder))
+        run_identity.use_engine(self.record.environment)
+        self.update(error=None, left=())
+        shape, unattended = replace(loaded.shape, groups=()), timedelta(0, self.record.unattended)
+        # The old address may be in use, and no node needs it.
+        return replace(loaded, shape=shape, unattended=unattended, swarm=type(loaded.swarm)())
+
+    def to_start(
+        self, given: LoadedShape, unattended: timedelta | None, say: Callable[[str], None],
+        *, background: bool,
+    ) -> tuple[LoadedShape, LoadedShape]:  # fmt: skip
+        """The file that holds, and what to start.  Raises RequestRefused."""
+        start = file = given = run_identity.settled(given)
+        record, stored = self._earlier, None
+        with suppress(StoreRefused):  # The cluster reports it.
+            stored = RunStore(self.folder.store).read()
+        if record is None and not self._is_new:
+            say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
+        if record is not None and run_identity.is_foreign(given, record):
+            if record.unattended or record.background:
+                raise run_identity.foreign_run(record)
+            say(f"run {record.run_id} was last started from {record.file}; its rest is cleaned up")
+        elif not self._is_new and not (stored and stored.draining):
+            file, start = resumed(given, record, stored or self.folder.last_status(), say)
+            if stored is not None and (record is None or record.unattended):
+                refuse_without_secrets(start, stored)
+        if record is not None:
+            start = with_earlier_providers(start, record, stored)
+        for name in sorted(start.providers.keys() - file.providers.keys()):
+            say(f"provider {name} is not in the file, and is still needed to end its machines")
+        default = BACKGROUND_UNATTENDED if background else timedelta(0)
+        limit = next(each for each in (unattended, file.unattended, default) if each is not None)
+        if record is not None and record.unattended > limit.total_seconds():
+            before = format_duration(timedelta(seconds=record.unattended))
+            now = format_duration(limit) if limit else "0: the nodes end with this process"
+            say(f"unattended was {before}, and is now {now}")
+        self.record = Record(
+            VERSION, file.name, file.shape.run_id, file.file, given.file, background,
+            limit.total_seconds(), datetime.now(UTC), run_identity.places_of(start),
+            {each.file: run_identity.plain(each) for each in (given, file)},
+            run_identity.plain(start.providers), run_identity.engine_variables(),
+        )  # fmt: skip
+        if record is not None:
+            # Until the store has the new shape, its counts must be compared with the old file's.
+            self.update(file=record.file, files=self.record.files | record.files)
+        self._given = given
+        self.update()
+        if self.fault and background and self._is_new:
+            raise RequestRefused(f"{self.fault}; make room, or set XDG_STATE_HOME")
+        return file, replace(start, unattended=limit)
+
+    def note_file(self, file: LoadedShape, drain: timedelta) -> None:
+        """The cluster has accepted this file."""
+        file = run_identity.settled(file)
+        if file.file == self._given.file:
+            self._given = file
+        files = {each.file: run_identity.plain(each) for each in (self._given, file)}
+        self.update(file=file.file, files=files, drain_seconds=drain.total_seconds())
+
+    def update(self, **fields: object) -> None:
+        """Write the record if the disk has another.  After a fault the next call tries again."""
+        with self._lock:
+            self.record = replace(self.record, **fields) if self.record else None
+            if self.record is not None and self.record != self._written:
+                try:
+                    data = json.dumps(run_identity.plain(self.record)).encode()
+                    self.folder.write("run.json", data, durable=True)
+                    self._written, self.fault = self.record, None
+                except OSError as error:
+                    self.fault = f"{self.folder.path}/run.json cannot be written: {error.strerror}"
+
+    def end(self, left: Sequence[object] | None, error: str | None) -> None:
+        """`left`: what a drain has left.  None: there was no drain."""
+        if left is not None and not left:
+            self.folder.remove()
+        elif left:
+            self.update(left=tuple(map(str, left)), error=error)
+        self.folder.release()
+
+    def abandon(self) -> None:
+        """After a failed start, leave all as it was found."""
+        if self._is_new:
+            self.folder.remove()
+        elif self._earlier is not None:
+            self.record = self._earlier
+            self.update(error=None)
+        self.folder.release()

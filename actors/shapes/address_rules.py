@@ -1,0 +1,82 @@
+"""Checks the values of `env` that name another node, such as `address:scheduler-0`."""
+
+import re
+from collections.abc import Mapping
+
+from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
+from cluster_reconciler.actors.shapes import keys
+from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
+from cluster_reconciler.messages.addresses import (
+    PREFIX,
+    circle_in,
+    group_of,
+    named_node,
+    why_unknown,
+)
+
+
+def judge_addresses(document: Document, checked: keys.Checked) -> None:
+    """Add faults for unknown nodes and circles, and warnings about addresses that cannot work."""
+    groups = {group.group_id: group for group in checked.groups.values()}
+    counts = {name: group.count for name, group in groups.items()}
+    places: dict[NodeGroupId, dict[LogicalNodeId, Path]] = {}
+    for path, group in checked.groups.items():
+        for place, value in _values(path, group).items():
+            if (node := named_node(value)) is None:
+                _judge_text(document, place, value, counts)
+            elif why := why_unknown(node, counts):
+                document.fault(
+                    place, "the address of a node of this file", quoted(value),
+                    than=["count", "group_id"], nearest=_nearest(node, counts), hint=why,
+                )  # fmt: skip
+            else:
+                places.setdefault(group.group_id, {}).setdefault(node, place)
+                provider = groups[group_of(node)].provider
+                if _is_out_of_reach(checked, provider, group.provider):
+                    document.caution(place, _no_address(node, provider, group.provider))
+    named = {group: tuple(("", node) for node in nodes) for group, nodes in places.items()}
+    if circle := circle_in(named):
+        place, found = places[group_of(circle[0])][circle[1]], f"the circle {' -> '.join(circle)}"
+        hint = "each waits for the next; remove one of these addresses"
+        document.fault(place, "nodes that can start one after another", found, hint=hint)
+
+
+def _values(path: Path, group: keys.Group) -> dict[Path, str]:
+    """A group without nodes waits for nothing, so that all counts can be set to 0."""
+    tables = {(*path, "env"): group.env, (*path, "boot", "env"): group.boot.env}
+    return {(*at, name): env[name] for at, env in tables.items() for name in env if group.count}
+
+
+def _nearest(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
+    group = group_of(node)
+    if group not in counts:
+        group = NodeGroupId(nearest(group, counts) or "")
+    index = min(int(node.rpartition("-")[2]), counts.get(group, 0) - 1)
+    return f"{PREFIX}{group}-{index}" if index >= 0 else None
+
+
+def _judge_text(
+    document: Document, place: Path, value: str, counts: Mapping[NodeGroupId, int]
+) -> None:
+    """Warn about `address:scheduler` and `tcp://address:scheduler-0:8786`."""
+    found = PREFIX in value and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})", value)
+    if not found:
+        return
+    meant = PREFIX + found[1] + "-0" * (found[1] in counts)
+    if (node := named_node(meant)) and group_of(node) in counts:
+        text = f"this stays as it is; to name a node, the whole value must be {quoted(meant)}"
+        document.caution(place, text)
+
+
+def _is_out_of_reach(checked: keys.Checked, named: ProviderKind, naming: ProviderKind) -> bool:
+    """Whether nodes that are no processes of this machine would get its loopback address."""
+    there, here = checked.providers[named], checked.providers[naming]
+    return there.kind == "process" != here.kind and not there.address
+
+
+def _no_address(node: str, named: str, naming: str) -> str:
+    return (
+        f"{node} runs on this machine, so nodes of {naming} get 127.0.0.1; "
+        f'set address = "HOST" in [providers.{named}] to where they reach this machine'
+    )

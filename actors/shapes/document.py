@@ -1,0 +1,120 @@
+"""The content of a shape file, with the positions of its values and its faults."""
+
+import re
+import unicodedata
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import cached_property, lru_cache
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, Path, format_path, quoted
+from cluster_reconciler.executors.redaction.secret_words import hidden_as_in, line_without_secrets
+
+_without_secrets = lru_cache(maxsize=64)(line_without_secrets)
+_KEY_ALONE = re.compile(r"""^(?:- )?["']?([\w-]+)["']?:$""")
+
+ODD_SPACE = re.compile(
+    "[\0-\x08\x0e-\x1f\x7f\x85\xa0\xad\u1680\u2000-\u200b\u2028-\u202f\u205f-\u2064\u3000\ufeff]"
+)
+"""Characters that are invisible or look like a space, but do not count as one."""
+
+
+def name_of(character: str) -> str:
+    """Return the name of a character, such as `no-break space (U+00A0)`."""
+    unnamed = "next-line character" if character == "\x85" else "character"
+    return f"{unicodedata.name(character, unnamed).lower()} (U+{ord(character):04X})"
+
+
+class Document(Struct, dict=True):
+    """The content of one file."""
+
+    file: str
+    text: str = ""
+    tree: object = None
+    places: dict[Path, int] = {}
+    """The position of each key and entry in the text."""
+    unread: set[int] = set()
+    """The lines with a syntax error.  Nothing else is reported there."""
+    faults: list[Fault] = []
+    cautions: list[Caution] = []
+
+    def fault(
+        self, path: Path, expected: str, found: str, than: Sequence[str] = (), **more: str | None
+    ) -> None:
+        """Add a fault at this path.  `more` can give its `nearest` and `hint`.
+
+        `than`: the keys that were compared.  If one has a fault itself, this is none.
+        """
+        at = self._place(path)[0]
+        odd = ODD_SPACE.search(self.text, at, at + 200)
+        if odd and quoted(odd[0])[1:-1] in found:
+            self.places[path] = odd.start()
+            more["hint"] = f"there is a {name_of(odd[0])} in it"
+        _, where, line, column = self._place(path)
+        # A file with a thousand faults is probably no shape file.
+        if len(self.faults) >= 1000 or line in self.unread:
+            return
+        faulty = ({each.nearest, *each.path.split(".")} for each in self.faults)
+        if than and not all(map({*than}.isdisjoint, faulty)):
+            return
+        source = None
+        if line and column:
+            written, before = self._lines[line - 1], self._lines[line - 2] if line > 1 else ""
+            shown = _without_secrets(written, _KEY_ALONE.sub(r"--\1", before[-100:]))
+            found = hidden_as_in(found, written, shown)
+            # These can have parts of a secret, which are not known as such.
+            is_part = found in {"a table", "a list"} or re.search("\"{3}|'{3}", written)
+            if not (is_part and ".env." in where):
+                source = shown[max(column - 500, 0) : column + 500] or None
+        fault = Fault(self.file, expected, found, where, line, column=column, source=source, **more)
+        self.faults.append(fault)
+
+    def has_fault(self, path: Path) -> bool:
+        """Whether a fault was found at this path or below it."""
+        where = format_path(path)
+        return any(f"{each.path}.".startswith((f"{where}.", f"{where}[")) for each in self.faults)
+
+    def twice(self, path: Path, first: int, at: int) -> None:
+        """Add a fault for a key that is in its table twice.  `first` and `at` are its positions."""
+        self.places[path] = at
+        found = f"it again, first on line {bisect_right(self.starts, first)}"
+        hint = "write [[groups]] for one more group" if path == ("groups",) else "remove one"
+        self.fault(path, "each key only once", found, hint=hint)
+
+    def caution(self, path: Path, text: str) -> None:
+        """Add a warning at this path."""
+        _, where, line, column = self._place(path)
+        if line not in self.unread:
+            self.cautions.append(Caution(self.file, text, where, line, column))
+
+    def caution_at(self, at: int, text: str) -> None:
+        """Add a warning at this position of the text."""
+        line = bisect_right(self.starts, at)
+        self.cautions.append(Caution(self.file, text, "", line, at - self.starts[line - 1] + 1))
+
+    def line_of(self, path: Path) -> int | None:
+        """Return the line of the path, or of its nearest parent with a known position."""
+        return self._place(path)[2]
+
+    def _place(self, path: Path) -> tuple[int, str, int | None, int | None]:
+        """Return the position, the path as text, and the line and column, which start at 1."""
+        around = next((path[:n] for n in range(len(path), -1, -1) if path[:n] in self.places), None)
+        if around is None:
+            return 0, format_path(path), None, None
+        at = self.places[around]
+        line = bisect_right(self.starts, at)
+        return at, format_path(path), line, at - self.starts[line - 1] + 1
+
+    @cached_property
+    def starts(self) -> list[int]:
+        """The position where each line starts."""
+        return [0, *(found.end() for found in re.finditer("\n", self.text))]
+
+    @cached_property
+    def _lines(self) -> list[str]:
+        return [line.strip() for line in self.text.split("\n")]
+
+
+Broken = tuple[str, int]
+"""Why and where a text cannot be parsed.  No reason: the fault is reported already."""

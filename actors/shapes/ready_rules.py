@@ -1,0 +1,78 @@
+"""Checks how the keys of `ready` go together, and warns about probable mistakes."""
+
+from datetime import timedelta
+
+from cluster_reconciler.actors.shapes.faults import Path, quoted
+from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.keys import READY_HINT, Checked, Group
+from cluster_reconciler.actors.shapes.kinds import ProviderEntry
+from cluster_reconciler.messages.boot import ReadyCheck, signs_of
+
+_EVERY_LEAST = timedelta(milliseconds=100)
+_ONE = "exactly one of port, command and output"
+_OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER_RECONCILER_INDEX"
+
+
+def judge_readiness(document: Document, checked: Checked) -> None:
+    """Add the faults and warnings to the document."""
+    ports: dict[int, Group] = {}
+    for path, group in checked.groups.items():
+        ready = group.ready or group.boot.ready
+        place = (*path, "ready") if group.ready else (*path, "boot", "ready")
+        if ready is None or place not in document.places:  # A misspelt table has its fault.
+            continue
+        _judge_keys(document, place, ready)
+        if "join_after" in group.shape.options:
+            text = "this has no effect beside ready; remove it"
+            document.caution((*path, "shape", "options", "join_after"), text)
+        if ready.port is None or not group.count:
+            continue
+        provider = checked.providers[group.provider]
+        if provider.kind != "process":
+            if _share_a_host(group, provider):
+                text = f"nodes on the same host cannot all have port {ready.port}"
+                document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
+            continue
+        first = ports.setdefault(ready.port, group)
+        if group.count > 1:
+            text = f"{group.count} nodes on this machine cannot all have port {ready.port}"
+            document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
+        elif first is not group:
+            text = f"group {quoted(first.group_id)} has port {ready.port} on this machine too"
+            document.caution((*place, "port"), f"{text}; choose another one")
+
+
+def _share_a_host(group: Group, provider: ProviderEntry) -> bool:
+    """Whether some nodes of the group must use the ports of one host."""
+    if provider.kind == "docker":
+        network = group.network or group.shape.options.get("network") or provider.network
+        return network == "host" and group.count > 1
+    return (provider.slots or 1) > 1 and group.count > len(provider.hosts or ())
+
+
+def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:
+    # A key with a fault looks as if it were left out.
+    is_whole = not document.has_fault(place)
+    signs = signs_of(ready)
+    if len(signs) > 1:
+        document.fault(place, _ONE, " and ".join(signs), hint="a command can check several things")
+    elif not signs and is_whole:
+        document.fault(place, _ONE, "none", hint=READY_HINT)
+    if ready.command.isspace():
+        document.fault((*place, "command"), "a command", "a blank text")
+    if "\n" in ready.output or "\r" in ready.output:
+        document.fault((*place, "output"), "a part of one line", "a text with a line break")
+    if signs == ["output"] and ready.every is not None:
+        hint = "the output is awaited only once, so remove every"
+        document.fault((*place, "every"), "port or command beside it", "output", hint=hint)
+    if not is_whole:
+        return
+    if ready.every is None and (*place, "failures") in document.places:
+        advice = "remove it" if ready.output else 'add every = "10s" to go on checking a ready node'
+        document.caution((*place, "failures"), f"this has no effect without every; {advice}")
+    if not ready.command and (*place, "check_time") in document.places:
+        text = "this has no effect without ready.command; remove it, or use timeout"
+        document.caution((*place, "check_time"), text)
+    if ready.every is not None and ready.every < _EVERY_LEAST:
+        text = 'checks less than 100ms apart keep the machine busy; give more, such as "10s"'
+        document.caution((*place, "every"), text)

@@ -1,0 +1,166 @@
+"""Checks the rules of shape files that types cannot express, and warns about probable mistakes."""
+
+import os
+import re
+from collections.abc import Mapping
+from datetime import timedelta
+
+from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
+from cluster_reconciler.actors.shapes import keys
+from cluster_reconciler.actors.shapes.address_rules import judge_addresses
+from cluster_reconciler.actors.shapes.document import ODD_SPACE, Document, name_of
+from cluster_reconciler.actors.shapes.kind_rules import judge_kinds
+from cluster_reconciler.actors.shapes.ready_rules import judge_readiness
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.redaction import secret_references
+from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
+from cluster_reconciler.messages.shape import NODES_MAX, OF_ITS_SHAPE
+
+_PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
+_VARIABLE_NAME = "a name of letters, digits and _, no digit first"
+_ADDRESS = 'host:port with a port up to 65535, such as "127.0.0.1:0" or "[::1]:0"'
+_REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
+_WRITTEN_OUT = f"this looks like a secret in plain text; put into env {_REFERENCE}"
+_ENV = "below a [[groups]] this is its env; for a group named env write one more [[groups]]"
+
+
+def judge(document: Document, checked: keys.Checked) -> None:
+    """Add all faults and warnings to the document."""
+    file, texts = checked.file, checked.texts
+    judge_kinds(document, checked)
+    _judge_names(document, checked)
+    _judge_arguments(document, texts["argument"])
+    for key in ("", "command", "output", "start_swactor_command", "join_token_ref"):
+        _judge_texts(document, texts[key])
+    for path, group in checked.groups.items():
+        if group.run_id not in {OF_ITS_SHAPE, file.run_id}:
+            expected, found = "the run_id of the file, or none", str(group.run_id)
+            document.fault((*path, "run_id"), expected, found, than=["run_id"])
+        for short in group.short_forms():
+            key = keys.SHORT_KEYS[short]
+            is_written = (*path, "boot", key) in document.places
+            # Only `stop_time` has a default that is not empty.
+            if is_written if key == "stop_time" else getattr(group.boot, key):
+                document.fault((*path, short), f"it here or as boot.{key}", "both")
+        if isinstance(path[-1], int) and {*group.env} & {"command", "count"}:
+            document.caution((*path, "env"), _ENV)
+        _judge_join_after(document, path, group)
+    judge_readiness(document, checked)
+    judge_addresses(document, checked)
+    total = sum(group.count for group in checked.groups.values())
+    if total > NODES_MAX:
+        document.fault(("groups",), f"at most {NODES_MAX} nodes together", str(total))
+    _judge_settings(document, file)
+
+
+def _judge_names(document: Document, checked: keys.Checked) -> None:
+    """Check that names can be those of files and of one thing."""
+    file, texts = checked.file, checked.texts
+    for path, name in texts["containment"].items():
+        if name not in keys.CONTAINMENTS:
+            wanted = " or ".join(map(quoted, keys.CONTAINMENTS))
+            document.fault(path, wanted, quoted(name), nearest=nearest(name, keys.CONTAINMENTS))
+    names = texts["group_id"] | {("providers", name): name for name in file.providers}
+    for path, name in names.items():
+        if not (_PLAIN_NAME.fullmatch(name) and name.isprintable()):
+            document.fault(path, "a short name without spaces and slashes", quoted(name))
+    for key in "group_id", "state_dir":
+        first: dict[str, Path] = {}
+        for path, name in texts[key].items():
+            same = first.setdefault(os.path.normpath(name), path)  # `./x` is `x`.
+            if same != path:
+                found = f"{quoted(name)}, as on line {document.line_of(same)}"
+                document.fault(path, f"a {key} of its own", found)
+
+
+def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
+    for path, text in texts.items():
+        *above, name = path
+        in_env = above[-1:] == ["env"]
+        if in_env and not (str(name).isidentifier() and str(name).isascii()):
+            # After `=` in a name follows what should be the value.
+            near = re.sub(r"^(?=\d)|\W", "_", re.split("[=:]", str(name))[0], flags=re.ASCII)
+            document.fault(path, _VARIABLE_NAME, quoted(str(name)), nearest=near or None)
+        if "\0" in text:
+            document.fault(path, "a text without NUL", "the character U+0000")
+        elif secret_references.is_reference(text) if in_env else name == "join_token_ref" and text:
+            _judge_reference(document, path, text)
+        elif value_without_secrets(texts, path) != text:
+            document.caution(path, _WRITTEN_OUT)
+        elif ("boot" in path and above[-1] != "ready") or keys.SHORT_KEYS.keys().isdisjoint(path):
+            continue  # Released files, which may have passed `--strict`, get no new warnings.
+        elif odd := ODD_SPACE.search(text):
+            at = document.places.get(path, 0)
+            document.places[path] = max(at, document.text.find(odd[0], at))
+            document.caution(path, f"there is a {name_of(odd[0])} in it")
+        elif name not in {"command", "output"} and keys.HOME.match(text):
+            document.caution(path, "~ and $HOME stay as they are here; write the full path")
+
+
+def _judge_arguments(document: Document, texts: Mapping[Path, str]) -> None:
+    for path, text in texts.items():
+        if secret_references.is_reference(text):
+            _judge_reference(document, path, text)
+        elif value_without_secrets(texts, path) != text:
+            document.caution(path, f"this looks like a secret in plain text; write {_REFERENCE}")
+
+
+def full_reference(file: str, text: str) -> str:
+    """Make the path of a `file:` reference absolute.  Other texts stay unchanged.
+
+    Version 0.1.0 looked in the current folder: a secret that is only there is still found.
+    """
+    kind, _, path = text.partition(":")
+    if kind != "file" or not path:
+        return text
+    places = keys.full_path(file, path), os.path.abspath(path)
+    return f"file:{next(filter(os.path.exists, places), places[0])}"
+
+
+def _judge_reference(document: Document, place: Path, text: str) -> None:
+    if not (secret_references.is_reference(text) and secret_references.may_resolve(text)):
+        # Not quoted: it may be the secret itself.
+        document.fault(place, _REFERENCE, "a string that names none")
+        return
+    full = full_reference(document.file, text)
+    try:
+        secret_references.resolve(full)
+    except secret_references.ReferenceUnresolved as unresolved:
+        reason = unresolved.reason.replace(full, text)
+        document.caution(place, f"leads to nothing here and now: {reason}")
+
+
+def _judge_join_after(document: Document, path: Path, group: keys.Group) -> None:
+    shape = group.shape
+    if "join_after" in shape.options:
+        from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
+        from cluster_reconciler.executors.providers.common import node_spec  # noqa: PLC0415
+
+        try:
+            node_spec.join_after_of(shape.options, timedelta(0))
+        except ProviderError:
+            place, found = (*path, "shape", "options", "join_after"), shape.options["join_after"]
+            document.fault(place, 'a time such as "500ms" or "2s"', quoted(found))
+
+
+def _judge_settings(document: Document, file: keys.ShapeFile) -> None:
+    if file.swarm.listen != keys.SwarmSettings().listen:
+        from cluster_reconciler.actors.swarm import address  # noqa: PLC0415  # imports sockets
+
+        try:
+            host, _ = address.parse_address(file.swarm.listen)
+            if host not in {"localhost", "::1"} and not host.startswith("127."):
+                document.caution(("swarm", "listen"), "tokens cross the network unencrypted")
+        except (address.SwarmListenError, ValueError):
+            document.fault(("swarm", "listen"), _ADDRESS, quoted(file.swarm.listen))
+    heartbeat, grace = format_duration(file.swarm.heartbeat), format_duration(file.swarm.grace)
+    if file.swarm.grace <= file.swarm.heartbeat:
+        expected = f"a duration above the heartbeat ({heartbeat})"
+        document.fault(("swarm", "grace"), expected, grace, than=["heartbeat", "grace"])
+    for key in ("operation_timeout", "endpoint_timeout", "join_timeout", "cancel_timeout"):
+        if not getattr(file.retry, key):
+            document.caution(("retry", key), 'every try fails at once; give it time, such as "30s"')
+    wrong = any(fault.path.startswith("retry.") for fault in document.faults)
+    if file.retry.initial_delay > file.retry.max_delay and not wrong:
+        first = format_duration(file.retry.initial_delay)
+        document.caution(("retry", "max_delay"), f"initial_delay ({first}) is longer than this")

@@ -1,0 +1,123 @@
+"""Loads a shape file: reads it, checks it, and makes the values that `up` needs."""
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from cluster_reconciler.actors.shapes.faults import Caution, Fault
+from cluster_reconciler.actors.shapes import keys
+from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.machine_keys import with_machine, without_defaults
+from cluster_reconciler.actors.shapes.reading import read_document
+from cluster_reconciler.actors.shapes.rules import full_reference, judge
+from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, RunId, ShapeRefused
+
+
+class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
+    """The content of a shape file without faults, with all providers that groups use.
+
+    `run_id` is None if there is only a name, from which the number in `shape` is computed.
+    """
+
+    file: str
+    shape: ClusterShape
+    run_id_line: int | None
+    """The line of the key `run_id` or `name`."""
+    is_short: bool
+    """Whether it has `command`, `env` and the like outside `boot`."""
+
+
+class Loading(Struct, frozen=True):
+    """The result of loading a file.  `loaded` is None if there are faults."""
+
+    file: str
+    loaded: LoadedShape | None
+    faults: tuple[Fault, ...]
+    cautions: tuple[Caution, ...]
+
+
+def load(file: str, *, starts: bool = False) -> Loading:
+    """Read and check the file.  Its faults are returned, never raised.
+
+    `starts`: a run is started from it, so the state directory may be written.
+    """
+    document = read_document(file)
+    loaded = None
+    if document.tree is not None:
+        checked = keys.Checked(document)
+        judge(document, checked)
+        loaded = _loaded(document, checked, starts=starts) if not document.faults else None
+    # A fault in a YAML alias is found wherever the alias is used: report it once.
+    faults = {(each.line, each.column, each.found): each for each in reversed(document.faults)}
+    by_place = sorted(faults.values(), key=_place_of)
+    return Loading(file, loaded, tuple(by_place), tuple(sorted(document.cautions, key=_place_of)))
+
+
+def _place_of(told: Fault | Caution) -> tuple[int, int, str]:
+    return told.line or 0, told.column or 0, told.path
+
+
+def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
+    """Return the new shape with its generation.  If the file gives none, this is the old
+    generation, or the next one if the content differs."""
+    if new.generation != NEXT_GENERATION:
+        return new.shape
+    same = replace(new.shape, generation=old.generation)
+    return same if same == old else replace(same, generation=old.generation + 1)
+
+
+def _loaded(document: Document, checked: keys.Checked, *, starts: bool) -> LoadedShape | None:
+    """Make the result.  If the types of `messages` refuse a value, add a fault and return None."""
+    file, groups = checked.file, [_whole(document.file, each) for each in checked.groups.values()]
+    groups = [
+        with_machine(document.file, each, checked.providers[each.provider]) for each in groups
+    ]
+    try:
+        run_id = _run_id(file, starts=starts)
+        shape = ClusterShape(run_id, file.generation, tuple(groups), file.limits).canonical()
+    except ShapeRefused as refused:
+        document.fault((), "a shape that can run", str(refused))
+        return None
+    providers = {name: without_defaults(entry) for name, entry in checked.providers.items()}
+    known = file.run_id if file.name else run_id
+    return LoadedShape(
+        **asdict(replace(file, run_id=known, providers=providers)),
+        file=document.file,
+        shape=shape,
+        run_id_line=document.line_of(("run_id",)) or document.line_of(("name",)),
+        is_short=any(group.short_forms() for group in groups),
+    )
+
+
+def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
+    """Return the given run_id, or one computed from the name.
+
+    Two users may choose the same name, so a random text in the user's state directory is included.
+    Only the start of a run writes it, and raises ShapeRefused if it cannot.
+    """
+    if file.run_id is not None or not file.name:
+        return RunId(1) if file.run_id is None else file.run_id
+    from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
+
+    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
+    from cluster_reconciler.executors.providers.state_dir import user_text  # noqa: PLC0415
+
+    try:
+        user = user_text(create=starts)
+    except ProviderError as error:
+        if starts:
+            raise ShapeRefused(str(error)) from error
+        user = ""
+    return RunId(int.from_bytes(blake2b(f"{user} {file.name}".encode(), digest_size=6).digest()))
+
+
+def _whole(file: str, group: keys.Group) -> keys.Group:
+    """Return the group with full paths, its defaults, and its short forms as a part of `boot`."""
+    short = {keys.SHORT_KEYS[name]: value for name, value in group.short_forms().items()}
+    boot = replace(group.boot, **short)
+    # Without verify lines the limit means nothing, so writing it must replace no node.
+    verify_time = (boot.verify_time or keys.VERIFY_TIME) if boot.verify_commands else None
+    boot = replace(boot, verify_time=verify_time)
+    boot = replace(boot, env={name: full_reference(file, boot.env[name]) for name in boot.env})
+    join = group.swarm_join
+    join = replace(join, join_token_ref=full_reference(file, join.join_token_ref))
+    return replace(group, role=group.role or group.group_id, boot=boot, swarm_join=join)

@@ -1,0 +1,221 @@
+"""From the stored file, the providers' listings and the shape to the first state.  Pure.
+
+The runtime, the simulator and the search all use it.  See "Taking over" in docs/design.md.
+"""
+
+from collections.abc import Iterator, Mapping
+from datetime import timedelta
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from cluster_reconciler.actors.driver.inherited import Inherited, InheritedNode
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
+from cluster_reconciler.actors.system.describe import counted
+from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
+from cluster_reconciler.executors.provider import LeaseState, ListedLease
+from cluster_reconciler.executors.providers.digest import VERSION, digest_of
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    ClusterShape,
+    LeaseFacts,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeAttemptId,
+    NodeGroupId,
+    ProviderKind,
+    RoleId,
+)
+from cluster_reconciler.messages.ids import surplus_id
+
+RESERVED_IDS = 1_000
+"""So many attempt ids are skipped where the file may lack the latest attempts."""
+
+ATTACH_MAX = timedelta(hours=1)
+"""However long `unattended` is, a node that cannot be attached is replaced after this."""
+
+_Specs = Mapping[LogicalNodeId, LogicalNodeSpec]
+
+
+class Listing(Struct, frozen=True):
+    """What one provider says at the start."""
+
+    leases: tuple[ListedLease, ...] | None
+    """None: it has not answered."""
+    unattended: timedelta | None
+    """None: it is no `KeepsNodes`."""
+
+
+class Found(Struct, frozen=True):
+    """The machines of an earlier process, by their nodes.  False if there are none."""
+
+    kept: tuple[LogicalNodeId, ...] = ()
+    """They fit the shape.  One whose command turns out to have ended is restarted."""
+    replaced: tuple[LogicalNodeId, ...] = ()
+    """They have changed, have ended, or cannot be taken over."""
+    removed: tuple[LogicalNodeId, ...] = ()
+    """The shape does not have the node, or the node has another machine."""
+    gone: tuple[LogicalNodeId, ...] = ()
+    """The file has them, and the listing does not.  A direct look decides."""
+    unknown: tuple[LogicalNodeId, ...] = ()
+    """The file has them, and their provider has not answered or was not given."""
+
+    def __bool__(self) -> bool:
+        return any(asdict(self).values())
+
+    def __str__(self) -> str:
+        counts = {name: len(nodes) for name, nodes in asdict(self).items() if nodes}
+        if not counts:
+            return "found no machine of an earlier start"
+        parts = ", ".join(f"{number} {name}" for name, number in counts.items())
+        parts = parts.replace("replaced", "to replace")  # That may wait for `max_unavailable`.
+        return f"found {counted(sum(counts.values()), 'machine')} of an earlier start: {parts}"
+
+
+class Earlier(Struct, frozen=True, gc=False):
+    """All that is known of one attempt of an earlier process."""
+
+    identity: AttemptIdentity
+    node: InheritedNode
+    lease: LeaseFacts | None
+    is_listed: bool = False
+
+
+class FirstState(Struct, frozen=True):
+    """What a process begins with."""
+
+    shape: ClusterShape
+    """The given one, with the stops and restarts of the file unless it has its own."""
+    first_attempt: NodeAttemptId
+    inherited: Inherited
+    attempts: tuple[Earlier, ...]
+    """Those of `inherited`."""
+    without_provider: tuple[Earlier, ...]
+    """Nothing can be done for them, so they stay in the file."""
+    found: Found
+
+    @property
+    def leases(self) -> dict[NodeAttemptId, LeaseFacts | None]:
+        """For `Executors`."""
+        return {one.identity.attempt: one.lease for one in self.attempts}
+
+
+def first_state(
+    stored: Stored | None,
+    listings: Mapping[ProviderKind, Listing],
+    shape: ClusterShape,
+    *,
+    refused: bool = False,
+) -> FirstState:
+    """`listings`: of every provider.  `refused`: there was a file that cannot be used."""
+    if stored is not None and not (shape.stopped or shape.restarts):
+        shape = shape.with_orders_of(stored.shape).canonical()
+    wanted = expand_shape(shape).nodes
+    every = list(_earlier(stored or Stored(shape), listings, wanted))
+    every.sort(key=lambda one: (one.node.ending, -one.identity.attempt))
+    slots: dict[LogicalNodeId, InheritedNode] = {}
+    taken: dict[NodeAttemptId, Earlier] = {}
+    found: dict[str, list[LogicalNodeId]] = {}
+    listed = (lease for listing in listings.values() for lease in listing.leases or ())
+    beyond = {lease.identity for lease in listed if lease.out_of_reach}
+    for one in (one for one in every if one.identity not in beyond):
+        node, node_id = one.node, one.identity.node
+        listing, slot = listings.get(node.spec.provider), node_id
+        if listing is not None:
+            if node.attempt in taken or not 0 < node.attempt < ATTEMPT_ID_MAX:
+                continue  # No state can hold it.  The regular listings name its machine.
+            if slot in slots:
+                slot = surplus_id(node_id, node.attempt)
+                node = replace(node, spec=spec_for(slot, node.spec), ending=True)
+            slots[slot], taken[node.attempt] = node, one
+        if one.lease is not None:
+            found.setdefault(_fate(one, listing, wanted.get(slot)), []).append(node_id)
+    first = max((one.identity.attempt for one in every), default=0) + 1
+    if refused or (every and (stored is None or stored.next_attempt < first)):
+        first += RESERVED_IDS
+    restarts = {n: count for n, count in stored.restarts.items() if n in wanted} if stored else {}
+    return FirstState(
+        shape,
+        NodeAttemptId(min(max(first, stored.next_attempt if stored else 1), ATTEMPT_ID_MAX)),
+        Inherited(tuple(slots.values()), restarts),
+        tuple(taken.values()),
+        tuple(one for one in every if one.node.spec.provider not in listings),
+        Found(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),
+    )
+
+
+def _fate(one: Earlier, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
+    """The field of `Found` that names it."""
+    if listing is None or listing.leases is None:
+        return "unknown"
+    if not one.is_listed:
+        return "gone"
+    if wanted is None:
+        return "removed"
+    return "replaced" if one.node.ending or one.node.spec != wanted else "kept"
+
+
+def _earlier(
+    stored: Stored, listings: Mapping[ProviderKind, Listing], wanted: _Specs
+) -> Iterator[Earlier]:
+    """First the attempts of the file, then those that only a listing has."""
+    listed: dict[tuple[ProviderKind, AttemptIdentity], list[ListedLease]] = {}
+    for kind, listing in listings.items():
+        for lease in listing.leases or ():
+            listed.setdefault((kind, lease.identity), []).append(lease)
+    used = {(kind, one.lease.lease_id) for (kind, _), some in listed.items() for one in some}
+    for entry in stored.attempts:
+        identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
+        spec, known = stored.spec_of(entry), entry
+        machines = listed.pop((spec.provider, identity), [])
+        if not machines and entry.lease and (spec.provider, entry.lease.lease_id) in used:
+            known = replace(entry, lease=None, ending=True)  # The id is another machine's now.
+        elif stored.draining:
+            known = replace(entry, ending=True)
+        yield _joined(identity, spec, known, machines, listings.get(spec.provider))
+    before = stored.shape.expand() if listed else {}
+    for (kind, identity), machines in listed.items():
+        specs = [some[identity.node] for some in (wanted, before) if identity.node in some]
+        fits = next((s for s in specs if s.provider == kind and _fits(machines[0], s)), None)
+        # A node of an old spec cannot be attached without the addresses that it was given.
+        ending = fits is None or (
+            fits != wanted.get(identity.node) and fits.group_id in stored.shape.references()
+        )
+        assumed = StoredAttempt(identity.node, identity.attempt, 0, ready=True, ending=ending)
+        spec = fits or unknown_spec(identity, kind)
+        yield _joined(identity, spec, assumed, machines, listings[kind])
+
+
+def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:
+    """A digest that cannot be compared is no change.  The provider compares the command when it
+    attaches."""
+    return not machine.digest.startswith(VERSION) or machine.digest == digest_of(spec)
+
+
+def _joined(
+    identity: AttemptIdentity,
+    spec: LogicalNodeSpec,
+    entry: StoredAttempt,
+    machines: list[ListedLease],
+    listing: Listing | None,
+) -> Earlier:
+    """What the file and the listing say together."""
+    own = [one for one in machines if entry.lease and one.lease.lease_id == entry.lease.lease_id]
+    machine = min(own or machines, key=lambda one: one.state is LeaseState.DEAD, default=None)
+    unattended = ATTACH_MAX if listing is None else listing.unattended
+    is_dead = machine is not None and machine.state is LeaseState.DEAD
+    ending = entry.ending or is_dead or unattended is None
+    time = min(unattended, ATTACH_MAX) if entry.ready and unattended is not None else None
+    node = InheritedNode(
+        identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time
+    )
+    lease = entry.lease or (machine.lease if machine else None)
+    return Earlier(identity, node, lease, machine is not None)
+
+
+def unknown_spec(identity: AttemptIdentity, kind: ProviderKind) -> LogicalNodeSpec:
+    """Stands for the spec of a machine that is only removed."""
+    group = NodeGroupId(identity.node.rpartition("-")[0])
+    spec = LogicalNodeSpec(identity.run_id, identity.node, group, RoleId("unknown"), kind)
+    return spec_for(identity.node, spec)

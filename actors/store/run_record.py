@@ -1,0 +1,98 @@
+"""Follows the driver's state, and says what the stored file should hold.  Pure."""
+
+from collections.abc import Iterable
+
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.store.first_state import RESERVED_IDS, FirstState
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
+from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live
+from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
+from cluster_reconciler.messages.ids import identity_in
+
+
+class RunRecord:
+    """A look costs only as much as has changed.  Not safe for threads."""
+
+    def __init__(self, driver: Driver, first: FirstState) -> None:
+        self._driver = driver
+        self._found = first.leases
+        """Leases that the driver knows only after its first operation."""
+        self._specs: dict[NodeGroupId, dict[int, LogicalNodeSpec]] = {}
+        self._keys = 0
+        self._attempts: dict[LogicalNodeId, StoredAttempt] = {}
+        self._restarts = dict(driver.restarts)
+        self._run = driver.desired.shape, driver.draining
+        self._without_provider = tuple(
+            StoredAttempt(
+                one.identity.node, one.node.attempt, self._key(one.node.spec), one.lease,
+                one.node.attach_time is not None, one.node.ending, one.node.addresses,
+            )
+            for one in first.without_provider
+        )  # fmt: skip
+        self.version = 1
+        """Counts the changes."""
+        self.versions: dict[LogicalNodeId, int] = {}
+        """The version with the latest change of each node."""
+        self.look(driver.state.nodes)
+
+    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+        """Take in the shape and these nodes, in the driver's thread."""
+        driver = self._driver
+        if self._run[0] is not driver.desired.shape or self._run[1] != driver.draining:
+            self._run = driver.desired.shape, driver.draining
+            self.version += 1
+        for slot in touched:
+            node = driver.state.nodes.get(slot)
+            # A trial passes to the next attempt: a kill must not let a broken change go on.
+            is_over = node is not None and node.record.stage is DESTROYED and not node.trial_time
+            entry = None if node is None or is_over else self._entry(slot, node)
+            # The next process inserts a destroyed node, which it does not count as a restart.
+            restarts = driver.restarts.get(slot, 0) + is_over
+            if entry == self._attempts.get(slot) and restarts == self._restarts.get(slot, 0):
+                continue
+            self.version += 1
+            for known in (self._attempts, self._restarts, self.versions):
+                known.pop(slot, None)
+            if entry is not None:
+                self._attempts[slot], self.versions[slot] = entry, self.version
+            if restarts:
+                self._restarts[slot] = restarts
+
+    def stored(self, *, is_last: bool = False) -> Stored:
+        """The content of the file.  `is_last`: this process makes no more attempts."""
+        attempts = (*self._attempts.values(), *self._without_provider)
+        used = {attempt.spec for attempt in attempts}
+        self._specs = {
+            group: kept
+            for group, specs in self._specs.items()
+            if (kept := {key: spec for key, spec in specs.items() if key in used})
+        }
+        specs = {key: spec for some in self._specs.values() for key, spec in some.items()}
+        following = self._driver.state.next_attempt_id + (0 if is_last else RESERVED_IDS)
+        shape, draining = self._run
+        restarts = {} if draining else dict(self._restarts)
+        return Stored(shape, min(following, ATTEMPT_ID_MAX), draining, attempts, specs, restarts)
+
+    def _entry(self, slot: LogicalNodeId, node: ManagedNode) -> StoredAttempt:
+        record, before = node.record, self._attempts.get(slot)
+        if before is not None and before.attempt == node.attempt:
+            node_id, key = before.node, before.spec
+        else:
+            node_id = identity_in(record.run_id, slot, node.attempt).node
+            key = self._key(record.desired)
+        found = self._found.get(node.attempt) if node.retry.ambiguous_operation else None
+        ready = record.ready or node.attach_until is not None
+        return StoredAttempt(
+            node_id, node.attempt, key, record.lease or found, ready, not is_live(node),
+            node.addresses, node.started_at, node.trial_time,
+        )  # fmt: skip
+
+    def _key(self, spec: LogicalNodeSpec) -> int:
+        shared, known = spec_for(LogicalNodeId(""), spec), self._specs.setdefault(spec.group_id, {})
+        for key, other in known.items():
+            if other == shared:
+                return key
+        self._keys += 1
+        known[self._keys] = shared
+        return self._keys

@@ -1,0 +1,140 @@
+"""Keeps the stored file up to date, in a thread of its own.
+
+An executor waits until the file has its attempt, and one write serves all that wait.  While the
+disk is full or hangs nobody waits.
+"""
+
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.file import RunStore, Stored
+from cluster_reconciler.messages import (
+    BootstrapConvergenceObserved,
+    LogicalNodeId,
+    LookupEndpoint,
+    PlannedEffect,
+)
+
+WAIT_S = 3.0
+"""After this the disk counts as hanging."""
+GATHER_S = 0.2
+"""How long changes gather for which nobody waits."""
+RETRY_S = 1.0
+
+
+def must_be_stored(effect: PlannedEffect) -> bool:
+    """Whether the file must have the node's latest facts before this effect runs."""
+    return not isinstance(effect.command, LookupEndpoint | BootstrapConvergenceObserved)
+
+
+class StoreWriter:
+    """Safe for threads.  Its lock is never held during a write."""
+
+    def __init__(
+        self,
+        store: RunStore,
+        record: RunRecord,
+        aside: Path | None,
+        warn: Callable[[str | None], None],
+    ) -> None:
+        """`aside`: where the present file is moved before the first write."""
+        self._store, self._record, self._aside, self._warn = store, record, aside, warn
+        self._lock = threading.RLock()
+        self._work, self._done = threading.Condition(self._lock), threading.Condition(self._lock)
+        self._written, self._awaited = 0, record.version
+        """Versions of the record."""
+        self._is_failing = self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
+
+    def start(self) -> None:
+        """Write the first state, and wait for it."""
+        self._store.noted = self._noted
+        self._thread.start()
+        self.flush()
+
+    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+        """See `RunRecord.look`."""
+        with self._lock:
+            was_idle = self._record.version == self._written
+            self._record.look(touched)
+            if was_idle and self._record.version > self._written:
+                self._work.notify()
+
+    def before(self, effect: PlannedEffect) -> None:
+        """Called in the executor's thread."""
+        if must_be_stored(effect):
+            with self._lock:
+                self._wait_for(self._record.versions.get(effect.node, 0))
+
+    def flush(self) -> None:
+        """Wait until the file has all changes so far."""
+        with self._lock:
+            self._wait_for(self._record.version)
+
+    def close(self, seconds: float) -> None:
+        """Write once more, after the executors are closed."""
+        with self._lock:
+            self._is_closed = True
+            self._work.notify()
+        if self._thread.is_alive():
+            self._thread.join(seconds)
+
+    def _noted(self) -> None:
+        with self._lock:
+            self._record.version += 1
+            self.flush()
+
+    def _wait_for(self, version: int) -> None:
+        if version <= self._written or self._is_closed:
+            return
+        self._awaited = max(self._awaited, version)
+        self._work.notify()
+        if not self._done.wait_for(lambda: self._written >= version or self._is_failing, WAIT_S):
+            self._failed(f"the disk has not answered within {WAIT_S:g} s")
+
+    def _failed(self, why: str) -> None:
+        self._is_failing = True
+        self._done.notify_all()
+        self._warn(
+            f"{self._store.path} cannot be written: {why}; check the disk.  The nodes go on, and "
+            "the file is written as soon as possible"
+        )
+
+    def _is_urgent(self) -> bool:
+        return self._is_closed or (self._awaited > self._written and not self._is_failing)
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            with self._lock:
+                self._work.wait_for(lambda: self._is_closed or self._record.version > self._written)
+                self._work.wait_for(self._is_urgent, RETRY_S if self._is_failing else GATHER_S)
+                is_last, version = self._is_closed, self._record.version
+                stored = self._record.stored(is_last=is_last)
+            began = monotonic()
+            try:
+                self._write(stored)
+            except Exception as error:  # noqa: BLE001 - the next write must still come
+                with self._lock:
+                    self._failed(getattr(error, "strerror", None) or repr(error))
+                continue
+            with self._lock:
+                self._written = version
+                self._done.notify_all()
+                # A disk that stays slow must not delay each operation anew.
+                if monotonic() - began < WAIT_S or version == self._record.version:
+                    self._is_failing = False
+                    self._warn(None)
+
+    def _write(self, stored: Stored) -> None:
+        if self._aside is not None:
+            with suppress(FileNotFoundError):
+                self._store.path.rename(self._aside)
+            self._aside = None
+        self._store.write(replace(stored, notes=self._store.notes.copy()))
