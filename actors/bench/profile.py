@@ -16,7 +16,7 @@ from cluster_reconciler.actors.bench.loop import Ready
 from cluster_reconciler.actors.bench.stopwatch import quiet, spread
 
 LINES = 25
-PACKAGE = Path(__file__).resolve().parents[3]
+PACKAGE = Path(__file__).resolve().parents[2]
 
 
 class ProfileLine(Struct, frozen=True):

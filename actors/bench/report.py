@@ -9,7 +9,6 @@ from cluster_reconciler.actors.bench.comparison import Compared, Missing
 from cluster_reconciler.actors.bench.figures import Value
 from cluster_reconciler.actors.bench.machine import Machine
 from cluster_reconciler.actors.bench.profile import ProfileLine
-from cluster_reconciler.actors.cli.exit_codes import DONE
 
 
 class BenchReport(Struct, frozen=True, tag_field="type", tag="bench"):
@@ -26,4 +25,4 @@ class BenchReport(Struct, frozen=True, tag_field="type", tag="bench"):
     """Peers that `--peers` could not measure."""
     profile: tuple[ProfileLine, ...] = ()
     """The profile of one event in the largest cluster; empty without `--profile`."""
-    exit_code: int = DONE
+    exit_code: int = 0

@@ -18,9 +18,9 @@ from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
 
 _MODULES = {
-    "init": "first",
+    "init": "init",
     "replay": "trace.command",
-    "schema": "first",
+    "schema": "schema",
     "validate": "validate",
     "gc": "running.gc",
     **dict.fromkeys(VERBS, "running.command"),

@@ -5,13 +5,10 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
-from cluster_reconciler.actors.shapes.faults import Caution
-from cluster_reconciler.actors.shapes.faults import Fault
-from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.actors.shapes.faults import told
-from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.system.text import counted, printable
 
 
 class FileReport(Struct, frozen=True, kw_only=True):

@@ -4,11 +4,11 @@ from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
-from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.actors.cli.plain_text import aligned as aligned  # noqa: PLC0414
 from cluster_reconciler.actors.driver import events
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system import describe
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 
 COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")

@@ -4,7 +4,7 @@ Messages from other threads go through here into the driver's mailbox.
 """
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.inherited import inherit
-from cluster_reconciler.actors.runtime.closing import close_within, report_actors, report_calls
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
@@ -25,13 +24,14 @@ from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
-from cluster_reconciler.actors.store.run_record import RunRecord
-from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_time import WallTime
+from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.clock import SystemClock
+from cluster_reconciler.actors.system.describe import OPERATIONS, one_line
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
 from cluster_reconciler.actors.system.timers import ThreadTimers
@@ -41,6 +41,8 @@ from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.ledger import RunningOperation
 from cluster_reconciler.executors.provider import (
     GivesNotices,
     LeaseState,
@@ -67,6 +69,8 @@ from cluster_reconciler.messages.ids import identity_in
 
 CLOSE_TIMEOUT = timedelta(seconds=1.5)
 """Together with the rest of `Cluster.close` this stays within two seconds."""
+RUNNING_NAMED = 5
+"""How many unfinished calls are named when a cluster is closed; the others are counted."""
 
 
 class Settings(Struct, frozen=True):
@@ -342,13 +346,13 @@ class Assembly:
         steps: list[Callable[[], object]] = [
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
-            lambda: report_calls(self._executors.close(left(0.3))),
-            lambda: report_actors(self._system.stop(left(0.5))),
+            lambda: _report_calls(self._executors.close(left(0.3))),
+            lambda: _report_actors(self._system.stop(left(0.5))),
             self.host.news.close,
             lambda: self._writer.close(left(0.5).total_seconds()) if self._writer else None,
             lambda: self._over.settle(left(0.2).total_seconds()),
             lambda: self._swarm.close(left(0.5)),
-            *(lambda provider=provider: close_within(provider, left()) for provider in providers),
+            *(lambda provider=provider: _close_within(provider, left()) for provider in providers),
             self.subscriptions.close,
             *(lock.close for lock in self._takeover.locks),
         ]
@@ -393,3 +397,37 @@ def assembled(
         for lock in takeover.locks:
             lock.close()
         raise
+
+
+def _report_calls(running: Iterable[RunningOperation]) -> None:
+    """One warning for all of them."""
+    named = [f"{one.identity.node} ({OPERATIONS[one.kind]})" for one in running]
+    if not named:
+        return
+    more = f", and {len(named) - RUNNING_NAMED} more" if len(named) > RUNNING_NAMED else ""
+    logger.warning(
+        "the run ends with unfinished work: {}{}", ", ".join(named[:RUNNING_NAMED]), more
+    )
+
+
+def _report_actors(names: Sequence[str]) -> None:
+    """No warning: they wait in the calls that were reported already."""
+    if names:
+        logger.debug("closed before these actors had ended: {}", ", ".join(names))
+
+
+def _close_within(provider: Provider, timeout: timedelta) -> None:
+    """Close the provider in a thread of its own, since it may hang."""
+
+    def run() -> None:
+        try:
+            provider.close()
+        except BaseException as error:  # noqa: BLE001 - the other providers must be closed too
+            logger.warning("provider {} could not close: {}", provider.kind, one_line(said(error)))
+
+    thread = threading.Thread(target=run, name=f"close-{provider.kind}", daemon=True)
+    thread.start()
+    thread.join(timeout.total_seconds())
+    if thread.is_alive():
+        seconds = f"{timeout.total_seconds():.2g} s"
+        logger.warning("provider {} has not closed within {}: left alone", provider.kind, seconds)

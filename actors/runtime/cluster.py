@@ -46,11 +46,10 @@ from cluster_reconciler.actors.runtime.errors import (
     left_unknown,
     possibly_left,
 )
-from cluster_reconciler.actors.store.first_state import Found
-from cluster_reconciler.actors.runtime.node_orders import NodeOrders
 from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
-from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
+from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.first_state import Found
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
@@ -61,6 +60,7 @@ from cluster_reconciler.messages import (
     Drain,
     LogicalNodeId,
     LogicalNodeSpec,
+    OrderNodes,
     ShapeError,
     UpdateDesired,
 )
@@ -76,7 +76,7 @@ def _seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
     return policy if policy.seed else replace(policy, seed=seed)
 
 
-class Cluster(NodeOrders):
+class Cluster:
     """A running cluster, made by `start`.  Its methods may be called from any thread.
 
     As a context manager it deletes all nodes at the end:
@@ -217,6 +217,23 @@ class Cluster(NodeOrders):
         self._ask(UpdateRetry(policy))
         self._seed = policy.seed
         fit_stops_to_calls(self._providers, policy.operation_timeout)
+
+    def restart(self, nodes: str | Iterable[str]) -> None:
+        """Replace these nodes, `max_unavailable` of a group at a time, or else one.  Those that do
+        not run are replaced at once, without their backoff.
+
+        Like the next two methods, it takes names of nodes or groups, and returns when the order is
+        accepted.  Raises ShapeRefused, and then nothing has changed, or DriverDied.
+        """
+        self._ask(OrderNodes("restart", _names(nodes)))
+
+    def stop_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Remove the machines of these nodes until `start_nodes`.  Later shapes don't undo it."""
+        self._ask(OrderNodes("stop", _names(nodes)))
+
+    def start_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Start those of these nodes that are stopped."""
+        self._ask(OrderNodes("start", _names(nodes)))
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  `timeout`: seconds or a timedelta, where
@@ -390,3 +407,10 @@ class Cluster(NodeOrders):
             if not question.cancel():
                 with suppress(InvalidStateError):  # The driver has answered in this moment.
                     question.set_exception(error())
+
+
+def _names(nodes: object) -> tuple[str, ...]:
+    names = tuple(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str) else (nodes,)
+    if not all(isinstance(name, str) for name in names):
+        raise ShapeError(f"expected names of nodes or groups, found {nodes!r}")
+    return tuple(map(str, names))

@@ -17,14 +17,7 @@ from cluster_reconciler.actors.runtime.errors import (
     StrayLease,
     named_leftover,
 )
-from cluster_reconciler.actors.store.first_state import (
-    Earlier,
-    Listing,
-    first_state,
-    unknown_spec,
-)
 from cluster_reconciler.actors.runtime.lease_check import some_of
-from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.runtime.takeover import (
     LISTING_TIMEOUT,
     STILL_ALIVE,
@@ -33,6 +26,13 @@ from cluster_reconciler.actors.runtime.takeover import (
     Takeover,
     begin_call,
     lock_of,
+)
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
+from cluster_reconciler.actors.store.first_state import (
+    Earlier,
+    Listing,
+    first_state,
+    unknown_spec,
 )
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger

@@ -20,8 +20,8 @@ from cluster_reconciler.actors.runtime.errors import (
     StartFailed,
     named_leftover,
 )
-from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import WrongType, checked_listing
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider

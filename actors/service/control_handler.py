@@ -11,11 +11,6 @@ from typing import assert_never
 import msgspec
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.actors.service.run_identity import full_name, is_same, settled
-from cluster_reconciler.actors.service.stored_run import StoredRun
-from cluster_reconciler.actors.service.status_view import run_status
-from cluster_reconciler.actors.service.desired_shape import Wanted
 from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.client import POLL_S
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -25,6 +20,11 @@ from cluster_reconciler.actors.control.server import Server
 from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
+from cluster_reconciler.actors.service.desired_shape import Wanted
+from cluster_reconciler.actors.service.run_identity import full_name, is_same, settled
+from cluster_reconciler.actors.service.status_view import run_status
+from cluster_reconciler.actors.service.stored_run import StoredRun
+from cluster_reconciler.actors.shapes.shape_file import load
 
 TICK_S = 0.2
 START_S = 40.0

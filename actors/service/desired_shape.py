@@ -8,7 +8,9 @@ from hashlib import sha256
 import msgspec
 from msgspec.structs import asdict, replace
 
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.reports import RunPlan
+from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.shapes.comparison import (
     change_words,
     node_lines,
@@ -16,9 +18,7 @@ from cluster_reconciler.actors.shapes.comparison import (
     succession_faults,
 )
 from cluster_reconciler.actors.shapes.plans import PlanReport
-from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.reports import RunPlan
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
 from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, NodeStage
 
 

@@ -14,15 +14,14 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from cluster_reconciler.actors.shapes.faults import Caution
-from cluster_reconciler.actors.shapes.faults import Fault
-from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.actors.shapes.shape_file import Loading, load
-from cluster_reconciler.actors.shapes.comparison import node_lines
-from cluster_reconciler.actors.shapes.plans import PlanSummary
 from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.service.desired_shape import Wanted, scales, settings_of
 from cluster_reconciler.actors.runtime.errors import ClusterError
+from cluster_reconciler.actors.service.desired_shape import Wanted, scales, settings_of
+from cluster_reconciler.actors.shapes.comparison import node_lines
+from cluster_reconciler.actors.shapes.faults import Caution, Fault
+from cluster_reconciler.actors.shapes.plans import PlanSummary
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import ShapeRefused
 
 INTERVAL_S = 0.5

@@ -1,4 +1,4 @@
-"""The verb `gc`: finds and removes machines with this user's mark that no run knows."""
+"""Finds and removes machines with this user's mark that no run knows."""
 
 import threading
 import time
@@ -9,22 +9,20 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
-from cluster_reconciler.actors.shapes.kinds import ProviderEntry
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
-from cluster_reconciler.actors.cli.log import configure_log, restore_log
-from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.cli.running.reporting import reported
-from cluster_reconciler.actors.cli.running.tables import table
-from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.start_cluster import make_provider
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.control.reports import GcReport, Orphan
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover import LISTING_TIMEOUT, LocksRuns, begin_call
-from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.providers import (
+    engine_variables,
+    make_provider,
+    place_of,
+    use_engine,
+)
+from cluster_reconciler.actors.shapes.kinds import ProviderEntry
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
 from cluster_reconciler.executors.provider import (
@@ -43,35 +41,14 @@ from cluster_reconciler.messages import ClusterShape, ProviderKind, RunId
 AT_ONCE = 32
 
 
-@reported
-def gc(options: Options, output: Output) -> int:
-    """Returns 1 if something could not be listed or removed."""
-    configure_log(Options(verbose=0, quiet=True, log_file=None), output, output.say)
-    try:
-        report = _Search(removes=options.yes).run([*_sources(options.files)])
-    finally:
-        restore_log()
-    for error in report.errors:
-        output.say(printable(error))
-    if options.json:
-        output.data(as_json(report))
-    elif report.machines:
-        rows = [(m.provider, m.run_id, m.node, _state(m), m.machine) for m in report.machines]
-        output.data(table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
-        if not options.yes:
-            output.say("no run knows these; add --yes to remove them")
-    elif not report.errors:
-        output.data("found no machine without a run; `gc FILE` also asks the providers of a file")
-    return LEFT_OR_DIED if report.errors else DONE
-
-
-def _state(machine: Orphan) -> str:
-    return "removed" if machine.removed else "alive" if machine.alive else "ended"
+def find_orphans(files: list[str], *, removes: bool) -> GcReport:
+    """Ask the providers of these files and of all stored runs.  Raises RequestRefused."""
+    return _Search(removes=removes).run([*_sources(files)])
 
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
     """What names providers, each with the variables of its Docker engine."""
-    own = run_identity.engine_variables()
+    own = engine_variables()
     for loading in map(load, files):
         if loading.loaded is None:
             raise RequestRefused("\n".join(map(str, loading.faults)))
@@ -115,13 +92,13 @@ class _Search(NoNotices):
         threads, seen = [], []
         run_ids = {loaded.shape.run_id for loaded, _ in sources}
         for loaded, variables in sources:
-            run_identity.use_engine(variables)
+            use_engine(variables)
             for name, entry in loaded.providers.items():
                 if (name, entry, variables) in seen:
                     continue
                 seen.append((name, entry, variables))
                 try:
-                    given = make_provider(name, entry, loaded), run_identity.place_of(name, entry)
+                    given = make_provider(name, entry, loaded), place_of(name, entry)
                     threads.append(
                         threading.Thread(None, self._ask, args=(*given, run_ids), daemon=True)
                     )

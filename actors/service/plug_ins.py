@@ -10,11 +10,11 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any, cast
 
-from cluster_reconciler.actors.shapes.faults import nearest, quoted
+from cluster_reconciler.actors.service.plug_in_proxy import PlugInProxy
 from cluster_reconciler.actors.shapes import kinds
+from cluster_reconciler.actors.shapes.faults import nearest, quoted
 from cluster_reconciler.actors.shapes.rules import full_reference
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.service.plug_in_proxy import PlugInProxy
 from cluster_reconciler.executors.foreign_code import where_raised
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.operations.checked_provider import said

@@ -4,13 +4,19 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.kinds import KEYS, ProviderEntry
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.desired_shape import scales, successor, with_counts, with_scales
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import Record
 from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.desired_shape import (
+    scales,
+    successor,
+    with_counts,
+    with_scales,
+)
+from cluster_reconciler.actors.service.providers import place_of, places_of, use_engine
+from cluster_reconciler.actors.shapes.kinds import KEYS, ProviderEntry
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
@@ -65,17 +71,17 @@ def with_earlier_providers(
     if stored is not None:
         used = {stored.specs[each.spec].provider for each in stored.attempts}
         holding = {stored.specs[each.spec].provider for each in stored.attempts if each.lease}
-    places, needed = run_identity.places_of(start), {}
+    places, needed = places_of(start), {}
     for name in sorted(used & earlier.providers.keys()):
         old, new = earlier.providers[name], start.providers.get(name)
-        if run_identity.place_of(name, old) not in places:
+        if place_of(name, old) not in places:
             needed[name] = old
         elif new is None:
             raise _hidden(f"provider {name} was renamed")
         # The machines of a plug-in stay also after a run in the foreground.
         if record.unattended if old.kind in KEYS else name in holding:
             if old.kind == "docker":
-                run_identity.use_engine(record.environment)
+                use_engine(record.environment)
             was, now = _whereabouts(old), _whereabouts(new or old)
             if key := next((key for key in was | now if was.get(key) != now.get(key)), None):
                 raise _hidden(f"providers.{name}.{key} has changed")

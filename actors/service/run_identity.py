@@ -7,32 +7,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.kinds import ProviderEntry
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import Record, RunFolder, run_folders, runs_dir
-from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.actors.service.providers import places_of
+from cluster_reconciler.actors.shapes.kinds import ProviderEntry
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.messages import ProviderKind
-
-ENGINE_VARIABLES = (
-    "DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_CONFIG", "DOCKER_CERT_PATH", "DOCKER_TLS_VERIFY",
-)  # fmt: skip
-
-
-def state_dir_of(name: str, entry: ProviderEntry) -> str:
-    """Of a process provider.  Two in one directory would both manage all machines in it."""
-    own = () if name == "process" else ("providers", name)
-    return entry.state_dir or str(default_state_dir().joinpath(*own))
-
-
-def place_of(name: str, entry: ProviderEntry) -> str:
-    """Providers of the same place see the same machines as theirs."""
-    return os.path.realpath(state_dir_of(name, entry)) if entry.kind == "process" else name
-
-
-def places_of(loaded: LoadedShape) -> tuple[str, ...]:
-    """See `Record.places`."""
-    return tuple(sorted(place_of(*each) for each in loaded.providers.items()))
 
 
 def full_name(file: str) -> str:
@@ -99,18 +79,6 @@ def as_started(record: Record) -> LoadedShape | None:
 def plain(value: object) -> dict[str, Any]:
     """For a `Record`."""
     return dict(msgspec.to_builtins(value))
-
-
-def engine_variables() -> dict[str, str]:
-    """See `Record.environment`."""
-    return {name: os.environ[name] for name in ENGINE_VARIABLES if name in os.environ}
-
-
-def use_engine(variables: dict[str, str]) -> None:
-    """Another terminal may name another engine, where none of the run's containers is."""
-    for name in ENGINE_VARIABLES:
-        os.environ.pop(name, None)
-    os.environ.update(variables)
 
 
 def is_same(stored: LoadedShape, given: LoadedShape) -> bool:

@@ -7,18 +7,18 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.cli.log import keep_log
 from cluster_reconciler.actors.cli.up.detached import finish_down
-from cluster_reconciler.actors.service.run_identity import folder_of
-from cluster_reconciler.actors.service.control_handler import Serving
-from cluster_reconciler.actors.service.start_cluster import start_cluster
-from cluster_reconciler.actors.service.stored_run import StoredRun
-from cluster_reconciler.actors.service.desired_shape import Wanted
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import STARTED
+from cluster_reconciler.actors.service.control_handler import Serving
+from cluster_reconciler.actors.service.desired_shape import Wanted
+from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.start_cluster import start_cluster
+from cluster_reconciler.actors.service.stored_run import StoredRun
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 
 

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.service.desired_shape import Wanted, counts_of, scales
 from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import NodeStatus
+from cluster_reconciler.actors.service.desired_shape import Wanted, counts_of, scales
 from cluster_reconciler.messages.addresses import LOOPBACK
 
 

@@ -8,16 +8,17 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.control.client import damaged
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import VERSION, Record, RunFolder
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.providers import engine_variables, places_of, use_engine
 from cluster_reconciler.actors.service.resume_rules import (
     refuse_without_secrets,
     resumed,
     with_earlier_providers,
 )
-from cluster_reconciler.actors.control.client import damaged
-from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import VERSION, Record, RunFolder
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.executors.durations import format_duration
 
@@ -43,7 +44,7 @@ class StoredRun:
         """What to start in order to end the run.  Raises RequestRefused."""
         if self.record is None or (loaded := run_identity.as_started(self.record)) is None:
             raise RequestRefused(damaged(self.folder))
-        run_identity.use_engine(self.record.environment)
+        use_engine(self.record.environment)
         self.update(error=None, left=())
         shape, unattended = replace(loaded.shape, groups=()), timedelta(0, self.record.unattended)
         # The old address may be in use, and no node needs it.
@@ -80,9 +81,9 @@ class StoredRun:
             say(f"unattended was {before}, and is now {now}")
         self.record = Record(
             VERSION, file.name, file.shape.run_id, file.file, given.file, background,
-            limit.total_seconds(), datetime.now(UTC), run_identity.places_of(start),
+            limit.total_seconds(), datetime.now(UTC), places_of(start),
             {each.file: run_identity.plain(each) for each in (given, file)},
-            run_identity.plain(start.providers), run_identity.engine_variables(),
+            run_identity.plain(start.providers), engine_variables(),
         )  # fmt: skip
         if record is not None:
             # Until the store has the new shape, its counts must be compared with the old file's.

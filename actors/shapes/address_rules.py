@@ -3,9 +3,9 @@
 import re
 from collections.abc import Mapping
 
-from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
 from cluster_reconciler.messages.addresses import (
     PREFIX,

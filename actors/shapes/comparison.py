@@ -1,4 +1,4 @@
-"""The verb `plan`: compares two shape files and prints what would change.  Starts nothing."""
+"""Compares two shape files: which nodes and settings change, and why."""
 
 import json
 from collections import Counter
@@ -10,23 +10,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
-from cluster_reconciler.actors.shapes.faults import Fault
-from cluster_reconciler.actors.shapes.faults import Path
-from cluster_reconciler.actors.shapes.faults import format_path
-from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.actors.shapes.faults import told
-from cluster_reconciler.actors.shapes import shape_file
+from cluster_reconciler.actors.shapes import plans, shape_file
+from cluster_reconciler.actors.shapes.faults import Fault, Path, format_path
 from cluster_reconciler.actors.shapes.keys import SHORT_KEYS, VERIFY_TIME
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
-from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.shapes import plans
 from cluster_reconciler.actors.shapes.start_order import (
     address_lines,
     create_waves,
     with_named_nodes,
 )
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration, parse_duration
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
 from cluster_reconciler.messages import ClusterShape, ProviderLimits, ReadyCheck
@@ -35,45 +28,6 @@ _SHORT: dict[Path, Path] = {("boot", key): (name,) for name, key in SHORT_KEYS.i
 """How a file can write these paths."""
 _OF_THE_START = ("swarm", "providers", "unattended")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
-_COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
-
-
-def plan(options: Options, output: Output) -> int:
-    """Print the plan.  Returns 2 for faults in either file, and 3 for changes with --exit-code."""
-    old = shape_file.load(options.old) if options.old else None
-    report = plan_report(old, shape_file.load(options.new))
-    if options.trace is not None and report.valid:
-        # Imported late, because it loads the whole driver.
-        from cluster_reconciler.actors.cli.plan.pending_restarts import with_waiting  # noqa: PLC0415
-
-        report = with_waiting(report, options.trace)
-    if options.exit_code and report.changed:
-        report = replace(report, exit_code=HAS_CHANGES)
-    if options.json:
-        output.data(as_json(report))
-        return report.exit_code
-    for caution in report.warnings:
-        output.say(str(caution))
-    lines = told(report.faults, sources=output.stdout_is_terminal) or list(_lines(report))
-    if output.colours_data:
-        lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
-    output.data("\n".join(lines))
-    return report.exit_code
-
-
-def _lines(report: plans.PlanReport) -> Iterator[str]:
-    yield f"run {report.name or report.run_id}: {report.counts}"
-    yield from node_lines(report)
-    for node in report.waiting:
-        yield printable(f"! {node.node}: {node.cause}; waits for {node.waits_for}")
-    for setting in report.settings:
-        later = setting.takes_effect == "at_a_new_start"
-        yield f"~ {change_words(setting)}{' (when `up` is started again)' if later else ''}"
-    if report.refused_providers:
-        names = printable(", ".join(report.refused_providers))
-        yield f"a running `up` has no provider {names}: end it, then start it with the new file"
-    if not report.changed:
-        yield "no changes"
 
 
 def node_lines(report: plans.PlanReport) -> Iterator[str]:
@@ -112,7 +66,7 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
         faults = succession_faults(before, after)
     report = plans.PlanReport(new.file, old.file if old else None, warnings=new.cautions)
     if faults or after is None:
-        return replace(report, valid=False, exit_code=INVALID, faults=faults)
+        return replace(report, valid=False, faults=faults)
     was = before.shape if before else ClusterShape(after.shape.run_id, 0, ())
     shape = shape_file.next_generation(was, after) if before else after.shape
     groups, nodes = _groups(was, shape, _SHORT if after.is_short else {})

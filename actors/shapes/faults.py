@@ -5,14 +5,11 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.system import text as plain_text
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 
 Path = tuple[str | int, ...]
 """A place in a document: keys, and the indexes of list entries."""
-
-printable = plain_text.printable
-"""Escape all characters of a text that are not printable."""
 
 
 class Fault(Struct, frozen=True, gc=False):

@@ -14,9 +14,9 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from cluster_reconciler import messages
-from cluster_reconciler.actors.shapes.faults import Path, described, nearest, quoted
 from cluster_reconciler.actors.shapes import kinds
 from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.faults import Path, described, nearest, quoted
 from cluster_reconciler.actors.shapes.kinds import ProviderEntry
 from cluster_reconciler.executors.durations import parse_duration
 from cluster_reconciler.messages.boot import PORT_MAX, TIMES, expected_time

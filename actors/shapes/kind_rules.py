@@ -6,9 +6,9 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from cluster_reconciler.actors.shapes.faults import Path, format_path, nearest, quoted
 from cluster_reconciler.actors.shapes import kinds
 from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.faults import Path, format_path, nearest, quoted
 from cluster_reconciler.actors.shapes.keys import Checked, Group, full_path
 from cluster_reconciler.actors.shapes.kinds import ProviderEntry
 from cluster_reconciler.actors.shapes.machine_keys import as_text, full_mount

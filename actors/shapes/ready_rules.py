@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-from cluster_reconciler.actors.shapes.faults import Path, quoted
 from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.faults import Path, quoted
 from cluster_reconciler.actors.shapes.keys import READY_HINT, Checked, Group
 from cluster_reconciler.actors.shapes.kinds import ProviderEntry
 from cluster_reconciler.messages.boot import ReadyCheck, signs_of

@@ -5,10 +5,10 @@ import re
 from collections.abc import Mapping
 from datetime import timedelta
 
-from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.address_rules import judge_addresses
 from cluster_reconciler.actors.shapes.document import ODD_SPACE, Document, name_of
+from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
 from cluster_reconciler.actors.shapes.kind_rules import judge_kinds
 from cluster_reconciler.actors.shapes.ready_rules import judge_readiness
 from cluster_reconciler.executors.durations import format_duration

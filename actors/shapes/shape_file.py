@@ -3,9 +3,9 @@
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.machine_keys import with_machine, without_defaults
 from cluster_reconciler.actors.shapes.reading import read_document
 from cluster_reconciler.actors.shapes.rules import full_reference, judge

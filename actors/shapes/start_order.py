@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.actors.shapes.plans import GroupPlan, NodeChange, NodePlan
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.addresses import group_of
 

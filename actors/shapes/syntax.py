@@ -9,8 +9,8 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable
 
-from cluster_reconciler.actors.shapes.faults import quoted
 from cluster_reconciler.actors.shapes.document import ODD_SPACE, Broken, Document, name_of
+from cluster_reconciler.actors.shapes.faults import quoted
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 
 _REASONS = {

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.store.first_state import RESERVED_IDS, FirstState
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
+from cluster_reconciler.actors.store.first_state import RESERVED_IDS, FirstState
 from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId

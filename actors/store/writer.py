@@ -12,8 +12,8 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.run_record import RunRecord
 from cluster_reconciler.actors.store.file import RunStore, Stored
+from cluster_reconciler.actors.store.run_record import RunRecord
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
     LogicalNodeId,

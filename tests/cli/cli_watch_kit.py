@@ -17,9 +17,9 @@ from loguru import logger
 from cluster_reconciler.actors import ClusterStatus, NotConverged
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.service import file_watcher
 from cluster_reconciler.actors.cli.up.command import UpSession
 from cluster_reconciler.actors.driver.status import StatusCounts
+from cluster_reconciler.actors.service import file_watcher
 from cluster_reconciler.messages import ClusterShape
 
 DEADLINE_S = 15.0

@@ -3,9 +3,9 @@
 import json
 
 from cluster_reconciler import ProviderError
-from cluster_reconciler.actors.cli.arguments import make_parser
 from cluster_reconciler.actors.bench import local
 from cluster_reconciler.actors.bench.figures import FIGURES
+from cluster_reconciler.actors.cli.arguments import make_parser
 from cluster_reconciler.actors.cli.main import main
 from tests.cli.process_kit import command
 

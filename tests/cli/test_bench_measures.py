@@ -11,11 +11,7 @@ import time
 import pytest
 from msgspec import Struct
 
-from cluster_reconciler.actors.bench import passes
-from cluster_reconciler.actors.bench import production
-from cluster_reconciler.actors.bench import profile
-from cluster_reconciler.actors.bench import repairs
-from cluster_reconciler.actors.bench import tracing
+from cluster_reconciler.actors.bench import passes, production, profile, repairs, tracing
 from cluster_reconciler.actors.bench.converging import converge_with_actors
 from cluster_reconciler.actors.bench.events import event_cost, lose
 from cluster_reconciler.actors.bench.executors import InstantReplies

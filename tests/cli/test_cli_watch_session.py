@@ -1,7 +1,7 @@
 """`up --watch`: what an edit does to a cluster that runs, what it says, and what interrupts it."""
 
-from cluster_reconciler.actors.service import file_watcher
 from cluster_reconciler.actors.runtime.errors import ClusterError
+from cluster_reconciler.actors.service import file_watcher
 from cluster_reconciler.messages import ShapeRefused
 from tests.cli.cli_watch_kit import (
     SHAPE,

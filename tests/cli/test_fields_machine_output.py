@@ -13,9 +13,6 @@ import pytest
 from loguru import logger
 
 from cluster_reconciler.actors.bench.report import BenchReport
-from cluster_reconciler.actors.cli.up.reports import EventLine
-from cluster_reconciler.actors.shapes.plans import PlanReport
-from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,
@@ -23,8 +20,10 @@ from cluster_reconciler.actors.cli.trace.document import (
     ReplayReport,
     TraceSummary,
 )
+from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
+from cluster_reconciler.actors.shapes.plans import PlanReport
 from tests.cli.process_kit import command
 from tests.trace.trace_kit import run_verb
 

@@ -6,8 +6,8 @@ from cluster_reconciler import messages as m
 from cluster_reconciler.actors.driver.events import EventKind, state_word
 from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
-from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.common.node_spec import JOIN_AFTER, node_spec
+from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.decider.test_decider_addresses import group
 from tests.driver.driver_kit import texts
 from tests.trace.replay_kit import proved, trace_world

@@ -17,19 +17,18 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.actors.bench.report import BenchReport
-from cluster_reconciler.actors.cli.up.reports import EventLine
-from cluster_reconciler.actors.shapes.plans import PlanReport
-from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,
     HeaderEntry,
     ReplayReport,
     TraceSummary,
 )
-from cluster_reconciler.actors.service.file_watcher import ShapeLine
+from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
 from cluster_reconciler.actors.control import reports
+from cluster_reconciler.actors.service.file_watcher import ShapeLine
+from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.decider import ROWS
 from tests.decider.decider_walk import walk
 from tests.trace.trace_kit import Recording, run_verb

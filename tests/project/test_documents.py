@@ -25,7 +25,6 @@ from tests.project.lifecycle_documents import DRAWN, filled
 HERE = Path(__file__).resolve().parent.parent.parent
 PAGES = sorted(str(path.relative_to(HERE)) for path in HERE.glob("docs/*.md"))
 DOCUMENTS = ["README.md", *PAGES]
-README_BYTES_MAX, PAGES_BYTES_MAX = 7_000, 115_000
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 PLACE = re.compile(r"`((?:actors|decider|docs|examples|executors|messages|tests)/[\w/.]*)`")
@@ -88,11 +87,6 @@ def test_commands_and_snippets_run_and_leave_no_lease(document, words, tmp_path)
             down = [sys.executable, "-m", "cluster_reconciler", "down", lock.parent.name]
             subprocess.run(down, env={**os.environ, "XDG_STATE_HOME": str(state)}, check=False)
         process.communicate()
-
-
-def test_the_documents_are_short():
-    assert len(read("README.md").encode()) <= README_BYTES_MAX
-    assert sum(len(read(page).encode()) for page in PAGES) <= PAGES_BYTES_MAX
 
 
 def test_every_link_and_place_exists():

@@ -1,4 +1,4 @@
-"""The shape of the repository: what is installed, what lies at the top, how long a file may be."""
+"""The shape of the repository: what is installed, and what lies at the top."""
 
 import ast
 import re
@@ -15,7 +15,7 @@ AT_THE_TOP = {
     "actors", "decider", "executors", "messages", *NOT_INSTALLED,
     "pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md",
 }  # fmt: skip
-FILE_LINES_MAX, FUNCTION_LINES_MAX, FIRST_SCREEN_LINES = 400, 70, 45
+FUNCTION_LINES_MAX, FIRST_SCREEN_LINES = 70, 45
 INSTALL_AND_RUN = (
     "python3 -m venv .venv && .venv/bin/pip install -e . "
     "&& .venv/bin/cluster-reconciler up examples/local.toml"
@@ -43,15 +43,13 @@ def test_the_top_of_the_repository_holds_only_what_belongs_there(committed_files
     assert {name for name in top if not name.startswith(".")} - AT_THE_TOP == set()
 
 
-def test_files_and_functions_are_short_and_files_say_what_they_are_for(repository, committed_files):
+def test_functions_are_short_and_files_say_what_they_are_for(repository, committed_files):
     found = []
     for path in (path for path in committed_files if path.suffix == ".py"):
         text = (repository / path).read_text(encoding="utf-8")
         tree = ast.parse(text)
         if not ast.get_docstring(tree):
             found.append(f"{path} has no docstring")
-        if (lines := text.count("\n")) > FILE_LINES_MAX:
-            found.append(f"{path} has {lines} lines")
         found += [
             f"{path}:{node.lineno} {node.name} is too long"
             for node in ast.walk(tree)

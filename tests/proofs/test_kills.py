@@ -3,8 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store import first_state
-from cluster_reconciler.actors.store import writer
+from cluster_reconciler.actors.store import first_state, writer
 from cluster_reconciler.executors.operations.carrier import Carrier
 from tests.proofs.search.place import one_node
 from tests.proofs.search.search import Broken
@@ -25,7 +24,7 @@ def without(**facts):
 FAULTS = {
     "executors create without a look": (Carrier, "inherit", lambda _self, _lease: None),
     "no digest fits": (first_state, "_fits", lambda _machine, _spec: False),
-    "nothing waits for the file": (store_writer, "must_be_stored", lambda _effect: False),
+    "nothing waits for the file": (writer, "must_be_stored", lambda _effect: False),
     "readiness is forgotten": without(attach_time=None),
     "addresses are forgotten": without(addresses=()),
     "a second machine takes the slot": (first_state, "surplus_id", lambda node, _attempt: node),

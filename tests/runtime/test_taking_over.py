@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, DrainIncomplete
 from cluster_reconciler.actors.runtime import resuming
-from cluster_reconciler.actors.store.first_state import Found
 from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.first_state import Found
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay

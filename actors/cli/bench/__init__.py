@@ -1,5 +1,1 @@
-"""`cluster-reconciler bench`: measure the CPU time and memory that the reconciler needs.
-
-The code here builds clusters from the production parts and answers their requests at once.  It
-does not change the parts that it measures.  Only `local` uses a provider and real nodes.
-"""
+"""The arguments and tables of `bench`."""

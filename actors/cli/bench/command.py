@@ -11,13 +11,13 @@ from typing import TypeAlias
 
 from loguru import logger
 
-from cluster_reconciler.actors.cli.bench.arguments import BenchOptions
 from cluster_reconciler.actors.bench.comparison import NODES_MAX, Compared, Missing
 from cluster_reconciler.actors.bench.figures import Measure, Value
 from cluster_reconciler.actors.bench.machine import Machine, this_machine
 from cluster_reconciler.actors.bench.profile import ProfileLine
 from cluster_reconciler.actors.bench.report import BenchReport
 from cluster_reconciler.actors.bench.run import Progress, Wanted, measure
+from cluster_reconciler.actors.cli.bench.arguments import BenchOptions
 from cluster_reconciler.actors.cli.bench.tables import show_report
 from cluster_reconciler.actors.cli.exit_codes import INVALID, after_signal
 from cluster_reconciler.actors.cli.log import restore_log

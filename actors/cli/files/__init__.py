@@ -1,1 +1,1 @@
-"""Reads shape files and reports their faults, with line numbers."""
+"""The path of `actors.shapes` in version 0.2.0."""

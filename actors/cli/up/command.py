@@ -23,22 +23,22 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, words
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.cli.log import configure_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.detached import once_timeout
-from cluster_reconciler.actors.service.file_watcher import Following
-from cluster_reconciler.actors.service.run_service import Hosting
+from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.service.desired_shape import Wanted
 from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.driver.events import EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.service.desired_shape import Wanted
+from cluster_reconciler.actors.service.file_watcher import Following
+from cluster_reconciler.actors.service.run_service import Hosting
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 

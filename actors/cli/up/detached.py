@@ -6,17 +6,17 @@ from datetime import timedelta
 from time import monotonic
 
 from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
-from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.actors.shapes.faults import told
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
-from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.control.client import ANSWER_S, Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape
@@ -97,7 +97,11 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
         raise run_identity.foreign_run(record)
     where = "" if run.background else ", in a terminal"
     output.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
-    if record and (last := run_identity.stored_file(record)) and not run_identity.is_same(last, loaded):
+    if (
+        record
+        and (last := run_identity.stored_file(record))
+        and not run_identity.is_same(last, loaded)
+    ):
         file = printable(options.file)
         output.say(
             f"{file} differs from what runs, and is not used; `apply {file}` changes the run"

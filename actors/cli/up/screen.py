@@ -11,16 +11,15 @@ from datetime import UTC, datetime
 from msgspec import Struct
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted
-from cluster_reconciler.actors.cli.up.reports import EventLine
-from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.live_view import LiveView
 from cluster_reconciler.actors.cli.up.node_output import NodeOutput
+from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.words import counted, event_line, node_lines, one_line
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.system.writer import Writer, missing
 
 TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}

@@ -5,9 +5,9 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.executors.providers.docker import scripts, settings
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json
-from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.messages import LogicalNodeSpec
 
 JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"

@@ -26,6 +26,8 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
+from cluster_reconciler.executors.providers.common.node_spec import node_spec
+from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.docker.configuration import locate
@@ -37,8 +39,6 @@ from cluster_reconciler.executors.providers.docker.settings import check
 from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_killed
 from cluster_reconciler.executors.providers.docker.watch import Watch
 from cluster_reconciler.executors.providers.extras import require
-from cluster_reconciler.executors.providers.common.node_spec import node_spec
-from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.messages import (
     AttemptIdentity,

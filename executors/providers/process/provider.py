@@ -22,8 +22,8 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     ProviderError,
 )
-from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,

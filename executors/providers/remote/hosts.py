@@ -16,8 +16,8 @@ from cluster_reconciler.executors.machines import Machine, SshAddress
 from cluster_reconciler.executors.node.logs import replace_file
 from cluster_reconciler.executors.node.protocol import Place
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.common.ownership import NODE
+from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from cluster_reconciler.executors.providers.remote.link import Link, Unreachable
 from cluster_reconciler.executors.providers.remote.links import Links

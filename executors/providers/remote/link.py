@@ -22,8 +22,8 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, CommandAddress
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.common.keeper_program import ARGUMENTS, agent_program
+from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.channel import (
     Channel,
     Fault,

@@ -19,9 +19,9 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
-from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNER, Ownership
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import (
     CheckedMachines,

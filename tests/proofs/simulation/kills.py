@@ -13,11 +13,10 @@ from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.inherited import inherit
-from cluster_reconciler.actors.store import first_state
-from cluster_reconciler.actors.store import writer
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
-from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store import first_state, writer
 from cluster_reconciler.actors.store.file import decoded, encoded
+from cluster_reconciler.actors.store.run_record import RunRecord
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.system.system import ActorSystem
 from cluster_reconciler.actors.testing.words import T0

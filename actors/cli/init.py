@@ -1,0 +1,46 @@
+"""The verb `init`: writes a first shape file."""
+
+import json
+import os
+import shlex
+
+from cluster_reconciler.actors.cli.arguments import FIRST_FILE, Options
+from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
+from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.cli.usage import PROGRAM
+
+_COMMAND = 'while true; do echo "$GREETING from $CLUSTER_RECONCILER_NODE"; sleep 5; done'
+_TEXT = """\
+#:schema ./cluster.schema.json
+# Editors complete and check this file after: cluster-reconciler schema > cluster.schema.json
+# name = "training"     # clusters that run at the same time need names of their own
+
+# Each group is a number of alike nodes: worker-0, worker-1 and so on.  A node starts in an empty
+# folder, so a command begins with `cd FOLDER &&` if it needs your files.
+[groups.worker]
+count = 2
+command = {command}
+env = {{ GREETING = "hello" }}
+# Beside PATH, HOME and the like, a node gets only the variables that are named here.  To pass on
+# one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
+# ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
+# stop_time = "10s"              # how long it may take to end after TERM, before it is killed
+# max_unavailable = 1            # a change replaces so many nodes at a time, not all at once
+"""
+
+
+def init(options: Options, output: Output) -> int:
+    """Write a first shape file.  Returns 2 if the file exists already."""
+    words = options.command[options.command[:1] == ["--"] :]
+    # A single word may be a whole shell command, so it must not be quoted.
+    typed = words[0] if len(words) == 1 else shlex.join(words)
+    command = f"cd {shlex.quote(os.getcwd())} && {typed}" if typed else _COMMAND
+    written = json.dumps(command, ensure_ascii=False).replace("\x7f", "\\u007f")
+    try:
+        with open(FIRST_FILE, "x", encoding="utf-8") as file:
+            file.write(_TEXT.format(command=written))
+    except FileExistsError:
+        output.say(f"{FIRST_FILE} is there already: edit it, or move it away and try again")
+        return INVALID
+    output.data(f"{FIRST_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
+    return DONE

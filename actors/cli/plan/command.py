@@ -1,0 +1,55 @@
+"""The verb `plan`: compares two shape files and prints what would change.  Starts nothing."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.shapes import plans, shape_file
+from cluster_reconciler.actors.shapes.comparison import change_words, node_lines, plan_report
+from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.system.text import printable
+
+_COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
+
+
+def plan(options: Options, output: Output) -> int:
+    """Print the plan.  Returns 2 for faults in either file, and 3 for changes with --exit-code."""
+    old = shape_file.load(options.old) if options.old else None
+    report = plan_report(old, shape_file.load(options.new))
+    if options.trace is not None and report.valid:
+        # Imported late, because it loads the whole driver.
+        from cluster_reconciler.actors.cli.plan.pending_restarts import with_waiting  # noqa: PLC0415
+
+        report = with_waiting(report, options.trace)
+    if not report.valid:
+        report = replace(report, exit_code=INVALID)
+    elif options.exit_code and report.changed:
+        report = replace(report, exit_code=HAS_CHANGES)
+    if options.json:
+        output.data(as_json(report))
+        return report.exit_code
+    for caution in report.warnings:
+        output.say(str(caution))
+    lines = told(report.faults, sources=output.stdout_is_terminal) or list(_lines(report))
+    if output.colours_data:
+        lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
+    output.data("\n".join(lines))
+    return report.exit_code
+
+
+def _lines(report: plans.PlanReport) -> Iterator[str]:
+    yield f"run {report.name or report.run_id}: {report.counts}"
+    yield from node_lines(report)
+    for node in report.waiting:
+        yield printable(f"! {node.node}: {node.cause}; waits for {node.waits_for}")
+    for setting in report.settings:
+        later = setting.takes_effect == "at_a_new_start"
+        yield f"~ {change_words(setting)}{' (when `up` is started again)' if later else ''}"
+    if report.refused_providers:
+        names = printable(", ".join(report.refused_providers))
+        yield f"a running `up` has no provider {names}: end it, then start it with the new file"
+    if not report.changed:
+        yield "no changes"

@@ -1,0 +1,13 @@
+"""The verb `schema`."""
+
+import json
+
+from cluster_reconciler.actors.cli.exit_codes import DONE
+from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.shapes.schema import json_schema
+
+
+def schema(_options: object, output: Output) -> int:
+    """Print the JSON schema of shape files."""
+    output.data(json.dumps(json_schema(), indent=2))
+    return DONE

@@ -1,0 +1,38 @@
+"""The JSON output of `up`.
+
+Programs rely on it: fields may be added, but not renamed or removed.  Times are RFC 3339.
+"""
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.driver.events import ClusterEvent
+from cluster_reconciler.actors.driver.status import NodeStatus, StatusCounts
+from cluster_reconciler.actors.runtime.errors import LeftLease
+from cluster_reconciler.actors.shapes.faults import Fault
+
+
+class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
+    """What `up --once --json` prints, and the last line of `up --json`."""
+
+    file: str
+    run_id: int | None = None
+    generation: int | None = None
+    converged: bool = False
+    """Whether the cluster had converged before the drain."""
+    counts: StatusCounts | None = None
+    nodes: tuple[NodeStatus, ...] = ()
+    drained: bool = False
+    left: tuple[LeftLease, ...] = ()
+    leftovers: tuple[str, ...] = ()
+    """Machines that an earlier process left."""
+    exit_code: int = 0
+    signal: str | None = None
+    error: str | None = None
+    faults: tuple[Fault, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class EventLine(Struct, frozen=True, tag_field="type", tag="event"):
+    """A line of `up --json`."""
+
+    event: ClusterEvent

@@ -1,0 +1,1 @@
+"""Loads, checks and compares shape files."""
