@@ -23,6 +23,7 @@ __all__ = [
     "DriverDied",
     "EventKind",
     "LeftLease",
+    "LoadedShape",
     "Machine",
     "Machines",
     "MachinesProvider",
@@ -42,6 +43,7 @@ __all__ = [
     "RunLocked",
     "RunNodeGroupSpec",
     "RunStatus",
+    "ShapeFileError",
     "ShapeRefused",
     "SshAddress",
     "SshProvider",
@@ -49,6 +51,7 @@ __all__ = [
     "collect_garbage",
     "connect",
     "list_runs",
+    "load_shape",
 ]
 
 if TYPE_CHECKING:
@@ -76,6 +79,8 @@ if TYPE_CHECKING:
     )
     from cluster_reconciler.actors.control.machine import collect_garbage, list_runs
     from cluster_reconciler.actors.control.reports import RunStatus
+    from cluster_reconciler.actors.shapes.faults import ShapeFileError
+    from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape
     from cluster_reconciler.decider import RetryPolicy
     from cluster_reconciler.executors.machines import CommandAddress, Machine, Machines, SshAddress
     from cluster_reconciler.executors.provider import Provider, ProviderError
@@ -120,6 +125,8 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             ),
             "cluster_reconciler.actors.control.machine": ("collect_garbage", "list_runs"),
             "cluster_reconciler.actors.control.reports": ("RunStatus",),
+            "cluster_reconciler.actors.shapes.faults": ("ShapeFileError",),
+            "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),
             "cluster_reconciler.decider": ("RetryPolicy",),
             "cluster_reconciler.executors.machines": (
                 "CommandAddress",

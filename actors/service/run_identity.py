@@ -54,7 +54,7 @@ def foreign_run(record: Record) -> RequestRefused:
 
 def settled(loaded: LoadedShape) -> LoadedShape:
     """Without what depends on the way that it is written, or on the current folder."""
-    return replace(loaded, file=full_name(loaded.file), groups=(), run_id_line=None)
+    return replace(loaded, file=full_name(loaded.file), groups=(), run_id_line=None, warnings=())
 
 
 def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:

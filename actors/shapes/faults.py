@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.messages import ShapeError
 
 Path = tuple[str | int, ...]
 """A place in a document: keys, and the indexes of list entries."""
@@ -48,6 +49,17 @@ class Caution(Struct, frozen=True, gc=False):
 
     def __str__(self) -> str:
         return f"{_place(self)}: warning: {self.text}"
+
+
+class ShapeFileError(ShapeError):
+    """A shape file has `faults`.  The text has a line for each of them and of the `warnings`."""
+
+    def __init__(self, faults: Iterable[Fault], warnings: Iterable[Caution] = ()) -> None:
+        self.faults, self.warnings = tuple(faults), tuple(warnings)
+        super().__init__("\n".join(told((*self.faults, *self.warnings), sources=False)))
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.faults, self.warnings), self.__dict__
 
 
 def told(faults: Iterable[Fault | Caution], *, sources: bool) -> list[str]:

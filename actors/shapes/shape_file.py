@@ -1,11 +1,13 @@
 """Loads a shape file: reads it, checks it, and makes the values that `up` needs."""
 
+import os
+
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.document import Document
-from cluster_reconciler.actors.shapes.faults import Caution, Fault
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError
 from cluster_reconciler.actors.shapes.machine_keys import with_machine, without_defaults
 from cluster_reconciler.actors.shapes.reading import read_document
 from cluster_reconciler.actors.shapes.rules import full_reference, judge
@@ -24,6 +26,8 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     """The line of the key `run_id` or `name`."""
     is_short: bool
     """Whether it has `command`, `env` and the like outside `boot`."""
+    warnings: tuple[Caution, ...] = ()
+    """Probable mistakes in the file.  Only `load_shape` sets them, and a run stores none."""
 
 
 class Loading(Struct, frozen=True):
@@ -33,6 +37,19 @@ class Loading(Struct, frozen=True):
     loaded: LoadedShape | None
     faults: tuple[Fault, ...]
     cautions: tuple[Caution, ...]
+
+
+def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
+    """Read and check a shape file in TOML, YAML or JSON.  Its run id is the one that `up` uses.
+
+    Raises:
+        ShapeFileError: the file cannot be read, or has faults.
+    """
+    loading = load(os.fspath(path), starts=True)
+    if loading.loaded is None:
+        raise ShapeFileError(loading.faults, loading.cautions)
+    # Plug-ins and secrets beside the file must be found after the program changes its folder.
+    return replace(loading.loaded, file=os.path.abspath(path), warnings=loading.cautions)
 
 
 def load(file: str, *, starts: bool = False) -> Loading:
