@@ -87,6 +87,16 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     node: LogicalNodeId | None
     attempt: NodeAttemptId | None
     text: str
+    exit_code: int | None = None
+    """Of FAILED, if the command's end is the cause.  Signal N is 128 + N, as in a shell."""
+    host: str | None = None
+    """Of READY and FAILED: see `NodeStatus.host`."""
+    stream: str | None = None
+    """Of OUTPUT: "stdout" or "stderr"."""
+    line_number: int | None = None
+    """Of OUTPUT: counts the lines of one stream of one attempt, from 1."""
+    line: str | None = None
+    """Of OUTPUT: the line, without the stream and number that `text` begins with."""
 
 
 def node_events(

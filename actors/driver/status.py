@@ -45,6 +45,8 @@ class FailureNote(Struct, frozen=True, gc=False):
     at: datetime
     attempt: NodeAttemptId
     reason: str
+    exit_code: int | None = None
+    """If the command's end is the cause.  Signal N is 128 + N, as in a shell."""
 
 
 class NodeStatus(Struct, frozen=True, gc=False):
@@ -84,6 +86,14 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """Its machine does not answer, so `ready` is only the last that was heard of it."""
     stopped: bool = False
     """It was stopped, and is not `desired` until it is started."""
+    exit_code: int | None = None
+    """Of the last command that ended without being asked to, also after the node's restart."""
+    host: str | None = None
+    """Its machine, as the user names it.  None: it has none yet."""
+    address: str | None = None
+    """What other nodes get for `address:NODE`."""
+    ports: tuple[str, ...] = ()
+    """Its ready port, such as "80", and published ports, such as "0.0.0.0:8080->80/tcp"."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):

@@ -316,9 +316,11 @@ class Assembly:
                 logger.error("{}: the swarm could not retire it: {!r}", identity, error)
 
     def _output(self, identity: AttemptIdentity, stream: Stream, sequence: int, line: str) -> None:
-        text = f"{stream}[{sequence}] {line}"
-        now = self.clock.now()
-        event = ClusterEvent(now, EventKind.OUTPUT, identity.node, identity.attempt, text)
+        name = str(stream)
+        event = ClusterEvent(
+            self.clock.now(), EventKind.OUTPUT, identity.node, identity.attempt,
+            f"{name}[{sequence}] {line}", stream=name, line_number=sequence, line=line,
+        )  # fmt: skip
         self.subscriptions.publish(event)
 
     def _warn(self, topic: str, text: str | None) -> None:
