@@ -18,7 +18,8 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 `create_lease` or `start_bootstrap` the reconciler assumes that something may exist, and looks for
 it.  An answer of a wrong type counts as such an exception.
 
-More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes` and `GivesNotices`.
+More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`
+and `KnowsExitCodes`.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
 `close()` releases the lock, or raise an exception that names the holder.
 """
@@ -117,7 +118,8 @@ class BootstrapContext(Struct, frozen=True):
     report: Callable[[SessionObservation], None]
     """Call it when the session reaches a stage, joins, fails or closes."""
     lost: Callable[[str], None]
-    """Call it when the node has ended, with the reason: its exit code, its last lines."""
+    """Call it when the node has ended, with the reason: how it ended, its last lines.  To give the
+    exit code as a number, first report a `BootstrapFailed` that has it."""
     output: Callable[[Stream, int, str], None]
     """Call it for each line that the node prints.  The number counts the lines of one stream,
     from 1."""
@@ -236,6 +238,15 @@ class DescribesNodes(Protocol):
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """Names and places, shown in the status.  Answer at once, and nothing secret."""
+
+
+@runtime_checkable
+class KnowsExitCodes(Protocol):
+    """Optional, for nodes that join with their ticket: the swarm may notice the end of such a node
+    before its provider has reported it."""
+
+    def exit_code_of(self, identity: AttemptIdentity) -> int | None:
+        """See `BootstrapFailed.exit_code`.  Answer at once: this may run beside any other call."""
 
 
 @runtime_checkable

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from cluster_reconciler.messages.ids import LogicalNodeId, NodeGroupId
 
 LOOPBACK = "127.0.0.1"
+LOCALHOST = "localhost"
+"""The name that is shown for the machine of the reconciler."""
 PREFIX = "address:"
 
 References = tuple[tuple[str, LogicalNodeId], ...]

@@ -85,6 +85,7 @@ class LeaseFacts(Struct, frozen=True, gc=False):
     destroy_handle: DestroyHandle | None = None
     """None: `handle` makes one of this lease's fields."""
     provider_metadata: dict[str, str] = {}
+    """A "host" in it is shown as the machine's name, even before there is an endpoint."""
 
     if TYPE_CHECKING:  # Providers may write plain strings for the ids.
 
@@ -121,10 +122,15 @@ class LocalEndpoint(Struct, frozen=True, gc=False, tag=True):
     directory: str
 
 
-class HostEndpoint(Struct, frozen=True, gc=False, tag=True):
+class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """A node that its provider reaches in its own way.  Other nodes reach it at `host`."""
 
     host: str
+    # Defaults are not encoded, so the checksums in older traces stay valid.
+    machine: str | None = None
+    """What the user calls the machine that it runs on."""
+    ports: tuple[str, ...] = ()
+    """Its ports that are published on that machine, such as "0.0.0.0:8080->80/tcp"."""
 
 
 Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint

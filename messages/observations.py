@@ -38,11 +38,15 @@ class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class BootstrapFailed(Struct, frozen=True, gc=False, tag=True):
+class BootstrapFailed(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The session has failed: the node will not join."""
 
     session_id: BootstrapSessionId
     reason: str
+    # The default is not encoded, so the checksums in older traces stay valid.
+    exit_code: int | None = None
+    """Of the node's command, if its end is the cause: not of a check, nor of a command that was
+    stopped.  Signal N is 128 + N, or -N as `subprocess` gives it."""
 
 
 @final
@@ -65,10 +69,12 @@ class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class NodeLost(Struct, frozen=True, gc=False, tag=True):
+class NodeLost(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The node has ended or left the swarm: the node or its machine says so itself."""
 
     reason: str
+    exit_code: int | None = None
+    """See `BootstrapFailed`."""
 
 
 @final
@@ -76,6 +82,11 @@ class NodeMissing(Struct, frozen=True, gc=False, tag=True):
     """A listing lacks the node's machine, or the swarm misses the node; neither is proof."""
 
     reason: str
+
+
+def shell_code(code: int | None) -> int | None:
+    """An exit code as a shell gives it: 128 + N for signal N."""
+    return code if code is None or code >= 0 else 128 - code
 
 
 SessionObservation = BootstrapObserved | BootstrapFailed | SwactorJoined | BootstrapClosed

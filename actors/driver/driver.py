@@ -216,6 +216,7 @@ class Driver:
             plan=self.planning.named(),
             failures=self._history.failures,
             restarts=self._history.restarts,
+            exit_codes=self._history.exit_codes,
             requeue_at=self._wake,
             warnings=warnings + self.planning.warnings,
             retry=self._retry,
@@ -263,7 +264,7 @@ class Driver:
             observation = self._machines.checked(self.state.nodes, node_id, observation)
         if self._guard:
             self._guard.fold(node_id, node, attempt, observation)
-        self._put(node_id, fold(node, observation, self._now, self._retry))
+        self._put(node_id, fold(node, observation, self._now, self._retry), cause=observation)
         self.request_pass()
 
     def _expire_overdue(self) -> None:
@@ -364,7 +365,11 @@ class Driver:
     # -- the only place that changes a node, and the events of it ---------------------------------
 
     def _put(
-        self, node_id: LogicalNodeId, node: ManagedNode | None, allocated: bool = False
+        self,
+        node_id: LogicalNodeId,
+        node: ManagedNode | None,
+        allocated: bool = False,
+        cause: NodeObservation | None = None,
     ) -> None:
         old = self.state.nodes.get(node_id)
         if node is old:
@@ -381,7 +386,7 @@ class Driver:
             self.state.nodes[node_id] = node
         if self._guard:
             self._guard.change(node_id, old, node, (next_before, following))
-        self._outputs += self._history.events(node_id, old, node, self._now)
+        self._outputs += self._history.events(node_id, old, node, self._now, cause)
 
     def _differs(self, how: str) -> None:
         self._tell(EventKind.WARNING, how)

@@ -11,6 +11,7 @@ from typing import final
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.changes import ChangeWarnings
+from cluster_reconciler.actors.driver.location import host_name
 from cluster_reconciler.actors.driver.reasons import DETAILS_FOLLOW as DETAILS_FOLLOW  # noqa: PLC0414
 from cluster_reconciler.actors.driver.reasons import cause_and_details, in_known_words
 from cluster_reconciler.actors.driver.reasons import cause_of as cause_of  # noqa: PLC0414
@@ -30,12 +31,16 @@ from cluster_reconciler.decider.state import (
     FAILED,
 )
 from cluster_reconciler.messages import (
+    BootstrapFailed,
     ClusterShape,
     HostEndpoint,
     LogicalNodeId,
     NodeAttemptId,
     NodeGroupId,
+    NodeLost,
+    NodeObservation,
 )
+from cluster_reconciler.messages.observations import shell_code
 
 
 class EventKind(StrEnum):
@@ -90,7 +95,7 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     exit_code: int | None = None
     """Of FAILED, if the command's end is the cause.  Signal N is 128 + N, as in a shell."""
     host: str | None = None
-    """Of READY and FAILED: see `NodeStatus.host`."""
+    """Of READY, FAILED and RETRY: see `NodeStatus.host`."""
     stream: str | None = None
     """Of OUTPUT: "stdout" or "stderr"."""
     line_number: int | None = None
@@ -105,9 +110,10 @@ def node_events(
     new: ManagedNode | None,
     at: datetime,
     restarts: int = 0,
+    cause: NodeObservation | None = None,
 ) -> list[ClusterEvent]:
     """The events between two values of one node, in the order in which they are shown.
-    `restarts`: how often it was restarted until now."""
+    `restarts`: how often it was restarted until now.  `cause`: what has changed it."""
     if new is None:
         assert old is not None, f"{node_id}: nothing became nothing"
         return [ClusterEvent(at, EventKind.REAPED, node_id, old.attempt, "stopped")]
@@ -124,14 +130,17 @@ def node_events(
     if new.intent is not old.intent:
         events.append(ClusterEvent(at, EventKind.DELETING, node_id, attempt, "stopping"))
     if new.retry is not old.retry and (failure := _failure(old, new, at, restarts)):
-        events.append(ClusterEvent(at, failure[0], node_id, attempt, failure[1]))
+        kind, text = failure
+        code = shell_code(_exit_code(old, new, cause)) if kind is _FAILED else None
+        host = host_name(record) or host_name(was)
+        events.append(ClusterEvent(at, kind, node_id, attempt, text, code, host))
     if record is was:
         return events
     if record.ready and not was.ready:
         at_host = record.connection
         text = f"running at {at_host.host}" if type(at_host) is HostEndpoint else "running"
         text += f" (restart {restarts})" if restarts else ""
-        return [*events, ClusterEvent(at, _READY, node_id, attempt, text)]
+        return [*events, ClusterEvent(at, _READY, node_id, attempt, text, None, host_name(record))]
     if record.stage is not was.stage and record.stage is not FAILED:
         kind, text = _GONE if record.stage is DESTROYED else (_STAGE, STAGES[record.stage])
         events.append(ClusterEvent(at, kind, node_id, attempt, text))
@@ -147,27 +156,47 @@ def node_events(
 
 
 class NodeHistory:
-    """The latest failure and the number of restarts of each node, until it is removed."""
+    """The restarts, latest failure and latest exit code of each node, until it is removed."""
 
     def __init__(self) -> None:
         self.failures: dict[LogicalNodeId, FailureNote] = {}
         self.restarts: dict[LogicalNodeId, int] = {}
+        self.exit_codes: dict[LogicalNodeId, int] = {}
 
     def events(
-        self, node_id: LogicalNodeId, old: ManagedNode | None, new: ManagedNode | None, at: datetime
+        self,
+        node_id: LogicalNodeId,
+        old: ManagedNode | None,
+        new: ManagedNode | None,
+        at: datetime,
+        cause: NodeObservation | None = None,
     ) -> list[ClusterEvent]:
         """Note a node's change, and return its events."""
         if new is None:
             self.failures.pop(node_id, None)
+            self.exit_codes.pop(node_id, None)
             self.restarts.pop(node_id, None)
         elif old is not None and old.attempt != new.attempt:
             self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
-        events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0))
+        events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0), cause)
         for event in events:
             if event.kind in NOTED and new is not None:
                 reason = new.retry.last_error or event.text
-                self.failures[node_id] = FailureNote(at, new.attempt, reason)
+                self.failures[node_id] = FailureNote(
+                    at, new.attempt, reason, event.exit_code, event.host
+                )
+                if event.exit_code is not None:
+                    self.exit_codes[node_id] = event.exit_code
         return events
+
+
+def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
+    """Of the report that has failed the attempt.  It may have waited for its session's start."""
+    if type(cause) is NodeLost or type(cause) is BootstrapFailed:
+        return cause.exit_code
+    failure = new.active_bootstrap, new.record.failed_reason
+    ends = (one for one in old.kept if type(one) is BootstrapFailed)
+    return next((end.exit_code for end in ends if (end.session_id, end.reason) == failure), None)
 
 
 def _doubted(reason: str) -> str:

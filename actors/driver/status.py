@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver import location
 from cluster_reconciler.actors.driver.changes import Changes, Stall
 from cluster_reconciler.actors.driver.own_waits import end_of_stop_time, wait_to_start
 from cluster_reconciler.decider import (
@@ -47,6 +48,8 @@ class FailureNote(Struct, frozen=True, gc=False):
     reason: str
     exit_code: int | None = None
     """If the command's end is the cause.  Signal N is 128 + N, as in a shell."""
+    host: str | None = None
+    """Where the attempt ran: see `NodeStatus.host`."""
 
 
 class NodeStatus(Struct, frozen=True, gc=False):
@@ -89,7 +92,7 @@ class NodeStatus(Struct, frozen=True, gc=False):
     exit_code: int | None = None
     """Of the last command that ended without being asked to, also after the node's restart."""
     host: str | None = None
-    """Its machine, as the user names it.  None: it has none yet."""
+    """Its machine, as the user names it; "localhost" for this one.  None: it has none now."""
     address: str | None = None
     """What other nodes get for `address:NODE`."""
     ports: tuple[str, ...] = ()
@@ -158,6 +161,7 @@ def cluster_status(
     plan: ReconcilePlan | None = None,
     failures: Mapping[LogicalNodeId, FailureNote] | None = None,
     restarts: Mapping[LogicalNodeId, int] | None = None,
+    exit_codes: Mapping[LogicalNodeId, int] | None = None,
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
@@ -169,7 +173,7 @@ def cluster_status(
     """
     held = frozenset(plan.held_back if plan is not None else ())
     exhausted = plan is not None and plan.allocator_exhausted
-    notes, restarted = failures or {}, restarts or {}
+    notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
     changes = Changes(state, desired, now)
 
@@ -196,7 +200,8 @@ def cluster_status(
             wait = "its turn under its provider's limit", requeue_at
         else:
             wait = _wait(node, spec, now, exhausted, retry)
-        return _node_status(node_id, node, spec, wait, note, restarted.get(node_id, 0))
+        count, code = restarted.get(node_id, 0), codes.get(node_id)
+        return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
     ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
     nodes = tuple(status_of(node_id) for node_id in ids)
@@ -248,7 +253,9 @@ def _node_status(
     spec: LogicalNodeSpec | None,
     wait: _Wait,
     failure: FailureNote | None,
+    *,
     restarts: int,
+    exit_code: int | None,
 ) -> NodeStatus:
     record = node.record
     waits_for, until = wait
@@ -271,6 +278,10 @@ def _node_status(
         last_failure=failure,
         last_error_attempt=node.retry.last_error_attempt,
         restarts=restarts,
+        exit_code=exit_code,
+        host=location.host_name(record),
+        address=location.address(record),
+        ports=location.ports(record),
     )
 
 

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from time import monotonic
+from typing import cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -41,10 +42,11 @@ from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors import Executors
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.operations.checked_provider import checked, said
 from cluster_reconciler.executors.operations.ledger import RunningOperation
 from cluster_reconciler.executors.provider import (
     GivesNotices,
+    KnowsExitCodes,
     LeaseState,
     ListedLease,
     Provider,
@@ -95,6 +97,7 @@ class Assembly:
         settings: Settings,
     ) -> None:
         self._providers = tuple(providers)
+        self._know_exit_codes = {p.kind: p for p in providers if isinstance(p, KnowsExitCodes)}
         self._swarm = swarm
         self._takeover = takeover
         self._settings = settings
@@ -301,7 +304,20 @@ class Assembly:
     def lost(self, identity: AttemptIdentity, reason: object) -> None:
         """The node is gone.  `reason` comes from a provider and may be of any type."""
         text = reason if isinstance(reason, str) else repr(reason)
-        self._observed(identity, NodeLost(self._executors.masked(identity.attempt, text)))
+        text = self._executors.masked(identity.attempt, text)
+        self._observed(identity, NodeLost(text, self._exit_code(identity)))
+
+    def _exit_code(self, identity: AttemptIdentity) -> int | None:
+        node = self.driver.state.nodes.get(identity.node)
+        if node is None or (kind := node.record.desired.provider) not in self._know_exit_codes:
+            return None
+        try:
+            code = self._know_exit_codes[kind].exit_code_of(identity)
+            return None if code is None else cast("int", checked(code, int))
+        except BaseException as error:  # noqa: BLE001 - the node is lost all the same
+            why = self._executors.masked(identity.attempt, said(error))
+            logger.warning("provider {}: exit_code_of failed: {}", kind, one_line(why))
+            return None
 
     def _missing(self, identity: AttemptIdentity, reason: str) -> None:
         self._observed(identity, NodeMissing(reason))

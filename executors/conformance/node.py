@@ -14,6 +14,7 @@ from cluster_reconciler.messages import (
     BootstrapSessionId,
     SwactorJoined,
 )
+from cluster_reconciler.messages.observations import shell_code
 
 FRAME_BYTES_MAX = 64 * 1024
 WELCOME = b'{"type": "welcome", "heartbeat_s": 1.0}'
@@ -53,6 +54,10 @@ class Node:
     def ends(self) -> list[BootstrapClosed | BootstrapFailed]:
         """The reports that its session has ended."""
         return [one for one in self.reports if isinstance(one, BootstrapClosed | BootstrapFailed)]
+
+    def exit_codes(self) -> set[int | None]:
+        """What those reports give."""
+        return {shell_code(getattr(end, "exit_code", None)) for end in self.ends()}
 
     def is_lost(self) -> bool:
         """Whether a reconciler would have learnt that the node has ended."""

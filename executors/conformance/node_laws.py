@@ -143,6 +143,21 @@ def law_an_end_is_reported_again(trial: Trial) -> None:
     _require_found(trial, node)
 
 
+def law_an_exit_code_is_that_of_the_command(trial: Trial) -> None:
+    """Programs act on it.  Signal N is 128 + N, and a failed verify command gives none."""
+    _, exited = trial.exited(trial.boot("exit 3"))
+    boots = trial.boot("kill -KILL $$"), trial.boot("kill -KILL $$", verify_commands=("exit 4",))
+    killed, unfit = (
+        trial.start(trial.machine(trial.identity(attempt=attempt), boot))
+        for attempt, boot in enumerate(boots, 2)
+    )
+    for node, code in ((exited, 3), (killed, 137)):
+        trial.ended(node)
+        require(node.exit_codes() - {None} == {code}, f"exit_code must be {code}: {node}")
+    trial.ended(unfit)
+    require(4 not in unfit.exit_codes(), f"exit_code is that of a verify command: {unfit}")
+
+
 def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
     """Otherwise a dead node is shown as ready.  Who reports SwactorJoined must call lost too."""
     # The command must outlast the join, and only a try tells how long that takes.

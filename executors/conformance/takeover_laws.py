@@ -5,9 +5,10 @@ from unittest import SkipTest
 
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.conformance.calls import CallRaised
 from cluster_reconciler.executors.conformance.subject import require
 from cluster_reconciler.executors.conformance.trial import STAY, Lease, Trial
-from cluster_reconciler.executors.provider import KeepsNodes
+from cluster_reconciler.executors.provider import KeepsNodes, LeaseState
 from cluster_reconciler.executors.providers.digest import digest_of
 
 
@@ -46,10 +47,34 @@ def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
     require(not node.joins(), "the node has joined although it was started with another boot")
 
 
+def law_an_ended_command_is_not_run_again(trial: Trial) -> None:
+    """The next process must learn of the end.  Otherwise work is repeated, and nobody is told."""
+    _need_lasting_nodes(trial)
+    boot = trial.boot('printf "got %s\\n" "$LAW_TEXT"; exit 3')
+    lease, first = trial.exited(boot, {"LAW_TEXT": "first"})
+    _restart(trial, lease)
+    if not (entries := trial.entries(lease.identity)):
+        raise SkipTest("a new object does not list the machine, so nothing is started on it")
+    try:
+        node = trial.start(lease, {"LAW_TEXT": "second"})
+    except CallRaised:
+        if entries[0].state is LeaseState.DEAD:  # The reconciler starts nothing there.
+            return
+        raise
+    trial.ended(node)
+    require(not node.printed("got second"), "the command was started again")
+    require(node.exit_codes() >= first.exit_codes() - {None}, f"its exit_code is lost: {node}")
+
+
 def _unattended(trial: Trial) -> timedelta:
     if not isinstance(trial.provider, KeepsNodes):
         raise SkipTest("the provider is no KeepsNodes, which is optional")
     return trial.provider.unattended
+
+
+def _need_lasting_nodes(trial: Trial) -> None:
+    if not _unattended(trial):
+        raise SkipTest("its nodes end with the provider; make it with an `unattended` of a minute")
 
 
 def _restart(trial: Trial, lease: Lease) -> None:
@@ -60,8 +85,7 @@ def _restart(trial: Trial, lease: Lease) -> None:
 
 def _left_running(trial: Trial) -> Lease:
     """`context.env` is no part of `boot`, so it can tell two starts apart."""
-    if not _unattended(trial):
-        raise SkipTest("its nodes end with the provider; make it with an `unattended` of a minute")
+    _need_lasting_nodes(trial)
     lease = trial.machine(boot=trial.boot(f'printf "got %s\\n" "$LAW_TEXT"; {STAY}'))
     trial.joined(trial.start(lease, {"LAW_TEXT": "first"}))
     _restart(trial, lease)

@@ -3,6 +3,7 @@
 import re
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 from unittest import SkipTest
@@ -247,6 +248,15 @@ class Trial:
             return bool(node.ends())
 
         self.until(look, otherwise)
+
+    def exited(self, boot: BootSpec, env: dict[str, str] | None = None) -> tuple[Lease, Node]:
+        """Run a command to its end.  Skips the law unless an exit code is reported."""
+        with suppress(LawBroken):  # Other laws name that fault, and may be skipped on purpose.
+            lease = self.machine(boot=boot)
+            self.ended(node := self.start(lease, env))
+            if node.exit_codes() - {None}:
+                return lease, node
+        raise SkipTest("the provider reports no exit_code, which is optional")
 
     def cancel(self, node: Node) -> None:
         """Cancel the session."""

@@ -193,6 +193,8 @@ class _Voice:
         self._listener = listener
         self._secrets = secrets
         self._dropped = 0
+        self._exit_code: int | None = None
+        """Of the reported failure.  After the hand-over the driver takes only the loss."""
 
     def report(self, observation: SessionObservation) -> None:
         """See `BootstrapContext.report`."""
@@ -212,6 +214,8 @@ class _Voice:
         if session_id != self._session_id:
             self._drop("report", f"it names session {session_id}, this is {self._session_id}")
             return
+        if type(found) is BootstrapFailed:
+            self._exit_code = found.exit_code
         self._tell(NodeObserved(self._identity.node, self._identity.attempt, found))  # type: ignore[arg-type]  # checked above
 
     def lost(self, reason: str) -> None:
@@ -223,7 +227,7 @@ class _Voice:
         except WrongType as wrong:
             # The node is lost even if the reason is unusable.
             text = f"the provider reported it lost; its reason cannot be read, expected {wrong}"
-        news = NodeLost(mask(text, self._secrets))
+        news = NodeLost(mask(text, self._secrets), self._exit_code)
         self._tell(NodeObserved(self._identity.node, self._identity.attempt, news))
 
     def output(self, stream: Stream, sequence: int, line: str) -> None:

@@ -104,6 +104,19 @@ def reports_an_end_once(p, real, identity):
     return next((one.id for one in reversed(p.sessions(identity))), None)
 
 
+@breaks("an_exit_code_is_that_of_the_command", "launch")
+def gives_the_number_of_a_signal(p, real, boot, context):
+    def report(one):
+        context.report(replace(one, exit_code=9) if getattr(one, "exit_code", 0) == 137 else one)
+
+    real(boot, replace(context, report=report))
+
+
+@breaks("an_ended_command_is_not_run_again", "report_end")
+def runs_an_ended_command_again(p, real, session, context):
+    p.launch(session.boot, context)
+
+
 @breaks("an_end_after_the_hand_over_is_noticed", "launch")
 def never_calls_lost(p, real, boot, context):
     real(boot, replace(context, lost=lambda reason: None))

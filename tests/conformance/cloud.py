@@ -50,9 +50,12 @@ class Session:
         while self.alive:
             match shlex.split(self.steps.pop(0) if self.steps else "exit 0"):
                 case ["exit", code]:
-                    self.alive, self.end = False, BootstrapFailed(self.id, f"exit code {code}")
+                    own = None if self.boot.verify_commands else int(code)
+                    self.alive, self.end = False, BootstrapFailed(self.id, f"exit code {code}", own)
                     self.context.report(self.end)
                     self.context.lost(self.end.reason)
+                case ["kill", "-KILL", "$$"]:
+                    self.steps = ["exit 137"]
                 case ["sleep", seconds]:
                     if not self.boot.verify_commands and not self.boot.ready:
                         self.context.report(SwactorJoined(self.id, "a node"))
@@ -165,12 +168,20 @@ class Lawful:
         if not self.machine(context.identity):
             raise ProviderError("no such machine")
         running = [one for one in self.sessions(context.identity) if one.alive]
-        if not running or context.identity not in self.expected:
+        ended = [one for one in self.sessions(context.identity) if one.end]
+        if ended and context.identity in self.expected:
+            self.report_end(ended[-1], context)
+        elif not running or context.identity not in self.expected:
             self.launch(spec.boot, context)
         elif self.fits(running[-1], spec.boot):
             self.attach(running[-1], context)
         else:
             context.lost("another boot")
+
+    def report_end(self, session, context):
+        session.context, session.id = context, context.session_id
+        session.end = BootstrapFailed(session.id, session.end.reason, session.end.exit_code)
+        context.report(session.end)
 
     def fits(self, session, boot):
         return session.boot.env == boot.env

@@ -55,6 +55,20 @@ def test_the_machine_of_a_failed_create_is_destroyed(answer, told):
     assert cloud.ever and not cloud.machines
 
 
+@pytest.mark.parametrize(
+    "law", ["an_exit_code_is_that_of_the_command", "an_ended_command_is_not_run_again"]
+)
+def test_a_provider_without_exit_codes_skips_their_laws(law):
+    class WithoutCodes(BROKEN[law]):
+        def launch(self, boot, context):
+            def report(one):
+                context.report(replace(one, exit_code=None) if hasattr(one, "exit_code") else one)
+
+            super().launch(boot, replace(context, report=report))
+
+    assert outcome(law, Cloud().subject(WithoutCodes)) == "skipped"
+
+
 def test_a_create_that_hangs_fails_and_is_named_as_a_possible_leftover():
     released = threading.Event()
 

@@ -215,6 +215,8 @@ def test_a_node_reaches_another_at_its_endpoint():
                 for one in engine.containers()
             ]
             assert sorted(published, key=len) == [{81}, {80, 82}]
+            [chosen, *_] = engine.api.port(server.name, 80)
+            assert f"{chosen['HostIp']}:{chosen['HostPort']}->80/tcp" in server.endpoint().ports
 
 
 def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):

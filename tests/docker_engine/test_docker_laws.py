@@ -19,6 +19,7 @@ ALWAYS = [
     "a_run_has_one_lock",
     "output_is_numbered_by_stream",
     "an_end_is_reported_again",
+    "an_ended_command_is_not_run_again",
     "cancel_spares_other_sessions",
     "a_secret_is_on_no_command_line",
 ]

@@ -10,6 +10,7 @@ from cluster_reconciler.executors.providers.docker import provider as provider_m
 from cluster_reconciler.messages import Disposition
 from tests.docker_engine.docker_kit import IDLE, Node, free_port, seconds, shape
 from tests.docker_engine.engines import root_files, until
+from tests.node_ends import assert_end, each_end
 
 
 def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine):
@@ -21,6 +22,12 @@ def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine)
         assert cluster.wait_converged(60).counts.ready == 2
 
     assert engine.containers() == []
+
+
+@each_end
+def test_an_end_has_its_code_and_host(make, command, boot, code, words):
+    with Cluster.start(shape(command, **boot), providers=[make()]) as cluster:
+        assert_end(cluster, code, words, "localhost")
 
 
 def test_a_secret_reaches_the_command_and_nothing_else(make, engine, tmp_path):

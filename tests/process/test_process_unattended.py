@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
+from cluster_reconciler.executors.providers.common.keeper_reports import STOPPED_EARLIER
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import kept, reader, session
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
@@ -151,7 +152,7 @@ def test_a_stop_goes_on_without_its_provider(new):
     node = (ground := new()).start(POLITE, stop_time=LONG)
     stop.join()
 
-    assert node.wait_lost() == kept.STOPPED_EARLIER
+    assert node.wait_lost() == STOPPED_EARLIER
     node.touch("go")
     assert ground.destroy(node)
     assert (node.joined.is_set(), node.said) == (False, ["up", "term", "saved"])

@@ -35,6 +35,7 @@ def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path
 
     cluster = resume(workers(1), copy=app, ssh_config=(config := refusing(lab)))
     wait_until(lambda: cluster.status().nodes[0].unreachable, "it shows")
+    assert cluster.status(details=False).nodes[0].host == "h0"
     config.write_text(lab.config.read_text())
 
     cluster.wait_converged(30)

@@ -1,33 +1,28 @@
-"""Turns a keeper's reports into calls of a session's context.  Nothing here blocks."""
+"""Reads what a keeper reports, and the state that it leaves behind.  Nothing here blocks."""
 
+from collections.abc import Mapping
 from typing import Any, cast
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
-from cluster_reconciler.messages import BootstrapFailed, BootstrapObserved, BootstrapStage
+from cluster_reconciler.executors.providers.common.reporter import End, Reporter
+from cluster_reconciler.messages.observations import shell_code
 
-STAGES = {
-    "verifying": BootstrapStage.BOOT_CHECKING,
-    "running": BootstrapStage.SWACTOR_STARTING,
-    "ready": BootstrapStage.WAITING_FOR_SWACTOR_JOIN,
-}
+STOPPED_EARLIER = "an earlier reconciler has stopped it"
 
 
-class KeeperReports:
+class KeeperReports(Reporter):
     """What has been heard of one started node."""
 
-    def __init__(self, context: BootstrapContext) -> None:
-        self.context = context
-        self.reason: str | None = None
-        """Why it ends, unless it was asked to."""
-        self.asked_to_end = False
-        """Its end is not reported then."""
+    def __init__(self, context: BootstrapContext, host: str = "") -> None:
+        super().__init__(context, host)
+        self.was_heard = False
         self.position = 0
         """How many lines of output have come."""
         self._gap = ""
         """Stands before the next line."""
-        self._stage: BootstrapObserved | None = None
 
     def take(self, report: dict[str, Any]) -> None:
         """Raises KeyError, TypeError or ValueError for what is not the protocol."""
@@ -48,30 +43,23 @@ class KeeperReports:
 
     def take_state(self, state: State) -> None:
         """Report its stage, or why it ends."""
-        if state["reason"] is not None:
-            self.fail(state["reason"])
-        if (stage := STAGES.get(state["stage"])) is not None:
-            lines = state["lines"]
-            self._stage = BootstrapObserved(
-                self.context.session_id, stage, lines["stdout"], lines["stderr"]
-            )
-            self.context.report(self._stage)
+        self.was_heard = True
+        if (end := end_in(state)) is None:
+            self.reach(state["stage"], state["lines"]["stdout"], state["lines"]["stderr"])
+        elif state["reason"] is not None or not self.asked_to_end:
+            self.fail(end.reason, end.exit_code)
 
-    def fail(self, reason: str) -> None:
-        """The node has ended.  The first reason counts."""
-        if self.reason is None:
-            self.reason = reason
-            self._tell_end()
 
-    def repeat(self) -> None:
-        """Repeat the latest stage and the end, since the first reports may have been lost."""
-        if self._stage is not None:
-            self.context.report(self._stage)
-        self._tell_end()
+def end_in(state: Mapping[str, Any]) -> End | None:
+    """Why the node ends, by a keeper's `State`.  None: it goes on, or the state is empty."""
+    if state.get("stage") not in ("stopping", "ended"):
+        return None
+    reason, code = state.get("reason") or STOPPED_EARLIER, state.get("code")
+    # A command that the keeper has stopped has a code too.  Only the reason tells the two apart.
+    is_cause = code is not None and reason.startswith(how_it_ended(code))
+    return End(reason, shell_code(code) if is_cause else None)
 
-    def _tell_end(self) -> None:
-        """Reports both a failed bootstrap and a lost node.  The driver uses the first until the
-        hand-over, and the second after it."""
-        if self.reason is not None and not self.asked_to_end:
-            self.context.report(BootstrapFailed(self.context.session_id, self.reason))
-            self.context.lost(self.reason)
+
+def why_gone(*, has_booted: bool) -> str:
+    """For a keeper that has left no reason.  `has_booted`: its machine, since the node's start."""
+    return "its machine has restarted" if has_booted else "its keeper has ended"

@@ -29,7 +29,7 @@ def node_spec(
 ) -> Spec:
     """The spec without a folder, a swarm and the variables of the node's machine.
 
-    Raises OSError, or UnicodeError for text that no environment or command line can contain.
+    Raises OSError, or ProviderError for text that no environment or command line can contain.
     """
     boot, identity, ticket = session.boot_without_addresses, context.identity, context.ticket
     # Into a pipe Python prints in blocks: logs would be late, and lost at a KILL.
@@ -41,7 +41,12 @@ def node_spec(
         *env,
         *env.values(),
     ):
-        os.fsencode(text)
+        try:
+            os.fsencode(text)
+        except UnicodeError:  # Its text shows the value, perhaps a secret.
+            raise ProviderError(
+                "a command or variable of the node is no text; write it in UTF-8"
+            ) from None
     # A token that our swarm has made is known to no command.
     token = (ticket.token,) if session.swarm_join.join_token_ref else ()
     return {

@@ -16,6 +16,8 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from cluster_reconciler.messages.addresses import LOCALHOST
+
 ANSWER_S = 10.0
 """An engine or container that is silent for so long after a simple question does not answer."""
 LOGIN_S = 20.0
@@ -45,6 +47,13 @@ class Location(Struct, frozen=True):
 
     url: str
     tls: Tls | None = None
+
+    def name(self) -> str:
+        """The engine's machine, as the user names it."""
+        url = urlsplit(self.url)
+        if url.scheme == "unix" or not url.hostname:
+            return LOCALHOST
+        return url.netloc if url.scheme == "ssh" else url.hostname
 
     def host(self) -> str:
         """The engine's machine.  A name from ~/.ssh/config is resolved: nodes do not know it."""

@@ -4,6 +4,7 @@ import math
 import shlex
 from collections.abc import Mapping, Sequence
 
+from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.executors.providers.docker import scripts, settings
@@ -127,6 +128,22 @@ def own_address(found: Json) -> str | None:
     networks = (found["NetworkSettings"].get("Networks") or {}).values()
     addresses = (one.get(key) for key in ("IPAddress", "GlobalIPv6Address") for one in networks)
     return next(filter(None, addresses), None)
+
+
+def published_ports(found: Json) -> tuple[str, ...]:
+    """As `docker ps` shows them, with the ports that the engine has chosen."""
+    shown = []
+    for inner, bindings in (found["NetworkSettings"].get("Ports") or {}).items():
+        for one in bindings or ():
+            address = one.get("HostIp") or "0.0.0.0"  # noqa: S104 - only shown
+            address = f"[{address}]" if ":" in address else address
+            shown.append(f"{address}:{one['HostPort']}->{inner}")
+    return tuple(sorted(shown))
+
+
+def stop_time_of(found: Json, spec: Spec | None) -> float:
+    """Without a spec its label counts: an earlier process may have started the command."""
+    return spec["stop_time"] if spec else float(found["Config"]["Labels"][STOP_TIME])
 
 
 def command_of(image: Json, args: Sequence[str]) -> str:

@@ -207,7 +207,8 @@ class DockerProvider:
         if found is None:
             return None
         self._watch(identity, found)
-        return HostEndpoint(self._host_of(found))
+        machine = self._engine.location.name()  # A lease that version 0.2.0 stored lacks it.
+        return HostEndpoint(self._host_of(found), machine, containers.published_ports(found))
 
     def _host_of(self, found: Json) -> str:
         return self._address or containers.own_address(found) or self._engine_host()
@@ -227,7 +228,8 @@ class DockerProvider:
         return self._engine.inspect(self._ownership.name(identity))
 
     def _lease(self, identity: AttemptIdentity) -> LeaseFacts:
-        return LeaseFacts(self._kind, self._ownership.name(identity))
+        metadata = {"host": self._engine.location.name()}
+        return LeaseFacts(self._kind, self._ownership.name(identity), provider_metadata=metadata)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Without an endpoint, so that `lookup_endpoint` finishes a start that was interrupted."""
@@ -317,10 +319,7 @@ class DockerProvider:
             if self._start(identity) != session.endpoint:
                 raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
         join_after = timedelta(seconds=float(found["Config"]["Labels"][containers.JOIN_AFTER]))
-        try:
-            spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
-        except UnicodeError:  # Its text may show a secret.
-            raise ProviderError("a command or variable is no text; write it in UTF-8") from None
+        spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
         if not spec["command"]:
             image = self._engine.call(f"GET /images/{found['Image']}/json")
             spec["command"] = containers.command_of(image, session.boot.args)
@@ -363,8 +362,7 @@ class DockerProvider:
         if watch:
             watch.stop()
         if (found := self._inspect(identity)) and containers.runs(found):
-            label = float(found["Config"]["Labels"][containers.STOP_TIME])
-            self._stops.end(identity.node, found, session.spec["stop_time"] if session else label)
+            self._stops.end(identity.node, found, session.spec if session else None)
         if watch:
             self._guard.release(watch.container)
             watch.thread.join(CLOSE_S)

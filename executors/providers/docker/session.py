@@ -14,16 +14,11 @@ from cluster_reconciler.executors.node.protocol import Ready, Spec
 from cluster_reconciler.executors.node.readiness import NOT_RUN, PAUSE_MAX_S, PAUSE_MIN_S
 from cluster_reconciler.executors.node.streams import Mask, as_terminal_shows
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
+from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, End, Reporter
 from cluster_reconciler.executors.providers.docker import scripts
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json
 from cluster_reconciler.executors.providers.docker.output import Output
 from cluster_reconciler.executors.providers.docker.shell import Shell
-from cluster_reconciler.messages import (
-    BootstrapFailed,
-    BootstrapObserved,
-    BootstrapStage,
-    SwactorJoined,
-)
 
 _CAUSES = {
     "stopped": "its container was stopped from outside",
@@ -33,25 +28,25 @@ _CAUSES = {
 }
 
 
-class Session:
+class Session(Reporter):
     """The container's thread calls it.  Any thread may call `repeat`."""
 
     def __init__(
         self, engine: Engine, container: Json, spec: Spec, context: BootstrapContext, digest: str
     ) -> None:
         """Raises ProviderError."""
-        self.spec, self.context = spec, context
+        super().__init__(context)
+        self.spec = spec
         self.output = Output(engine, container, spec, context)
         self._start, self._digest = scripts.start(spec, digest), digest
         self._mask = Mask(spec["secrets"])
         self._began = monotonic()
-        self._has_joined = self._has_warned = False
-        self._reason: str | None = None
+        self._has_warned = False
 
     def run(self, shell: Shell) -> str:
         """Returns why the node has to end.  Raises OSError when the shell ends."""
         if shell.ask(f"{self._start}\n{scripts.BOOT}") not in {"", self._digest}:
-            return "it was started with another command or environment"
+            return ANOTHER_BOOT
         stage = shell.ask(scripts.STAGE)
         self.output.follow(was_ready=stage == "ready")
         if stage != "ready":
@@ -59,18 +54,15 @@ class Session:
                 return fault
             if shell.ask(f"{scripts.NOTE_READY}\n{scripts.STAGE}") != "ready":
                 raise ConnectionError("its command has ended")
-        if not self._has_joined:
-            self._has_joined, who = True, self.context.identity
-            self._report(BootstrapStage.WAITING_FOR_SWACTOR_JOIN)
-            self.context.report(SwactorJoined(self.context.session_id, f"{who.node}/{who.attempt}"))
+        if not self.has_joined:
+            self._report("ready")
         return self._until_failed(shell)
 
-    def _report(self, stage: BootstrapStage) -> None:
-        out, err = (self.output.numbers[stream] for stream in Stream)
-        self.context.report(BootstrapObserved(self.context.session_id, stage, out, err))
+    def _report(self, stage: str) -> None:
+        self.reach(stage, *(self.output.numbers[stream] for stream in Stream))
 
     def _until_running(self, shell: Shell) -> str | None:
-        self._report(BootstrapStage.BOOT_CHECKING)
+        self._report("verifying")
         before, since, limit = "", monotonic(), self.spec["verify_time"]
         while (stage := shell.ask(scripts.STAGE)) not in {"running", "ready"}:
             if stage != before:
@@ -79,7 +71,7 @@ class Session:
                 late = f"`verify` did not end within {limit:g} s: {self._last_words(stage)}"
                 return self._with_details(f"{late}; if it needs longer, raise verify_time", stage)
             shell.wait(_pause(since))
-        self._report(BootstrapStage.SWACTOR_STARTING)
+        self._report("running")
         return None
 
     def _until_ready(self, shell: Shell) -> str | None:
@@ -129,16 +121,16 @@ class Session:
             logger.warning("{}: not ready yet: {}", self.context.identity.node, fault)
         return fault
 
-    def why_ended(self, found: Json | None) -> str:
+    def why_ended(self, found: Json | None) -> End:
         """The reason, from the log and from what the engine says of the container."""
         if found is None or found["State"]["Status"] == "removing":
-            return "its container was removed"
+            return End("its container was removed")
         stage, code = self.output.end or ("running", found["State"]["ExitCode"])
         if stage in _CAUSES:
-            return _CAUSES[stage]
+            return End(_CAUSES[stage])
         if stage == "port" and (ready := self.spec["ready"]):
             taken = f"port {ready['port']} is taken by another program"
-            return f"{taken}; end that, or choose another port"
+            return End(f"{taken}; end that, or choose another port")
         limit, is_killed = found["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
         advice = f" (the limit is {limit / 2**20:.0f} MiB); raise memory" if limit else ""
         if is_killed and found["State"].get("OOMKilled"):
@@ -151,7 +143,10 @@ class Session:
             cause = f"{how_it_ended(code)}: the command must stay in the foreground"
         else:
             cause = f"{how_it_ended(code)}: {self._last_words(stage)}"
-        return self._with_details("`verify` " * stage.startswith("verify") + cause, stage)
+        if stage.startswith("verify"):
+            return End(self._with_details(f"`verify` {cause}", stage))
+        # From an engine, a negative code is no signal.
+        return End(self._with_details(cause, stage), code if code >= 0 else None)
 
     def _command(self, stage: str) -> str:
         verify = {f"verify-{number}": line for number, line in enumerate(self.spec["verify"])}
@@ -172,18 +167,6 @@ class Session:
     def _quoted(self, text: str, length: int = SHOWN_MAX) -> str:
         text, head = self._mask.text(as_terminal_shows(text)).strip(), length // 3
         return text if len(text) <= length else f"{text[:head]}…{text[head + 1 - length :]}"
-
-    def fail(self, reason: str) -> None:
-        """Report the node's end, unless that was done."""
-        if self._reason is None:
-            self._reason = reason
-            self.repeat()
-
-    def repeat(self) -> None:
-        """The driver uses the first report until the hand-over, and the second after it."""
-        if self._reason is not None:
-            self.context.report(BootstrapFailed(self.context.session_id, self._reason))
-            self.context.lost(self._reason)
 
 
 def _pause(since: float) -> float:

@@ -4,8 +4,9 @@ from contextlib import suppress
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.docker.containers import runs
+from cluster_reconciler.executors.providers.docker.containers import runs, stop_time_of
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused
 from cluster_reconciler.messages import DEFAULT_STOP_TIME
 
@@ -27,9 +28,10 @@ class Stops:
         """See `LimitsStopTime`."""
         self._limits[setting] = monotonic(), seconds
 
-    def end(self, node: str, found: Json, stop_time: float) -> None:
+    def end(self, node: str, found: Json, spec: Spec | None) -> None:
         """Returns when no process is left.  Raises ProviderError."""
         container, began, name = found["Id"], monotonic(), "TERM"
+        stop_time = stop_time_of(found, spec)
         if found["State"].get("Paused"):
             with suppress(Refused):  # An earlier TERM may have done it.
                 self._engine.call(f"POST /containers/{container}/unpause")

@@ -9,9 +9,10 @@ from http.client import HTTPException
 from time import monotonic
 
 from cluster_reconciler.executors.provider import ProviderError, Wait
+from cluster_reconciler.executors.providers.common.reporter import End
 from cluster_reconciler.executors.providers.docker import scripts
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection
-from cluster_reconciler.executors.providers.docker.containers import STOP_TIME, runs
+from cluster_reconciler.executors.providers.docker.containers import runs, stop_time_of
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer
 from cluster_reconciler.executors.providers.docker.session import Session
 from cluster_reconciler.executors.providers.docker.shell import Shell
@@ -33,8 +34,7 @@ class Watch:
     ) -> None:
         """The container stops by itself when it has not heard us for `alone_max` seconds."""
         self.container: str = found["Id"]
-        self._stop_time = float(found["Config"]["Labels"][STOP_TIME])
-        """Counts without a session: an earlier process may have started the command."""
+        self._found = found
         self.session: Session | None = None
         self._engine, self._waits = engine, waits
         self._lost_after, self._alone_max = lost_after, alone_max
@@ -61,9 +61,9 @@ class Watch:
     def _run(self) -> None:
         try:
             while not self._stop.is_set():
-                reason = self._attend()
-                if reason and self.session and not self._stop.is_set():
-                    self.session.fail(reason)
+                end = self._attend()
+                if end and self.session and not self._stop.is_set():
+                    self.session.fail(end.reason, end.exit_code)
                     with suppress(NoAnswer):
                         self._engine.signal(self.container, "TERM")
                     return
@@ -75,7 +75,7 @@ class Watch:
         finally:
             self._waits(None)
 
-    def _attend(self) -> str | None:
+    def _attend(self) -> End | None:
         """Use one connection.  Returns why the node has ended, if it has."""
         try:
             return self._talk()
@@ -92,7 +92,7 @@ class Watch:
                 self._waits(Wait(f"an answer of the Docker engine at {url}", unreachable=True))
                 return None
 
-    def _talk(self) -> str | None:
+    def _talk(self) -> End | None:
         body = {"Cmd": ["/bin/sh"], "AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         made = self._engine.call(f"POST /containers/{self.container}/exec", body, 2 * ANSWER_S)
         with self._engine.connection() as self._connection:
@@ -103,13 +103,13 @@ class Watch:
             self._waits(None)
             while not self._wake.wait(self._every):
                 shell.ask()
-            return self.session.run(shell) if self.session else None
+            return End(self.session.run(shell)) if self.session else None
 
     def _beat(self) -> str:
-        stop_time = self.session.spec["stop_time"] if self.session else self._stop_time
+        stop_time = stop_time_of(self._found, self.session.spec if self.session else None)
         return scripts.beat(secrets.token_hex(4), math.ceil(self._alone_max), stop_time)
 
-    def _look(self, fault: str) -> str | None:
+    def _look(self, fault: str) -> End | None:
         """Find out why the shell is gone."""
         if (session := self.session) is None:
             return None
@@ -127,6 +127,6 @@ class Watch:
             return None
         fault = "it is paused" if found["State"].get("Paused") else fault
         if (left := self._silent_since + self._lost_after - monotonic()) <= 0:
-            return f"its container did not answer for {self._lost_after:g} s: {fault}"
+            return End(f"its container did not answer for {self._lost_after:g} s: {fault}")
         self._waits(Wait(f"an answer of its container: {fault}", left, unreachable=True))
         return None

@@ -21,7 +21,9 @@ from cluster_reconciler.executors.node.connections import SOCKET
 from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.logs import write_file
 from cluster_reconciler.executors.node.machine import children
-from cluster_reconciler.executors.node.protocol import VERSION, State
+from cluster_reconciler.executors.node.protocol import VERSION, Spec, State
+from cluster_reconciler.executors.providers.common.keeper_reports import end_in, why_gone
+from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT
 from cluster_reconciler.executors.providers.process.files import read_regular_file, remove_tree
 from cluster_reconciler.executors.providers.process.processes import (
     ProcessIdentity,
@@ -33,7 +35,6 @@ from cluster_reconciler.executors.providers.process.spawning import KeeperProces
 START_FILE = "start.json"
 LISTEN_SECONDS = 10.0
 """How long a keeper that has just been started may take to open its socket."""
-STOPPED_EARLIER = "an earlier reconciler has stopped it"
 
 T = TypeVar("T")
 
@@ -44,6 +45,11 @@ class Order(Struct, frozen=True):
     boot_digest: str
     address: str
     stop_time: float
+
+    @classmethod
+    def of(cls, spec: Spec, boot_digest: str, address: str) -> "Order":
+        """Takes what a later process needs to stop the node.  The whole spec has secrets."""
+        return cls(boot_digest, address, spec["stop_time"])
 
 
 class Start(Struct, frozen=True):
@@ -72,7 +78,7 @@ class Start(Struct, frozen=True):
         if self.order.address != wanted.address:
             return f"it was started with the address {self.order.address}"
         if self.order != wanted:
-            return "it was started with another command or environment"
+            return ANOTHER_BOOT
         return None
 
 
@@ -89,6 +95,11 @@ def read_start(folder: Path) -> Start | None:
     return _read(folder / START_FILE, Start)
 
 
+def read_state(folder: Path) -> State | None:
+    """The same for what its keeper has saved last."""
+    return _read(folder / STATE_FILE, State)
+
+
 def forget_start(folder: Path) -> None:
     """Its keeper has ended, and the next one must not be taken for it.  Raises OSError."""
     if os.path.lexists(folder / START_FILE):
@@ -98,12 +109,12 @@ def forget_start(folder: Path) -> None:
 
 def why_ended(folder: Path, start: Start) -> str:
     """For a node whose keeper does not run."""
-    state = _read(folder / STATE_FILE, State)
-    if state is not None and state["stage"] in ("stopping", "ended"):
-        return (state["reason"] or STOPPED_EARLIER).partition(DETAILS)[0]
-    if start.process.boot_id != boot_id():
-        return "its machine has restarted"
-    return "its keeper has ended" if _has_begun(folder) else "its command was never started"
+    if end := end_in(read_state(folder) or {}):
+        return end.reason.partition(DETAILS)[0]
+    has_booted = start.process.boot_id != boot_id()
+    if has_booted or _has_begun(folder):
+        return why_gone(has_booted=has_booted)
+    return "its command was never started"
 
 
 def reach(folder: Path, start: Start) -> KeeperProcess | None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from cluster_reconciler.executors.node.protocol import Hello, Spec
 from cluster_reconciler.executors.provider import BootstrapContext
 from cluster_reconciler.executors.providers.common.node_spec import node_spec
+from cluster_reconciler.executors.providers.common.reporter import member_name
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import BootstrapSessionSpec
 
@@ -46,7 +47,7 @@ def local_spec(
                 "node": identity.node,
                 "attempt": identity.attempt,
                 "session_id": context.session_id,
-                "swactor_id": f"{identity.node}/{identity.attempt}",
+                "swactor_id": member_name(identity),
                 "token": ticket.token,
             },
         },

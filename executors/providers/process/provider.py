@@ -280,14 +280,9 @@ class ProcessProvider:
                 join_after=join_after_of(record.options, self._join_after),
                 verify_timeout=self._verify_timeout, address=address,
             )  # fmt: skip
-            order = kept.Order(digest_of(session.boot), address, spec["stop_time"])
+            order = kept.Order.of(spec, digest_of(session.boot), address)
             if not self._take_over(record, context, order):
                 self._sessions.start(path, context, spec, order)
-        except UnicodeError as error:
-            # No repr of the error: it shows the text, perhaps a secret.
-            raise ProviderError(
-                f"a command or variable of the node is no text: {error}; write it in UTF-8"
-            ) from None
         except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
 
@@ -317,6 +312,11 @@ class ProcessProvider:
             return None
         session.repeat()
         return session.context.session_id
+
+    def exit_code_of(self, identity: AttemptIdentity) -> int | None:
+        """See `KnowsExitCodes`."""
+        session = self._sessions.get(identity)
+        return None if session is None else session.exit_code()
 
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId

@@ -7,22 +7,22 @@ import os
 import signal
 import threading
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded, replace_file
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext
-from cluster_reconciler.executors.providers.common.keeper_reports import STAGES, KeeperReports
+from cluster_reconciler.executors.providers.common.keeper_reports import KeeperReports, end_in
+from cluster_reconciler.executors.providers.common.reporter import STAGES
 from cluster_reconciler.executors.providers.process.files import read_regular_file
-from cluster_reconciler.executors.providers.process.kept import STOPPED_EARLIER
+from cluster_reconciler.executors.providers.process.kept import Order, read_state
 from cluster_reconciler.executors.providers.process.node_spec import HELLO
 from cluster_reconciler.executors.providers.process.processes import PROCESSES_FILE, parts_of
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
-from cluster_reconciler.messages import SwactorJoined
 
 LINE_BYTES_MAX = 1024 * 1024
 LAST_WORDS_MAX = 400
@@ -35,13 +35,15 @@ KILLED_BELOW_UNSHARE = "unshare: sigprocmask unblock failed"
 class Session(KeeperReports):
     """A started node."""
 
+    joins_when_ready = False
+
     def __init__(
-        self, keeper: KeeperProcess, context: BootstrapContext, directory: str, stop_time: float
+        self, keeper: KeeperProcess, context: BootstrapContext, directory: str, order: Order
     ) -> None:
         super().__init__(context)
         self.keeper = keeper
         self.directory = directory
-        self.stop_time = stop_time
+        self.order = order
         self.ended = threading.Event()
         """Set once its keeper has ended and was collected, or is left to itself."""
         self.is_left = False
@@ -94,18 +96,25 @@ class Session(KeeperReports):
     def read_last_state(self) -> None:
         """The keeper has ended.  If its last report did not fit into the connection, because this
         process stood still, its folder has it."""
-        if not self.clean:
-            with suppress(OSError, ValueError, msgspec.MsgspecError, RecursionError):
-                data = read_regular_file(os.path.join(self.directory, STATE_FILE))
-                state = msgspec.json.decode(data, type=State)
-                if state["stage"] == "ended":
-                    self.take_state(state)
+        if not self.clean and (state := self._saved_state()) and state["stage"] == "ended":
+            self.take_state(state)
+
+    def exit_code(self) -> int | None:
+        """For any thread.  The keeper saves its state before it leaves the swarm, so its folder may
+        know more than has been read from the connection."""
+        end = self.end or end_in(self._saved_state() or {})
+        return end.exit_code if end else None
+
+    def _saved_state(self) -> State | None:
+        with suppress(OSError):
+            return read_state(Path(self.directory))
+        return None
 
     def closed(self, code: int, *, clean: bool) -> None:
         """The keeper has ended.  `clean`: no process of the node is left."""
         self.clean = clean
         self.ended.set()
-        if self.reason is None and not self.asked_to_end:
+        if self.end is None and not self.asked_to_end:
             words = self._last_words()
             if KILLED_BELOW_UNSHARE in words:
                 code, words = -signal.SIGKILL, ""
@@ -125,7 +134,7 @@ class Session(KeeperReports):
 class KeptSession(Session):
     """A node that can outlive this process and its swarm.  Being attached is its membership."""
 
-    has_joined = False
+    joins_when_ready = True
     missed_beats = 0
 
     @staticmethod
@@ -143,18 +152,6 @@ class KeptSession(Session):
         """Any report counts as a beat."""
         self.missed_beats = 0
         super().feed(data)
-
-    def take_state(self, state: State) -> None:
-        """Also report the join, and a stop that somebody else has asked for."""
-        super().take_state(state)
-        if self.asked_to_end or self.reason is not None:
-            return
-        if state["stage"] not in STAGES:
-            self.fail(STOPPED_EARLIER)
-        elif state["stage"] == "ready" and not self.has_joined:
-            self.has_joined, identity = True, self.context.identity
-            name = f"{identity.node}/{identity.attempt}"
-            self.context.report(SwactorJoined(self.context.session_id, name))
 
 
 def _orphan_after(seconds: float) -> bytes:

@@ -49,7 +49,7 @@ class Sessions:
                 spec = {**spec, "orphan_after": self._unattended, "swarm": None}
                 hello = KeptSession.hello(self._unattended)
             kind = KeptSession if self._unattended else Session
-            self._add(kind(keeper, context, str(path), order.stop_time))
+            self._add(kind(keeper, context, str(path), order))
         except BaseException:
             keeper.discard()
             raise
@@ -61,7 +61,7 @@ class Sessions:
         """Follow the keeper of an earlier provider.  None: it has never started a command."""
         if (keeper := kept.reach(path, start)) is None:
             return None
-        session = KeptSession(keeper, context, str(path), start.order.stop_time)
+        session = KeptSession(keeper, context, str(path), start.order)
         try:
             if misfit is not None:
                 session.fail(misfit)

@@ -31,7 +31,7 @@ class _Stop(Struct):
     """What cuts its stop time short."""
 
     def limit(self, seconds: float, setting: str) -> None:
-        stop_time = self.session.stop_time
+        stop_time = self.session.order.stop_time
         at = max(monotonic() + seconds, self.began + LEAST_STOP_SECONDS)
         is_default = stop_time == DEFAULT_STOP_TIME.total_seconds()
         if is_default and at < min(self.cut_at, self.began + stop_time):
@@ -86,7 +86,7 @@ class Stops:
             stop = self._under_way[session] = _Stop(session, monotonic())
             for setting, seconds in self._limits.items():
                 stop.limit(seconds, setting)
-        overdue_at = stop.began + session.stop_time + END_SECONDS
+        overdue_at = stop.began + session.order.stop_time + END_SECONDS
         try:
             while (left := min(stop.cut_at, overdue_at) - monotonic()) > 0:
                 if session.ended.wait(min(left, LOOK_SECONDS)):

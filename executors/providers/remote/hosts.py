@@ -105,6 +105,11 @@ class SshProvider(MachinesProvider):
             self._save_orphan_after(identity.run_id)
         return super().create_lease(identity, spec)
 
+    def _lease(self, machine: str) -> LeaseFacts:
+        """With its host, so that the status names one that does not answer."""
+        host = machine.rpartition("/")[0]
+        return LeaseFacts(self.kind, machine, provider_metadata={"host": host})
+
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
@@ -117,7 +122,7 @@ class SshProvider(MachinesProvider):
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Also note where a node has never become ready: the fault may be that host's."""
         session = self._session(identity)
-        if session is not None and session.reason is not None and not session.has_joined:
+        if session is not None and session.end is not None and not session.has_joined:
             self._hosts.failures[identity.node, self._nodes[identity].link.name] += 1
         return super().destroy_lease(identity, handle)
 

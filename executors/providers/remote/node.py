@@ -15,15 +15,19 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node.command import DETAILS
-from cluster_reconciler.executors.node.protocol import Hello, Spec, State
+from cluster_reconciler.executors.node.protocol import Hello, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
-from cluster_reconciler.executors.providers.common.keeper_reports import KeeperReports
+from cluster_reconciler.executors.providers.common.keeper_reports import (
+    KeeperReports,
+    end_in,
+    why_gone,
+)
 from cluster_reconciler.executors.providers.common.ownership import OWNER
+from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, End
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links
-from cluster_reconciler.messages import AttemptIdentity, Disposition, SwactorJoined
+from cluster_reconciler.messages import AttemptIdentity, Disposition
 from cluster_reconciler.messages.boot import KILL_TIME
 
 RECONNECT_S = 3.0
@@ -31,32 +35,15 @@ RECONNECT_S = 3.0
 
 
 class Session(KeeperReports):
-    """One start of a node.  To be attached to its ready keeper is its membership."""
+    """One start of a node."""
 
     def __init__(
         self, context: BootstrapContext, host: str, spec: Spec, digest: str, copy: str
     ) -> None:
-        super().__init__(context)
+        super().__init__(context, host)
         self.spec, self.digest, self.copy = spec, digest, copy
         self.key = uuid.uuid4().hex
         """Stands in the node's folder, so a start whose answer was lost is not made again."""
-        self.was_heard = self.has_joined = False
-        self._host = host
-
-    def take_state(self, state: State) -> None:
-        """Also report the join."""
-        self.was_heard = True
-        super().take_state(state)
-        if state["stage"] == "ready" and not self.has_joined and self.reason is None:
-            self.has_joined, identity = True, self.context.identity
-            name = f"{identity.node}/{identity.attempt}"
-            self.context.report(SwactorJoined(self.context.session_id, name))
-
-    def fail(self, reason: str) -> None:
-        """Also name the machine."""
-        cause, follows, details = reason.partition(DETAILS)
-        where = "" if cause.startswith(self._host) else f" (on {self._host})"
-        super().fail(cause + where + follows + details)
 
 
 class Earlier(Struct, frozen=True):
@@ -92,11 +79,14 @@ class Node:
         self._starting = asyncio.Lock()
         self._detached = asyncio.Event()
         self._refusal: str | None = None
+        self._takes_over = earlier is not None
+        """Whether what its folder holds is from an earlier process, and is still to be reported."""
 
     async def start(self, session: Session) -> None:
         """Returns at once.  All that follows is reported."""
-        if self.session is not None and self._may_run and self.session.reason is None:
+        if self.session is not None and self._may_run and self.session.end is None:
             raise ProviderError(f"the command of {self._identity} still runs: cancel it first")
+        self._takes_over &= self.session is None
         self.session, self._refusal = session, None
         self._stop_time = max(self._stop_time, session.spec["stop_time"])
         self.link.listeners[self.name] = self._take
@@ -160,15 +150,16 @@ class Node:
 
     async def _follow(self, session: Session) -> None:
         try:
-            while session.reason is None:
+            while session.end is None:
                 await self._await_machine()
                 with suppress(Unreachable):
                     self._detached.clear()
                     if not await self._attach(session):
                         await self._begin(session)
                     self.waits(None)
-                    await self._detached.wait()
-                    await asyncio.sleep(0.05)
+                    if session.end is None:
+                        await self._detached.wait()
+                        await asyncio.sleep(0.05)
         except Exception as error:  # noqa: BLE001 - a node that nobody follows must not stay ready
             session.fail(str(error) if isinstance(error, ProviderError) else repr(error))
         self.waits(None)
@@ -188,7 +179,7 @@ class Node:
         return seconds
 
     async def _attach(self, session: Session) -> bool:
-        """False: it has not been started.  Raises ProviderError if it has ended."""
+        """False: it has not been started.  If it has ended, the session fails."""
         link = self.link
         found = await link.ask(
             "attach", name=self.name, hello=self._hello(session),
@@ -198,15 +189,20 @@ class Node:
         if found["runs"]:
             self._may_run = True
             if not found["fits"]:
-                raise ProviderError("it was started with another command or environment")
+                session.fail(ANOTHER_BOOT)
             return True
-        if not session.was_heard and start.get("key") != session.key:
+        end = end_in(found["state"])
+        is_ours = session.was_heard or start.get("key") == session.key
+        # A command that was only stopped, as for lack of a reconciler, may use its machine again.
+        has_exited = self._takes_over and end is not None and end.exit_code is not None
+        if not is_ours and not has_exited:
             if start:  # A keeper that was killed has left its processes.
                 await link.ask("stop", name=self.name)
             return False
         has_booted = start.get("boot", link.machine["boot"]) != link.machine["boot"]
-        unknown = "its machine has restarted" if has_booted else "its keeper has ended"
-        raise ProviderError(found["state"].get("reason") or self._refusal or unknown)
+        end = end or End(self._refusal or why_gone(has_booted=has_booted))
+        session.fail(end.reason, end.exit_code)
+        return True
 
     async def _begin(self, session: Session) -> None:
         link, spec = self.link, session.spec

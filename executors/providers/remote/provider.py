@@ -132,12 +132,12 @@ class MachinesProvider:
             name = self._ownership.name(identity)
             order.machine = self._machines.create(name, self._tags(identity), spec.shape)
             order.hidden_until = monotonic() + self.settle_time.total_seconds()
-        return LeaseCreated(LeaseFacts(self.kind, order.machine))
+        return LeaseCreated(self._lease(order.machine))
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
         found = self._find(identity)
-        return None if found is None else LeaseCreated(LeaseFacts(self.kind, found.id))
+        return None if found is None else LeaseCreated(self._lease(found.id))
 
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
@@ -153,7 +153,7 @@ class MachinesProvider:
             self._links.run(happens(link.tried, RECONNECT_S))
             if link.up.is_set():
                 node.waits(None)
-                return EndpointLookup(HostEndpoint(link.peer_host))
+                return EndpointLookup(HostEndpoint(link.peer_host, link.name))
         if (found := self._find(identity)) is None:
             return LeaseAbsent()
         if not found.alive:
@@ -204,9 +204,12 @@ class MachinesProvider:
             if not machine.alive and (node := self._nodes.get(identity)) is not None:
                 self._links.run(node.machine_has_stopped())
             state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
-            lease, digest = LeaseFacts(self.kind, machine.id), machine.tags.get(DIGEST, "")
+            lease, digest = self._lease(machine.id), machine.tags.get(DIGEST, "")
             listed.append(ListedLease(identity, lease, state, digest=digest))
         return listed
+
+    def _lease(self, machine: str) -> LeaseFacts:
+        return LeaseFacts(self.kind, machine)
 
     def _spec(self, identity: AttemptIdentity) -> LogicalNodeSpec | None:
         order = self._orders.get(identity)
@@ -275,12 +278,8 @@ class MachinesProvider:
         if node is None:
             raise ProviderError("its machine has no address any more")
         options = known.shape.options if (known := self._spec(context.identity)) else {}
-        try:
-            spec = node_spec(
-                session, context, run_name=self._run_name, join_after=join_after_of(options)
-            )
-        except UnicodeError:  # Its text shows the value, perhaps a secret.
-            raise ProviderError("a command or variable is no text; write it in UTF-8") from None
+        join_after = join_after_of(options)
+        spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
         folder = options.get("copy", self._copy)
         copy = _full(folder) if folder else ""
         _warn_of_loopback(session, node.link)

@@ -1,0 +1,31 @@
+"""Where a node runs and how it is reached, for events and the status."""
+
+from cluster_reconciler.decider.addresses import host_of
+from cluster_reconciler.messages import HostEndpoint, LocalEndpoint, NodeRecord
+from cluster_reconciler.messages.addresses import LOCALHOST
+
+
+def host_name(record: NodeRecord) -> str | None:
+    """See `NodeStatus.host`."""
+    endpoint = record.connection
+    if type(endpoint) is HostEndpoint and endpoint.machine:
+        return endpoint.machine
+    if record.lease is not None and (named := record.lease.provider_metadata.get("host")):
+        return named
+    if endpoint is None:
+        return None
+    return LOCALHOST if isinstance(endpoint, LocalEndpoint) else endpoint.host
+
+
+def address(record: NodeRecord) -> str | None:
+    """See `NodeStatus.address`."""
+    return None if record.lease is None or record.connection is None else host_of(record)
+
+
+def ports(record: NodeRecord) -> tuple[str, ...]:
+    """See `NodeStatus.ports`."""
+    endpoint, ready = record.connection, record.desired.boot.ready
+    if endpoint is None:
+        return ()
+    published = endpoint.ports if type(endpoint) is HostEndpoint else ()
+    return published if ready is None or ready.port is None else (str(ready.port), *published)

@@ -1,0 +1,87 @@
+"""Reports a node's stage, join and end, in the same way for every built-in provider.
+
+Nothing here blocks.
+"""
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.node.command import DETAILS
+from cluster_reconciler.executors.provider import BootstrapContext
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapFailed,
+    BootstrapObserved,
+    BootstrapStage,
+    SwactorJoined,
+)
+
+STAGES = {
+    "verifying": BootstrapStage.BOOT_CHECKING,
+    "running": BootstrapStage.SWACTOR_STARTING,
+    "ready": BootstrapStage.WAITING_FOR_SWACTOR_JOIN,
+}
+"""The stages of a node that has not begun to stop."""
+
+ANOTHER_BOOT = "it was started with another command or environment"
+"""Why a running node is not taken over."""
+
+
+class End(Struct, frozen=True):
+    """Why a node has ended without being asked to."""
+
+    reason: str
+    exit_code: int | None = None
+    """See `BootstrapFailed`."""
+
+
+class Reporter:
+    """Reports for one session.  Any thread may call `repeat`."""
+
+    joins_when_ready = True
+    """Being attached to the ready node is its membership.  False: it joins with its ticket."""
+
+    def __init__(self, context: BootstrapContext, host: str = "") -> None:
+        """`host` is named in the reason for its end."""
+        self.context = context
+        self.end: End | None = None
+        self.asked_to_end = False
+        """Neither a join nor the end is reported then."""
+        self.has_joined = False
+        self._host = host
+        self._stage: BootstrapObserved | None = None
+
+    def reach(self, stage: str, stdout: int, stderr: int) -> None:
+        """The node is at one of `STAGES`, and has printed so many lines."""
+        context = self.context
+        self._stage = BootstrapObserved(context.session_id, STAGES[stage], stdout, stderr)
+        context.report(self._stage)
+        goes_on = self.end is None and not self.asked_to_end
+        if stage == "ready" and goes_on and self.joins_when_ready and not self.has_joined:
+            self.has_joined = True
+            context.report(SwactorJoined(context.session_id, member_name(context.identity)))
+
+    def fail(self, reason: str, exit_code: int | None = None) -> None:
+        """The node has ended.  The first reason counts."""
+        if self.end is None:
+            cause, follows, details = reason.partition(DETAILS)
+            where = "" if cause.startswith(self._host) else f" (on {self._host})"
+            self.end = End(cause + where + follows + details, exit_code)
+            self._tell_end()
+
+    def repeat(self) -> None:
+        """Repeat the latest stage and the end, since the first reports may have been lost."""
+        if self._stage is not None:
+            self.context.report(self._stage)
+        self._tell_end()
+
+    def _tell_end(self) -> None:
+        """Reports both a failed bootstrap and a lost node.  The driver uses the first until the
+        hand-over, and the second after it."""
+        if (end := self.end) is not None and not self.asked_to_end:
+            self.context.report(BootstrapFailed(self.context.session_id, end.reason, end.exit_code))
+            self.context.lost(end.reason)
+
+
+def member_name(identity: AttemptIdentity) -> str:
+    """The name under which the node joins."""
+    return f"{identity.node}/{identity.attempt}"
