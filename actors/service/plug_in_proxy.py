@@ -16,6 +16,7 @@ from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts,
 _PROTOCOLS = (
     Machines, provider.Provider, LocksRuns, provider.ListsRuns,
     provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
+    provider.KnowsExitCodes,
 )  # fmt: skip
 
 
