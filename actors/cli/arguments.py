@@ -9,9 +9,9 @@ from typing import Any
 from cluster_reconciler.actors.cli.bench.arguments import add_bench
 from cluster_reconciler.actors.cli.running.arguments import add_running
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
+from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, parse_text
 
-FIRST_FILE = "cluster.toml"
 ONCE_TIMEOUT = timedelta(minutes=10)
 
 
@@ -87,18 +87,18 @@ def make_parser() -> Parser:
         made.description, made.epilog = does, f"example: {PROGRAM} {name} {example}"
         return made
 
-    add = verb("init", f"write a first {FIRST_FILE}", "-- python -m worker").add_argument
+    add = verb("init", f"write a first {PROJECT_FILE}", "-- python -m worker").add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
     _add_up(verb("up", "bring a cluster up and keep it", "jobs.toml --once --timeout 1m", data))
     add_running(verb, data, duration)
 
     new = verb("validate", "name every fault of shape files", "new.toml --against old.toml", data)
-    _add_file(new, "files", nargs="+", default=[FIRST_FILE])
+    _add_file(new, "files", nargs="+", default=[PROJECT_FILE])
     new.add_argument("--against", metavar="OLD", help="also: can a cluster of this file follow?")
     new.add_argument("--strict", action="store_true", help="a file with warnings is not valid")
 
     new = verb("plan", "say what a change would do", "new.toml --from old.toml", data)
-    _add_file(new, "new", default=FIRST_FILE)
+    _add_file(new, "new", default=PROJECT_FILE)
     new.add_argument("--from", dest="old", metavar="OLD", help="what runs now; default: nothing")
     new.add_argument(
         "--trace", type=Path, metavar="LOG", help="the run's trace: show pending restarts"
@@ -125,7 +125,7 @@ def make_parser() -> Parser:
 
 def _add_up(parser: Parser) -> None:
     add = parser.add_argument
-    _add_file(parser, "file", default=FIRST_FILE)
+    _add_file(parser, "file", default=PROJECT_FILE)
     mode = parser.add_mutually_exclusive_group().add_argument
     mode("-d", "--detach", action="store_true", help="go on in the background; wait until all run")
     mode("--service", action="store_true", help="for systemd: a signal leaves the nodes running")
@@ -137,6 +137,7 @@ def _add_up(parser: Parser) -> None:
     add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)
     alone = "how long nodes outlive the reconciler; -d: 1h"
     add("--unattended", type=duration, metavar="TIME", help=alone)
+    add("-r", "--run", help="take over this run of another project")
     add("--report-to", type=int, help=argparse.SUPPRESS)
     add("--finish", type=Path, help=argparse.SUPPRESS)
     add("--trace", type=Path, metavar="LOG", help="write every step to this file, for `trace`")
@@ -163,5 +164,5 @@ def operation(text: str) -> str:
 
 def _add_file(parser: Parser, name: str, **rest: Any) -> None:  # noqa: ANN401  # argparse's
     """Add an optional argument for a shape file."""
-    about = f"a shape in TOML, YAML or JSON; default: {FIRST_FILE}"
+    about = f"a shape in TOML, YAML or JSON; default: {PROJECT_FILE}"
     parser.add_argument(name, metavar="[FILE]", help=about, **rest).required = False

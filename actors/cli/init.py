@@ -2,20 +2,27 @@
 
 import json
 import os
+import re
 import shlex
+from itertools import chain, count
+from pathlib import Path
 
-from cluster_reconciler.actors.cli.arguments import FIRST_FILE, Options
+from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM
+from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.control.archive import ended_runs
+from cluster_reconciler.actors.control.folder import run_folders
 
 _COMMAND = 'while true; do echo "$GREETING from $CLUSTER_RECONCILER_NODE"; sleep 5; done'
 _TEXT = """\
 #:schema ./cluster.schema.json
 # Editors complete and check this file after: cluster-reconciler schema > cluster.schema.json
-# name = "training"     # clusters that run at the same time need names of their own
 
-# Each group is a number of alike nodes: worker-0, worker-1 and so on.  A node starts in an empty
+name = "{name}"  # each project needs a name of its own
+
+# A group is a number of identical nodes: worker-0, worker-1 and so on.  A node starts in an empty
 # folder, so a command begins with `cd FOLDER &&` if it needs your files.
 [groups.worker]
 count = 2
@@ -37,10 +44,20 @@ def init(options: Options, output: Output) -> int:
     command = f"cd {shlex.quote(os.getcwd())} && {typed}" if typed else _COMMAND
     written = json.dumps(command, ensure_ascii=False).replace("\x7f", "\\u007f")
     try:
-        with open(FIRST_FILE, "x", encoding="utf-8") as file:
-            file.write(_TEXT.format(command=written))
+        with open(PROJECT_FILE, "x", encoding="utf-8") as file:
+            file.write(_TEXT.format(name=_project_name(), command=written))
     except FileExistsError:
-        output.say(f"{FIRST_FILE} is there already: edit it, or move it away and try again")
+        output.say(f"{PROJECT_FILE} is there already: edit it, or move it away and try again")
         return INVALID
-    output.data(f"{FIRST_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
+    output.data(f"{PROJECT_FILE} is written; `{PROGRAM} up --logs` runs it and shows its output")
     return DONE
+
+
+def _project_name() -> str:
+    """The directory's name, with a number if a run of another directory has that name."""
+    here = Path.cwd()
+    name = re.sub(r"[^\w.-]+", "-", here.name).strip(".-")[:60] or "cluster"
+    origins = (folder.origin() for folder in (*run_folders(), *ended_runs()))
+    taken = {origin.name for origin in origins if here not in origin.directories}
+    names = chain([name], (f"{name}-{number}" for number in count(2)))
+    return next(each for each in names if each not in taken)

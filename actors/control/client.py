@@ -13,13 +13,14 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.archive import archive, ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.errors import (
     ControlError,
     NoAnswer,
     NotReady,
     RequestRefused,
 )
-from cluster_reconciler.actors.control.folder import RunFolder, find_run
+from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.journal import OutputReader, by_time
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import (
@@ -31,6 +32,7 @@ from cluster_reconciler.actors.control.reports import (
     RunStatus,
 )
 from cluster_reconciler.actors.control.segments import Cursor
+from cluster_reconciler.actors.control.selection import find_run, hint, start_hint
 from cluster_reconciler.executors.durations import duration, format_duration
 
 HELLO_S, ANSWER_S = 5.0, 75.0
@@ -45,11 +47,17 @@ Span = timedelta | float
 
 
 def connect(
-    name: str | None = None, *, progress: Callable[[RunEvent], None] | None = None
+    name: str | None = None,
+    *,
+    progress: Callable[[RunEvent], None] | None = None,
+    ended: bool = False,
 ) -> "Run":
-    """The run of this name, or the only one.  `progress` gets the events while a call waits.
-    Raises RequestRefused."""
-    return Run(find_run(name), progress)
+    """The run of this name, or the one that the command line would choose in this directory.
+
+    `progress` gets the events while a call waits.  `ended`: also accept a run that has ended, for
+    its `logs` and `events`.  Raises RequestRefused.
+    """
+    return Run(find_run(name, ended=ended), progress)
 
 
 class Run:
@@ -66,6 +74,10 @@ class Run:
         self.name = folder.info().name
         self._folder = folder
         self._progress = progress or (lambda _: None)
+
+    def hint(self, verb: str, *words: str) -> str:
+        """The subcommand for this run as a user would type it here, for messages."""
+        return hint(self._folder, verb, *words)
 
     # -- reading ----------------------------------------------------------------------------------
 
@@ -93,7 +105,8 @@ class Run:
         """The output of these nodes or groups, or of all: of the present attempt, or the one
         before.  `tail` counts for each node.  `follow` goes on until the run has ended, and calls
         `idle` between its looks."""
-        status, reader = self._folder.last_status(), OutputReader(self._folder.path)
+        folder = self._readable()
+        status, reader = folder.last_status(), OutputReader(folder.path)
         groups = [group.group for group in status.groups]
         for name in names:
             if not (name in groups or _named(status, [name]) or reader.attempts(name)):
@@ -117,7 +130,7 @@ class Run:
 
     def node_names(self, *names: str) -> list[str]:
         """The nodes of these groups, or all, as stored last.  It never waits for the reconciler."""
-        return [node.node for node in _named(self._folder.last_status(), names)]
+        return [node.node for node in _named(self._readable().last_status(), names)]
 
     def events(
         self, *names: str, tail: int | None = None, steps: bool = False, follow: bool = False,
@@ -125,7 +138,8 @@ class Run:
     ) -> Iterator[RunEvent]:  # fmt: skip
         """What has happened, also under earlier reconcilers.  `steps`: also each step of a start or
         stop.  The other arguments are those of `logs`."""
-        cursor, status = Cursor(self._folder.path / "events", RunEvent), self._folder.last_status()
+        folder = self._readable()
+        cursor, status = Cursor(folder.path / "events", RunEvent), folder.last_status()
 
         def read() -> list[RunEvent]:
             shown = (event for event in cursor.read() if steps or event.kind not in _STEPS)
@@ -142,10 +156,20 @@ class Run:
         self, past: list[T], read: Callable[[], list[T]], idle: Callable[[], None]
     ) -> Iterator[T]:
         yield from past
-        while self._folder.path.exists():
+        while not self.has_ended():
             idle()
             time.sleep(POLL_S)
             yield from read()
+
+    def has_ended(self) -> bool:
+        """Whether only its `logs` and `events` are left."""
+        return is_archived(self._folder) or not self._folder.path.exists()
+
+    def _readable(self) -> RunFolder:
+        """The folder with the run's output and events, also after its end."""
+        if self._folder.path.exists():
+            return self._folder
+        return next((f for f in ended_runs() if id_of(f) == id_of(self._folder)), self._folder)
 
     def plan(self, file: Path | str) -> RunPlan:
         """What `apply` would do with this file now."""
@@ -233,6 +257,10 @@ class Run:
         default = (record.drain_seconds if record else 0) + ANSWER_S
         limit = duration("timeout", default if timeout is None else timeout)
         deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
+        if self.has_ended():
+            return DownReport(self.name, True)
+        if why := folder.why_too_new():
+            raise RequestRefused(why)
         folder.mark_ending()
         asked: int | None = None
         # The open file tells this run from a later one in the same place.
@@ -246,6 +274,8 @@ class Run:
                 if pid is None:
                     if record and record.error and (tries or asked is not None):
                         return DownReport(self.name, False, record.left, record.error)
+                    if record and not record.file:
+                        return self._forget()
                     if error or tries == 3:
                         return DownReport(self.name, False, error=error or self._why_alone())
                     tries += 1
@@ -258,6 +288,21 @@ class Run:
                     return DownReport(self.name, False, error=f"{late}; the reconciler goes on")
                 time.sleep(POLL_S / 2)
         return DownReport(self.name, True)
+
+    def _forget(self) -> DownReport:
+        """End the run of a program that is gone.  Its providers cannot be made without it."""
+        folder = self._folder
+        nodes = (node for node in folder.last_status().nodes if node.state != "stopped")
+        left = tuple(f"{n.node} at provider {n.provider}: {n.machine or 'unknown'}" for n in nodes)
+        if not folder.acquire(create=False):
+            raise RequestRefused(f"run {self.name} has just been started again; try again")
+        archive(folder)
+        folder.release()
+        error = (
+            f"the Python program of run {self.name} has ended without removing its machines; "
+            "start it again, or find them with `gc` (for other hosts: `gc FILE`)"
+        )
+        return DownReport(self.name, not left, left, error if left else None)
 
     def _ask_to_end(self) -> None:
         try:
@@ -274,14 +319,15 @@ class Run:
         deadline = time.monotonic() + HELLO_S
         while (answer := self._try(request)) is None:
             pid = self._folder.pid()
-            if not self._folder.path.exists():
+            if self.has_ended():
                 raise RequestRefused(f"run {self.name} has ended")
             if pid is None:
                 raise NoAnswer(self._why_alone())
             if time.monotonic() > deadline:
                 raise NoAnswer(
                     f"the reconciler of run {self.name} does not answer: it may be paused; "
-                    f"continue it with `kill -CONT {pid or 'PID'}`, or kill it and run `up -d`"
+                    f"continue it with `kill -CONT {pid or 'PID'}`, "
+                    f"or kill it and run {self._start_again()}"
                 )
             time.sleep(POLL_S / 2)
         if isinstance(answer, protocol.Failed):
@@ -303,7 +349,7 @@ class Run:
                 if hello.version != protocol.VERSION:
                     raise RequestRefused(
                         f"another version keeps run {self.name}; use that one, or end the "
-                        "reconciler with `kill` and run `up -d`"
+                        f"reconciler with `kill` and run {self._start_again()}"
                     )
                 protocol.send(peer, request, HELLO_S)
                 is_sent = True
@@ -317,30 +363,36 @@ class Run:
                 return None
             raise NoAnswer(
                 f"the reconciler of run {self.name} has not confirmed the change; "
-                "`status` shows whether it was made"
+                f"{self.hint('status')} shows whether it was made"
             ) from None
 
+    def _start_again(self) -> str:
+        return start_hint(self._folder) if self._folder.origin().file else "its program"
+
     def _why_alone(self) -> str:
+        if why := self._folder.why_too_new():
+            return why
         run = self._folder.info()
         if run.state == "damaged":
             return damaged(self._folder)
         if self._folder.is_ending():
-            return f"the end of run {run.name} was not finished; `down` finishes it"
+            return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
-        file = record.first_file if (record := self._folder.record()) else run.file
+        if not run.file:
+            return (
+                f"the Python program of run {run.name} has ended, and its nodes {nodes}; "
+                f"start it again, or remove the run with {self.hint('down')}"
+            )
         return (
             f"no reconciler keeps run {run.name}, and its nodes {nodes}; "
-            f"`up -d {file}` takes over, `down` ends their machines"
+            f"{start_hint(self._folder)} takes over, {self.hint('down')} ends their machines"
         )
 
 
 def damaged(folder: RunFolder) -> str:
     """The message for a folder whose record cannot be read."""
-    return (
-        f"{folder.path}/run.json is damaged, or of a newer version; "
-        "`up -d FILE` finds the machines again"
-    )
+    return f"{folder.path}/run.json is damaged; {start_hint(folder)} finds the machines again"
 
 
 def unknown_name(name: str, groups: Sequence[str]) -> RequestRefused:

@@ -12,6 +12,10 @@ class RequestRefused(ControlError):
     """There is no such run, node or group, or the request is not possible now.  Nothing changed."""
 
 
+class NotUp(RequestRefused):
+    """There is no run at all, or none of the current project."""
+
+
 class NoAnswer(ControlError):
     """No reconciler runs, or it does not answer."""
 

@@ -11,13 +11,12 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.reports import RunInfo, RunState, RunStatus
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
@@ -32,7 +31,7 @@ class Record(Struct, frozen=True):
     name: str
     run_id: int
     file: str
-    """The one that was used last."""
+    """The one that was used last.  Empty if a Python program has made the shape."""
     first_file: str
     """The one of the start."""
     background: bool
@@ -50,6 +49,39 @@ class Record(Struct, frozen=True):
     left: tuple[str, ...] = ()
     error: str | None = None
     """Why the last try to end the run has failed."""
+    directory: str = ""
+    """The current directory of the start."""
+
+
+class Origin(Struct, frozen=True):
+    """Whose run it is.  This much is also read from a record of a newer format."""
+
+    name: str = ""
+    file: str = ""
+    first_file: str = ""
+    directory: str = ""
+
+    @property
+    def files(self) -> set[Path]:
+        """There is none if a Python program has made the shape."""
+        return {Path(file) for file in (self.file, self.first_file) if file}
+
+    @property
+    def directories(self) -> set[Path]:
+        """Those of its files, and the one where it was started."""
+        started_in = {Path(self.directory)} if self.directory else set()
+        return {file.parent for file in self.files} | started_in
+
+
+class _StatusHead(Struct):
+    run: Origin
+
+
+class _Versioned(Struct):
+    version: int
+
+
+T = TypeVar("T")
 
 
 class RunFolder:
@@ -64,11 +96,30 @@ class RunFolder:
 
     def record(self) -> Record | None:
         """None if it is missing or damaged, or if a newer version wrote it."""
+        found = self._read("run.json", Record)
+        return found if found and found.version <= VERSION else None
+
+    def origin(self) -> Origin:
+        """From the last status if the record is damaged.  Empty if nothing tells."""
+        if (origin := self._read("run.json", Origin)) and origin.directories:
+            return origin
+        status = self._read("status.json", _StatusHead)
+        return status.run if status else Origin()
+
+    def why_too_new(self) -> str | None:
+        """A message if a newer release has stored this run.  Then nothing may change it."""
+        from cluster_reconciler.actors.store import file as store  # noqa: PLC0415  # slow
+
+        for name, known in ("run.json", VERSION), (self.store.name, store.VERSION):
+            if (found := self._read(name, _Versioned)) and found.version > known:
+                return store.too_new(self.path / name, found.version, known)
+        return None
+
+    def _read(self, name: str, kind: type[T]) -> T | None:
         try:
-            found = msgspec.convert(json.loads((self.path / "run.json").read_bytes()), Record)
-        except (OSError, ValueError, msgspec.DecodeError):
+            return msgspec.convert(json.loads((self.path / name).read_bytes()), kind)
+        except (OSError, ValueError, RecursionError, msgspec.DecodeError):
             return None
-        return found if found.version <= VERSION else None
 
     def pid(self) -> int | None:
         """The reconciler's.  None: none runs.  0: one runs, and has not written its pid."""
@@ -92,9 +143,14 @@ class RunFolder:
     def info(self) -> RunInfo:
         """What can be told without the reconciler's answer."""
         record, pid, key = self.record(), self.pid(), self.path.name
-        if record is None:
+        is_newer = pid is None and self.why_too_new() is not None
+        if record is None or is_newer:
             state: RunState = "damaged" if pid is None else "starting"
-            return RunInfo(key.rpartition("-")[0], key, str(self.path), state, pid)
+            origin, number = self.origin(), key.rpartition("-")[0]
+            return RunInfo(
+                origin.name or number, key, str(self.path), "needs upgrade" if is_newer else state,
+                pid, int(number) if number.isdecimal() else None, origin.file,
+            )  # fmt: skip
         left = None
         with suppress(OSError):
             alone = max(0.0, time.time() - self.lock.stat().st_mtime)
@@ -147,6 +203,11 @@ class RunFolder:
             time.sleep(0.02)
         return False
 
+    @property
+    def is_held(self) -> bool:
+        """Whether this object has the lock."""
+        return self._held is not None
+
     def beat(self) -> None:
         """Note that the nodes are attended now."""
         with suppress(OSError):
@@ -160,6 +221,10 @@ class RunFolder:
                 file.flush()
                 os.fsync(file.fileno())
         new.replace(self.path / name)
+
+    def write_record(self, record: Record) -> None:
+        """Raises OSError."""
+        self.write("run.json", json.dumps(msgspec.to_builtins(record)).encode(), durable=True)
 
     def remove(self) -> None:
         """Others see the whole folder or none."""
@@ -197,25 +262,3 @@ def run_folders() -> list[RunFolder]:
         if any(map(os.path.exists, (folder.path / "run.json", folder.store)))
         or folder.pid() is not None
     ]
-
-
-def is_called(run: RunInfo, name: str) -> bool:
-    """By its name, its id or its number."""
-    return name in {run.name, run.id, str(run.run_id)}
-
-
-def find_run(name: str | None) -> RunFolder:
-    """The run of this name, or the only one.  Raises RequestRefused."""
-    runs = [folder.info() for folder in run_folders()]
-    found = [run for run in runs if name is None or is_called(run, name)]
-    if len(found) == 1:
-        return RunFolder(Path(found[0].folder))
-    if not runs:
-        raise RequestRefused("there is no run on this machine; `up -d` starts one")
-    names = [run.name for run in runs]
-    known = ", ".join(
-        run.name if names.count(run.name) == 1 else f"{run.id} ({run.file})"
-        for run in found or runs
-    )
-    cause = "there are several runs" if found else f"there is no run {name}"
-    raise RequestRefused(f"{cause}; name one with `-r`: {known}")

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 
 PROGRAM = (sys.executable, "-P", "-m", "cluster_reconciler")
 STARTED = "started"
@@ -44,3 +45,20 @@ class Launch:
         if said == STARTED:
             return None
         return said or "the reconciler has ended during its start; try `up --service` to see why"
+
+
+class StartReport:
+    """The new reconciler's end of that pipe."""
+
+    def __init__(self, pipe: int | None) -> None:
+        """None: nobody listens."""
+        self._pipe = pipe
+        if pipe is not None:
+            os.set_inheritable(pipe, False)
+
+    def send(self, text: str) -> None:
+        """`STARTED`, or an error.  Only the first call counts."""
+        pipe, self._pipe = self._pipe, None
+        if pipe is not None:
+            with suppress(OSError), open(pipe, "wb") as file:
+                file.write(text.encode(errors="replace"))

@@ -8,7 +8,9 @@ from typing import Literal
 
 from msgspec import Struct
 
-RunState = Literal["starting", "running", "stopping", "unattended", "not answering", "damaged"]
+RunState = Literal[
+    "starting", "running", "stopping", "unattended", "not answering", "damaged", "needs upgrade"
+]
 
 
 class RunInfo(Struct, frozen=True):
@@ -42,6 +44,8 @@ class GroupView(Struct, frozen=True):
     count: int
     count_in_file: int
     running: int
+    stopped: int = 0
+    """So many of `count` are taken out by `stop`."""
 
 
 class NodeView(Struct, frozen=True, gc=False):
@@ -63,6 +67,10 @@ class NodeView(Struct, frozen=True, gc=False):
     last_failure: str | None = None
     last_failure_at: datetime | None = None
     details: dict[str, str] = {}
+    address: str | None = None
+    ports: tuple[str, ...] = ()
+    exit_code: int | None = None
+    """Of the last command that ended by itself, also after the node's restart."""
 
 
 class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
@@ -86,6 +94,8 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
     text: str
     details: str = ""
     """Of a failure: the command and its last output, as they follow the text."""
+    exit_code: int | None = None
+    host: str | None = None
 
 
 class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from cluster_reconciler.lazy_names import lazy_names
 
 __all__ = [
+    "AsyncCluster",
     "BootSpec",
     "Cluster",
     "ClusterClosed",
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
     )
     from cluster_reconciler.actors.control.machine import collect_garbage, list_runs
     from cluster_reconciler.actors.control.reports import RunStatus
+    from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
     from cluster_reconciler.actors.shapes.faults import ShapeFileError
     from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape
     from cluster_reconciler.decider import RetryPolicy
@@ -127,6 +129,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.actors.control.reports": ("RunStatus",),
             "cluster_reconciler.actors.shapes.faults": ("ShapeFileError",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),
+            "cluster_reconciler.actors.runtime.async_cluster": ("AsyncCluster",),
             "cluster_reconciler.decider": ("RetryPolicy",),
             "cluster_reconciler.executors.machines": (
                 "CommandAddress",

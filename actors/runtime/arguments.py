@@ -4,13 +4,35 @@ Only looks whether the needed methods exist; it calls none of them.
 """
 
 from collections.abc import Iterable
+from datetime import timedelta
 from pathlib import Path
+from typing import TypedDict
 
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to
 from cluster_reconciler.executors.provider import Provider
+
+
+class FileOptions(TypedDict, total=False):
+    """The arguments of `Cluster.start` that a shape file has no key for."""
+
+    trace: Path | None
+    drain_timeout: timedelta | float
+    safety_tick: timedelta | float
+    lease_check: timedelta | float
+    reclaim_leftovers: bool
+    debug_invariants: bool
+    store: RunStore | Path | None
+
+
+class StartOptions(FileOptions, total=False):
+    """All optional arguments of `Cluster.start`."""
+
+    retry: RetryPolicy | None
+    swarm: SwarmSource | None
+    serve: bool | str
 
 
 def checked_providers(providers: object) -> tuple[Provider, ...]:

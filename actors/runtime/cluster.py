@@ -11,10 +11,12 @@ from concurrent.futures import CancelledError, Future, InvalidStateError
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
+from os import PathLike
 from pathlib import Path
 from time import monotonic
 from types import TracebackType
-from typing import Self
+from typing import Self, Unpack
 
 from msgspec.structs import replace
 
@@ -24,6 +26,7 @@ from cluster_reconciler.actors.driver.events import ClusterEvent
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import (
+    FileOptions,
     checked_providers,
     checked_store,
     refuse_wrong_kind,
@@ -117,6 +120,8 @@ class Cluster:
         """Messages that the driver has not answered yet."""
         self._ending = threading.Lock()
         """Held while the parts are stopped, so that a second `close` waits for the first."""
+        self.after_close: Callable[[], None] = lambda: None
+        """Set by the service of a served cluster."""
         if self._drain_timeout is not None:  # At the drain it is too late to change it.
             self._warn_if_short(drain_timeout)
 
@@ -137,6 +142,7 @@ class Cluster:
         reclaim_leftovers: bool = False,
         debug_invariants: bool = False,
         store: RunStore | Path | None = None,
+        serve: bool | str = False,
     ) -> Self:
         """Start a cluster, which then creates the nodes of the shape.
 
@@ -152,6 +158,8 @@ class Cluster:
             reclaim_leftovers: end leases of an earlier process also when they are still in use.
             debug_invariants: check the state after each message; slow.
             store: a file with which the next process takes the nodes over.
+            serve: let `ps`, `status` and the other subcommands reach the cluster, under this name
+                or, with True, under its `run_id`.
 
         Raises ShapeRefused, RunLocked, StartFailed, ValueError for an argument that can't work, or
         OSError for the trace or the listener.  Everything that was started is then stopped, the
@@ -174,8 +182,39 @@ class Cluster:
             duration("lease_check", lease_check, above=timedelta(0)),
             debug_invariants,
         )
+        begin = partial(
+            cls._begin, shape, providers, settings,
+            swarm=swarm, store=store, drain_timeout=drain_timeout, reclaim=reclaim_leftovers,
+        )  # fmt: skip
+        if serve is False:
+            return begin()
+        from cluster_reconciler.actors.service import embedded  # noqa: PLC0415  # it builds on this
+
+        return embedded.served(begin, serve, shape.run_id, providers, resumes=store is not None)
+
+    @classmethod
+    def from_file(
+        cls, path: str | PathLike[str], *, serve: bool = False, **options: Unpack[FileOptions]
+    ) -> Self:
+        """Start what a shape file describes, with its providers, as `up` does.
+
+        With `serve` it is the same run as that of `up`: the subcommands reach it, and it takes over
+        the nodes of an earlier process.  The other arguments are those of `start`.  Raises
+        ShapeFileError, ProviderError, and what `start` raises.
+        """
+        from cluster_reconciler.actors.service import embedded  # noqa: PLC0415  # it builds on this
+
+        return embedded.from_file(cls.start, path, options, serve=serve)
+
+    @classmethod
+    def _begin(
+        cls, shape: ClusterShape, providers: Sequence[Provider], settings: Settings, *,
+        swarm: SwarmSource | None, store: RunStore | Path | None, drain_timeout: timedelta,
+        reclaim: bool,
+    ) -> Self:  # fmt: skip
+        policy = settings.retry
         if store is None:
-            takeover = take_over(providers, shape.run_id, reclaim=reclaim_leftovers)
+            takeover = take_over(providers, shape.run_id, reclaim=reclaim)
         else:
             takeover = resume(providers, shape, checked_store(store))
             shape = takeover.resumed.first.shape if takeover.resumed else shape
@@ -203,6 +242,11 @@ class Cluster:
     def shape(self) -> ClusterShape:
         """A copy of the accepted shape."""
         return self._driver.desired.shape.canonical()
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a drain has begun."""
+        return self._driver.draining
 
     def update_desired(self, shape: ClusterShape) -> None:
         """Ask for another shape.  It is accepted when this returns.  Raises ShapeRefused, and then
@@ -303,6 +347,10 @@ class Cluster:
         """Delete all nodes, and refuse later shapes.  `timeout`: as for `wait_converged`, but None
         is what `drain_timeout()` says.  Raises DrainIncomplete, which names every lease that
         exists or may exist, DriverDied, or ValueError, and then nothing has changed."""
+        self._finish_drain(*self._begin_drain(timeout))
+
+    def _begin_drain(self, timeout: timedelta | float | None) -> tuple[int, float]:
+        """The generation without nodes, and the deadline."""
         limit = (
             self.drain_timeout() if timeout is None else duration("timeout", timeout, least=None)
         )
@@ -311,7 +359,10 @@ class Cluster:
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         deadline = monotonic() + limit.total_seconds()
         fit_stops_to_drain(self._providers, limit, self._specs(), self._driver.desired.shape.limits)
-        in_time = self._wait_converged(generation, limit.total_seconds())
+        return generation, deadline
+
+    def _finish_drain(self, generation: int, deadline: float) -> None:
+        in_time = self._wait_converged(generation, deadline - monotonic())
         self._assembly.list_once_more(deadline - monotonic())
         left = self.possibly_left()
         if not in_time and not left:
@@ -344,6 +395,7 @@ class Cluster:
                 self._assembly.end()
             finally:
                 self._answer_all(ClusterClosed)
+                self.after_close()
 
     # -- waiting ----------------------------------------------------------------------------------
 

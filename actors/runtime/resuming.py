@@ -27,7 +27,7 @@ from cluster_reconciler.actors.runtime.takeover import (
     begin_call,
     lock_of,
 )
-from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, StoreTooNew
 from cluster_reconciler.actors.store.first_state import (
     Earlier,
     Listing,
@@ -104,6 +104,8 @@ def _read(
         locks.push(store.lock())
         try:
             return store.read(), None
+        except StoreTooNew:
+            raise
         except StoreRefused as refused:
             aside = store.place_aside()
             warnings.append(
@@ -116,6 +118,8 @@ def _read(
     except StartFailed as failed:
         if isinstance(failed.__cause__, BlockingIOError):
             raise RunLocked(f"another cluster uses {store.path}; close it first") from None
+        if isinstance(failed.__cause__, StoreTooNew):
+            raise StartFailed(str(failed.__cause__)) from None
         raise
     if stored is not None and stored.shape.run_id != run_id:
         raise StartFailed(

@@ -42,7 +42,7 @@ class Subscriptions:
         self._past = _lanes(past_max)
         self._published = 0
         self._lock = threading.Lock()
-        self._readers: list[weakref.ref[_Reader]] = []
+        self._readers: list[weakref.ref[Reader]] = []
         """Weak, so that a reader ends when the program drops its iterator."""
         self._closed = False
 
@@ -59,8 +59,12 @@ class Subscriptions:
 
     def subscribe(self, *, past: bool = False) -> Iterator[ClusterEvent]:
         """The events from this call on until `close`; with `past` also those that are kept."""
+        return _read(self.reader(past=past))
+
+    def reader(self, *, past: bool) -> "Reader":
+        """`subscribe`, for a caller that must not block."""
         lanes = _lanes(self._events_max)
-        reader = _Reader(lanes)
+        reader = Reader(lanes)
         with self._lock:
             if past:
                 for lane, kept in zip(lanes, self._past, strict=True):
@@ -70,7 +74,7 @@ class Subscriptions:
                 reader.close()
             else:
                 self._readers = [weakref.ref(each) for each in (*self._live_readers(), reader)]
-        return _read(reader)
+        return reader
 
     def close(self) -> None:
         """End every reader after the events that it has not read yet."""
@@ -79,14 +83,14 @@ class Subscriptions:
             for reader in self._live_readers():
                 reader.close()
 
-    def _live_readers(self) -> "list[_Reader]":
+    def _live_readers(self) -> "list[Reader]":
         found = [reader for known in self._readers if (reader := known()) is not None]
         if len(found) < len(self._readers):
             self._readers = [weakref.ref(reader) for reader in found]
         return found
 
 
-def _read(reader: "_Reader") -> Iterator[ClusterEvent]:
+def _read(reader: "Reader") -> Iterator[ClusterEvent]:
     while events := reader.get():
         yield from events
 
@@ -120,21 +124,29 @@ def _lanes(room: int) -> tuple[_Lane, _Lane]:
     return _Lane(room, _EVENTS_DROPPED), _Lane(room, _OUTPUT_DROPPED)
 
 
-class _Reader:
+class Reader:
+    """The unread events of one subscriber."""
+
     def __init__(self, lanes: tuple[_Lane, _Lane]) -> None:
         self._lanes = lanes
         self._changed = threading.Condition()
         self._closed = False
 
     def put(self, lane: int, numbered: tuple[int, ClusterEvent]) -> None:
+        """Add an event."""
         with self._changed:
             self._lanes[lane].put(numbered)
             self._changed.notify()
 
     def close(self) -> None:
+        """No more events come."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
+
+    def is_ready(self) -> bool:
+        """Whether `get` returns at once."""
+        return self._closed or any(lane.events for lane in self._lanes)
 
     def get(self) -> tuple[ClusterEvent, ...]:
         """Wait for the next events; empty: there will be none."""

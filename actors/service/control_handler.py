@@ -1,4 +1,4 @@
-"""What `up` does for other terminals: it answers on the socket, and keeps status and journal."""
+"""What a run does for other processes: it answers on the socket, and keeps status and journal."""
 
 import os
 import threading
@@ -14,13 +14,15 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.client import POLL_S
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.journal import Journal
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
+from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.control.server import Server
 from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
-from cluster_reconciler.actors.service.desired_shape import Wanted
+from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.run_identity import full_name, is_same, settled
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
@@ -31,7 +33,7 @@ START_S = 40.0
 """How long a change waits for the start of the cluster."""
 
 
-class Serving:
+class ControlHandler:
     """Safe for threads.  The disk is used only by threads that the cluster does not wait for."""
 
     def __init__(self, run: StoredRun, down: Callable[[], None], watched: str | None) -> None:
@@ -40,7 +42,7 @@ class Serving:
         self._run, self._down, self._watched = run, down, watched and full_name(watched)
         self._journal = Journal(run.folder.path)
         self._server: Server | None = None
-        self._wanted: Wanted | None = None
+        self._desired: DesiredShape | None = None
         self._started, self._closed = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
         self._hosts: dict[str, str] = {}
@@ -55,12 +57,13 @@ class Serving:
         """Add an event of the reconciler's own."""
         self._journal.add(RunEvent(datetime.now(UTC), kind, None, None, text))
 
-    def begin(self, wanted: Wanted) -> None:
+    def begin(self, desired: DesiredShape) -> None:
         """The cluster runs.  Raises RuntimeError if no thread can be started."""
-        events = wanted.cluster.events(past=True)
+        events = desired.cluster.events(past=True)
         self.note(f"the reconciler has started as process {os.getpid()}", EventKind.GENERATION)
-        self._wanted = wanted
+        self._desired = desired
         self._started.set()
+        self._store_status()
         for work in (lambda: self._record(events), self._tick):
             thread = threading.Thread(target=work, name="journal", daemon=True)
             thread.start()
@@ -71,7 +74,7 @@ class Serving:
         self._store_status()
         with self._storing:
             self._closed.set()
-            self._wanted = None
+            self._desired = None
 
     def close(self) -> None:
         """Call it after the cluster is closed."""
@@ -95,7 +98,16 @@ class Serving:
                 text = event.text.partition(DETAILS_FOLLOW)[0] if is_news else event.text
                 details = event.text[len(text) :]
                 self._journal.add(
-                    RunEvent(event.at, event.kind, event.node, event.attempt, text, details)
+                    RunEvent(
+                        event.at,
+                        event.kind,
+                        event.node,
+                        event.attempt,
+                        text,
+                        details,
+                        event.exit_code,
+                        event.host,
+                    )
                 )
             if is_news:
                 self._has_news = True
@@ -122,6 +134,8 @@ class Serving:
             self._has_news = False
             try:
                 status = self._status(details=False)
+                if status.run.state == "stopping" and not status.groups:
+                    return  # `logs` needs the names of the last nodes after the end.
                 self._journal.prune({node.node for node in status.nodes})
                 names = [f"run {status.run.name}", *(f"group {g.group}" for g in status.groups)]
                 names += (f"node {node.node}" for node in status.nodes)
@@ -138,15 +152,15 @@ class Serving:
             self._down()
 
     def _status(self, *, details: bool) -> RunStatus:
-        folder, wanted = self._run.folder, self._wanted
-        if wanted is None:
+        folder, desired = self._run.folder, self._desired
+        if desired is None:
             return folder.last_status()
         run = replace(folder.info(), pid=os.getpid())
-        is_ending = self.is_ending or run.state == "stopping"
+        is_ending = self.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
-        status = run_status(run, wanted, self._hosts, details=details)
+        status = run_status(run, desired, self._hosts, details=details)
         faults = filter(None, (self._run.fault, self._journal.fault))
-        edits = _edits(wanted) if details else ()
+        edits = _edits(desired, folder) if details and desired.file.file else ()
         return replace(
             status, warnings=(*status.warnings, *faults), differences=status.differences + edits
         )
@@ -166,56 +180,60 @@ class Serving:
         self._started.wait(START_S)
         if self.is_ending or self._run.folder.is_ending():
             raise RequestRefused("the run is ending, so it cannot be changed")
-        if (wanted := self._wanted) is None:
+        if (desired := self._desired) is None:
             raise RequestRefused("the reconciler is starting or ending; try again")
         if isinstance(request, protocol.Plan | protocol.Apply):
-            return self._apply(request, wanted)
-        with wanted.lock:
+            return self._apply(request, desired)
+        with desired.lock:
             match request:
                 case protocol.Scale(counts):
-                    wanted.scale(counts)
+                    desired.scale(counts)
                     self.note(f"scaled: {', '.join(f'{g}={n}' for g, n in counts.items())}")
                 case protocol.Restart(names):
-                    wanted.cluster.restart(names)
+                    desired.cluster.restart(names)
                 case protocol.Stop(names):
-                    wanted.cluster.stop_nodes(names)
+                    desired.cluster.stop_nodes(names)
                 case protocol.Start(names):
-                    wanted.cluster.start_nodes(names)
+                    desired.cluster.start_nodes(names)
                 case _:
                     assert_never(request)
         self._has_news = True
         self._store_status()
         return protocol.Done()
 
-    def _apply(self, request: protocol.Plan | protocol.Apply, wanted: Wanted) -> protocol.Answer:
+    def _apply(
+        self, request: protocol.Plan | protocol.Apply, desired: DesiredShape
+    ) -> protocol.Answer:
+        if not desired.file.file:
+            raise RequestRefused("this run has no shape file; change it in its Python program")
         if self._watched not in {None, file := full_name(request.file)}:
             raise RequestRefused(
                 f"`up --watch` follows {self._watched}, whose next edit would undo this; "
                 "edit that file"
             )
         loading = load(file)
-        with wanted.lock:
-            plan = wanted.plan(loading)
+        with desired.lock:
+            plan = desired.plan(loading)
             if isinstance(request, protocol.Plan):
                 return plan
             if request.token not in {None, plan.token}:
                 raise RequestRefused(
-                    "the run or the file has changed since the plan was made; run `apply` again"
+                    "the run or the file has changed since the plan was made; repeat the command"
                 )
             assert loading.loaded is not None, "a file with faults has no plan"
-            wanted.use(loading.loaded, keeps_scales=False)
+            desired.use(loading.loaded, keeps_scales=False)
         self.note(f"applied {file}: {plan.summary}")
         self._has_news = True
         self._store_status()
         return protocol.Done()
 
 
-def _edits(wanted: Wanted) -> tuple[str, ...]:
-    file, started = settled(wanted.file), wanted.started
+def _edits(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:
+    file, started = settled(desired.file), desired.started
     if (now := load(file.file).loaded) is None:
         return ("it is gone, or has faults",)
     if not is_same(file, now):
-        return ("it was edited; `apply` shows the plan",)
+        return (f"it was edited; {hint(folder, 'apply', anywhere=True)} shows the plan",)
     is_due = any(started.providers.get(name) != entry for name, entry in file.providers.items())
     if is_due or (file.swarm, file.unattended) != (started.swarm, started.unattended):
         return ("some settings wait for a new start of the reconciler",)

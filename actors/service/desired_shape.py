@@ -55,7 +55,7 @@ def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
     ]
 
 
-class Wanted:
+class DesiredShape:
     """Safe for threads.  Hold `lock` from a comparison until its use."""
 
     def __init__(self, cluster: Cluster, file: LoadedShape) -> None:

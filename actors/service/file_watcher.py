@@ -9,14 +9,13 @@ import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.runtime.errors import ClusterError
-from cluster_reconciler.actors.service.desired_shape import Wanted, scales, settings_of
+from cluster_reconciler.actors.service.desired_shape import DesiredShape, scales, settings_of
 from cluster_reconciler.actors.shapes.comparison import node_lines
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.plans import PlanSummary
@@ -55,6 +54,22 @@ class ShapeLine(Struct, frozen=True, tag_field="type", tag="shape"):
     """Changed settings that are used after a restart."""
 
 
+class Listener(Protocol):
+    """Hears what becomes of each edit."""
+
+    def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
+        """What is wrong with the new content."""
+
+    def say(self, text: str) -> None:
+        """What the edit changes."""
+
+    def warn(self, text: str) -> None:
+        """What needs the user's attention."""
+
+    def line(self, said: ShapeLine) -> None:
+        """The result, as data."""
+
+
 def content_of(file: str) -> bytes | str:
     """Return the content of the file, or why it cannot be read.  Never blocks on a pipe."""
     try:
@@ -64,21 +79,21 @@ def content_of(file: str) -> bytes | str:
         return str(error)
 
 
-class Following:
+class FileWatcher:
     """Finds edits of the file and applies them to the cluster, on a thread of its own."""
 
-    def __init__(self, file: str, screen: UpScreen) -> None:
+    def __init__(self, file: str, listener: Listener) -> None:
         """Create it before the file is loaded, so that no edit is missed."""
         self._file = file
         self.used = self._content = content_of(file)
         """What the cluster runs.  `_content` is what was used or refused last."""
-        self._screen = screen
+        self._listener = listener
         self.ended = threading.Event()
         """Set this to end `run`."""
 
-    def run(self, wanted: Wanted, applied: Callable[[], None]) -> None:
+    def run(self, desired: DesiredShape, applied: Callable[[], None]) -> None:
         """Follow the file that `up` has started with.  Calls `applied` after each new shape."""
-        self._wanted = wanted
+        self._desired = desired
         for loading in self.edits():
             try:
                 self._apply(loading, applied)
@@ -100,22 +115,22 @@ class Following:
 
     def _apply(self, loading: Loading, applied: Callable[[], None]) -> None:
         """Use the new content of the file.  Raises what the cluster raises."""
-        wanted, new = self._wanted, loading.loaded
-        report = wanted.compare(loading, keeps_scales=True)
-        self._screen.faults(report.faults, loading.cautions)
+        desired, new = self._desired, loading.loaded
+        report = desired.compare(loading, keeps_scales=True)
+        self._listener.faults(report.faults, loading.cautions)
         if report.faults or new is None:
             return self._refuse("it has faults", report.faults)
         lines = tuple(line for line in node_lines(report) if line[0] != "=")
         plan = PlanSummary(**asdict(report.counts), groups=lines)
         at_once, later = settings_of(report)
-        scaled = scales(new.shape, wanted.shape_for(new, keeps_scales=True))
-        self._screen.say(self._said(str(plan), *lines, *at_once, *scaled))
+        scaled = scales(new.shape, desired.shape_for(new, keeps_scales=True))
+        self._listener.say(self._said(str(plan), *lines, *at_once, *scaled))
         if later:
-            self._screen.warn(self._said("`up` must be started again for", *later))
+            self._listener.warn(self._said("`up` must be started again for", *later))
         if why := self._withdrawn(plan):
             self._content = self.used  # The edit is new again if it comes back.
             return self._refuse(why)
-        if wanted.use(new, keeps_scales=True):
+        if desired.use(new, keeps_scales=True):
             applied()
         self.used = self._content
         changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later}
@@ -127,7 +142,7 @@ class Following:
         if plan.removed * 2 <= total:
             return ""
         when = f"in {SECOND_THOUGHTS_S:g} s, unless the file changes again"
-        self._screen.warn(self._said(f"{plan.removed} of {total} nodes are removed {when}"))
+        self._listener.warn(self._said(f"{plan.removed} of {total} nodes are removed {when}"))
         if self.ended.wait(SECOND_THOUGHTS_S):
             return "`up` ends"
         return "" if content_of(self._file) == self._content else "the file has changed again"
@@ -136,9 +151,9 @@ class Following:
         return f"{printable(self._file)}: " + "\n  ".join(lines)
 
     def _refuse(self, why: str, faults: tuple[Fault, ...] = ()) -> None:
-        self._screen.warn(self._said(f"not used, nothing changes: {printable(why)}"))
+        self._listener.warn(self._said(f"not used, nothing changes: {printable(why)}"))
         self._line(accepted=False, reason=None if faults else why, faults=faults)
 
     def _line(self, **said: Any) -> None:  # noqa: ANN401  # fields of the line
-        generation = self._wanted.cluster.shape.generation
-        self._screen.line(ShapeLine(datetime.now(UTC), self._file, generation, **said))
+        generation = self._desired.cluster.shape.generation
+        self._listener.line(ShapeLine(datetime.now(UTC), self._file, generation, **said))

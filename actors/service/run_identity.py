@@ -2,16 +2,19 @@
 
 import os
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import Record, RunFolder, run_folders, runs_dir
+from cluster_reconciler.actors.control.selection import current_project, hint, is_called, local_runs
 from cluster_reconciler.actors.service.providers import places_of
 from cluster_reconciler.actors.shapes.kinds import ProviderEntry
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.messages import ProviderKind
 
 
@@ -27,14 +30,11 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
     stored = [(f, r) for f in run_folders() if (r := f.record()) and r.run_id == run_id]
     found = [folder for folder, record in stored if {*places} & {*record.places}]
     found += [f for f, r in stored if (r.background or r.unattended) and file in r.files]
+    # The places of a newer record are not known, so they may be the same.
+    unread = (f for f in run_folders() if f.path.name.startswith(f"{run_id}-") and not f.record())
+    found += [folder for folder in unread if folder.why_too_new()]
     key = sha256(ascii(places).encode()).hexdigest()[:6]
     return found[0] if found else RunFolder(runs_dir() / f"{run_id}-{key}")
-
-
-def run_of_file(file: str) -> str | None:
-    """The id of the stored run that this file describes, if any."""
-    loaded = load(file).loaded
-    return path.name if loaded and (path := folder_of(loaded).path).exists() else None
 
 
 def is_foreign(loaded: LoadedShape, record: Record) -> bool:
@@ -43,12 +43,47 @@ def is_foreign(loaded: LoadedShape, record: Record) -> bool:
     return not has_its_name and full_name(loaded.file) not in record.files
 
 
-def foreign_run(record: Record) -> RequestRefused:
+def is_of_another_project(file: str, folder: RunFolder) -> bool:
+    """Whether using this file here would change a run that belongs elsewhere.  An equal name
+    proves nothing, because projects are copied."""
+    origin, path = folder.origin(), Path(full_name(file))
+    if path in origin.files or not origin.files:
+        return False
+    if current_project() is not None:
+        return not local_runs([folder])
+    # A path through a link, such as `current/cluster.toml`, leads to versions of one project.
+    is_project = path.name == PROJECT_FILE and str(path) == os.path.abspath(file)
+    return is_project and path.parent not in origin.directories
+
+
+def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) -> None:
+    """Raises RequestRefused if this file must not start in that folder.  `named`: the run that the
+    user has asked to take over."""
+    if why := folder.why_too_new():
+        raise RequestRefused(why)
+    if named is not None:
+        if named != loaded.name and not is_called(folder, named):
+            own = loaded.name or loaded.shape.run_id
+            raise RequestRefused(f"{loaded.file} describes run {own}, not {named}; check `--run`")
+        return
+    record = folder.record()
+    is_kept = folder.pid() is not None and not folder.is_held
+    has_nodes = record is None or record.unattended or record.background or is_kept
+    is_abandoned = not has_nodes and not any(map(os.path.exists, folder.origin().files))
+    if is_of_another_project(loaded.file, folder) and not is_abandoned:
+        raise foreign_run(loaded.file, folder)
+    if record is not None and has_nodes and is_foreign(loaded, record):
+        raise foreign_run(loaded.file, folder)
+
+
+def foreign_run(file: str, folder: RunFolder) -> RequestRefused:
     """The error for a file that would take the nodes of another one."""
-    run = record.name or record.run_id
+    run = folder.info()
+    move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)
     return RequestRefused(
-        f'run {run} belongs to {record.file}; give this file a name of its own (name = "..."), '
-        f"or end that run with `down {run}`"
+        f'run {run.name} belongs to {run.file}; give this file a name of its own (name = "..."), '
+        f"end that run with {hint(folder, 'down', anywhere=True)}, or switch it to this file "
+        f"with {move}"
     )
 
 

@@ -1,144 +1,171 @@
-"""Starts the cluster of `up` with its folder, its store and its socket, and ends these."""
+"""Starts a cluster with its folder, its store and its socket, and ends these."""
 
-import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.log import keep_log
-from cluster_reconciler.actors.cli.up.detached import finish_down
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.launch import STARTED
-from cluster_reconciler.actors.service.control_handler import Serving
-from cluster_reconciler.actors.service.desired_shape import Wanted
-from cluster_reconciler.actors.service.run_identity import folder_of
-from cluster_reconciler.actors.service.start_cluster import start_cluster
-from cluster_reconciler.actors.service.stored_run import StoredRun
+from cluster_reconciler.actors.control.selection import hint, start_hint
+from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.service.control_handler import ControlHandler
+from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.run_identity import folder_of, refuse_other_run
+from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 
 
-class Hosting:
-    """Used by the main thread.  Without `start`, the other methods do nothing."""
+class ServiceSettings(Struct, frozen=True, kw_only=True):
+    """How a run is kept."""
+
+    background: bool = False
+    """The nodes outlive this process, so the run must be stored."""
+    once: bool = False
+    """The run ends as soon as its nodes are running."""
+    unattended: timedelta | None = None
+    """Overrides the file's."""
+    watched: str | None = None
+    """The file whose edits are applied."""
+    finish: Path | None = None
+    """The folder of a run that is only to be ended."""
+    takes_over: str | None = None
+    """The run that the user has named.  It may have been started from another file."""
+    must_serve: bool = False
+    """Fail if other processes could not see the run."""
+
+
+Start = Callable[[LoadedShape, RunFolder | None], Cluster]
+"""Starts the cluster of a file, with the store in this folder if there is one."""
+
+
+class RunService:
+    """Used by one thread at a time.  Without a start, the other methods do nothing."""
 
     def __init__(
-        self, options: Options, warn: Callable[[str], None], down: Callable[[], None]
+        self, settings: ServiceSettings, warn: Callable[[str], None], down: Callable[[], None]
     ) -> None:
         """`down` is called, on any thread, when the run is to end."""
-        self._options, self._warn, self._down = options, warn, down
-        self._pipe = options.report_to
-        if self._pipe is not None:
-            os.set_inheritable(self._pipe, False)
+        self._settings, self._warn, self._down = settings, warn, down
         self._run: StoredRun | None = None
-        self._serving: Serving | None = None
+        self._handler: ControlHandler | None = None
         self._has_started = self._finishes = False
 
     @property
     def is_ending(self) -> bool:
         """Whether `down` was asked for."""
-        is_asked = self._serving is not None and self._serving.is_ending
+        is_asked = self._handler is not None and self._handler.is_ending
         return is_asked or (self._run is not None and self._run.folder.is_ending())
 
-    def start(self, loaded: LoadedShape | None) -> Wanted:
-        """None: only end the run of `--finish`.  Raises RequestRefused, or as `start_cluster`."""
-        options = self._options
+    def start(self, loaded: LoadedShape | None, start_cluster: Start) -> DesiredShape:
+        """None: only end the run of `finish`.  Raises RequestRefused, or as `start_cluster`."""
+        settings = self._settings
         run = self._run = self._locked(loaded)
         if run is None:
-            assert loaded is not None, "`--finish` needs its folder"
+            assert loaded is not None, "`finish` needs its folder"
             alone = replace(loaded, unattended=None)  # Nobody could take the nodes over.
-            return Wanted(start_cluster(alone, options.trace, options.drain_timeout), loaded)
-        serving = self._serving = Serving(run, self._down, options.file if options.watch else None)
+            return DesiredShape(start_cluster(alone, None), loaded)
+        handler = self._handler = ControlHandler(run, self._down, settings.watched)
+        if loaded is not None:  # Again, because another start may have come before the lock.
+            refuse_other_run(loaded, run.folder, settings.takes_over)
         self._finishes = loaded is None or run.folder.is_ending()
         if loaded is None or self._finishes:
             file = start = run.to_finish()
-            serving.is_ending = True
+            handler.is_ending = True
             self._say("a new reconciler carries out `down`")
             self._down()
-        elif options.once and run.record is not None and run.record.background:
+        elif settings.once and run.record is not None and run.record.background:
             raise RequestRefused(
                 "`up --once` would end the nodes that this run has in the background; "
-                "keep them with `up -d`, or end them with `down`"
+                f"keep them with {start_hint(run.folder)}, or end them with {self.hint('down')}"
             )
         else:
             file, start = run.to_start(
-                loaded, options.unattended, self._say, background=options.service
+                loaded, settings.unattended, self._say, background=settings.background
             )
-        if options.service:
-            keep_log(run.folder.log, options)
-        try:
-            serving.listen()
-        except OSError as error:
-            self._say(f"no socket can be made in {run.folder.path}: {error}; only `down` works")
-        cluster = start_cluster(start, options.trace, options.drain_timeout, run.folder.store)
+        self._listen(handler, run.folder)
+        cluster = start_cluster(start, run.folder)
         self._has_started = True
         if cluster.found:
             self._say(str(cluster.found))
         for one in cluster.leftovers:
             if one.state is LeaseState.DEAD:
-                serving.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
-        return Wanted(cluster, file)
+                handler.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
+        return DesiredShape(cluster, file)
+
+    def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
+        """`start`, for a shape that comes from no file."""
+        self._run, self._handler = run, ControlHandler(run, self._down, None)
+        self._listen(self._handler, run.folder)
+        cluster = start()
+        self._has_started = True
+        no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
+        return DesiredShape(cluster, no_file)
+
+    def _listen(self, handler: ControlHandler, folder: RunFolder) -> None:
+        try:
+            handler.listen()
+        except OSError as error:
+            self._say(f"no socket can be made in {folder.path}: {error}; only `down` works")
+
+    def hint(self, verb: str) -> str:
+        """The subcommand for this run, to be typed in any directory."""
+        return hint(self._run.folder, verb, anywhere=True) if self._run else f"`{verb}`"
 
     def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:
-        options = self._options
+        settings = self._settings
         try:
             if loaded is None:
-                assert options.finish is not None, "there is neither a file nor a folder"
-                return StoredRun(RunFolder(options.finish), create=False)
-            if not options.service:
+                assert settings.finish is not None, "there is neither a file nor a folder"
+                return StoredRun(RunFolder(settings.finish), create=False)
+            refuse_other_run(loaded, folder_of(loaded), settings.takes_over)
+            if not settings.background:
                 finish_down(folder_of(loaded), self._warn)
             return StoredRun(folder_of(loaded))
         except (OSError, ProviderError) as error:
             cause = f"the run cannot be stored: {error}"
-            if options.service:
+            if settings.background or settings.must_serve:
                 raise RequestRefused(f"{cause}; set XDG_STATE_HOME to another folder") from None
-            if not options.once:
+            if not settings.once:
                 self._say(f"{cause}; other terminals do not see it")
             return None
 
     def _say(self, text: str) -> None:
         self._warn(printable(text))
-        if self._serving is not None:
-            self._serving.note(text)
+        if self._handler is not None:
+            self._handler.note(text)
 
-    def begin(self, wanted: Wanted) -> None:
+    def begin(self, desired: DesiredShape) -> None:
         """Begin to answer for the cluster."""
-        if (run := self._run) is not None and self._serving is not None:
+        if (run := self._run) is not None and self._handler is not None:
             with suppress(RuntimeError):  # There is no thread, which the caller finds out next.
                 if not self._finishes:
-                    cluster = wanted.cluster
-                    wanted.changed = lambda: run.note_file(wanted.file, cluster.drain_timeout())
-                    wanted.changed()
-                self._serving.begin(wanted)
-        self._report(STARTED)
+                    cluster = desired.cluster
+                    desired.changed = lambda: run.note_file(desired.file, cluster.drain_timeout())
+                    desired.changed()
+                self._handler.begin(desired)
 
     def refuse_changes(self) -> None:
         """The drain begins."""
-        if self._serving is not None:
-            self._serving.is_ending = True
+        if self._handler is not None:
+            self._handler.is_ending = True
 
     def leave(self, why: str | None) -> None:
         """Say that the nodes stay."""
-        if self._serving is not None:
-            self._serving.leave()
+        if self._handler is not None:
+            self._handler.leave()
         self._say(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
         """`left`: what the drain has left.  None: there was no drain."""
-        if self._serving is not None:
-            self._serving.close()
+        if self._handler is not None:
+            self._handler.close()
         if self._run is not None and self._has_started:
             self._run.end(left, error)
         elif self._run is not None:
             self._run.abandon()
-        self._report(error or "")
-
-    def _report(self, text: str) -> None:
-        """Tell `up -d` how the start went, if it still listens."""
-        pipe, self._pipe = self._pipe, None
-        if pipe is not None:
-            with suppress(OSError), open(pipe, "wb") as file:
-                file.write(text.encode(errors="replace"))

@@ -1,28 +1,27 @@
 """Starts the cluster of a loaded shape file, with its providers and its swarm listener."""
 
+from collections.abc import Callable
 from contextlib import ExitStack, closing
-from datetime import timedelta
-from pathlib import Path
+from typing import TypeVar
 
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.providers import make_provider
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.swarm.listener import SwarmListener
-from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
+
+C = TypeVar("C", bound=Cluster)
 
 
-def start_cluster(
-    loaded: LoadedShape, trace: Path | None, drain_timeout: timedelta, store: Path | None = None
-) -> Cluster:
-    """Start what the file describes.  Raises what `Cluster.start` does, and SwarmListenError."""
-    OPEN_FILES.raise_limit()
+def start_cluster(loaded: LoadedShape, start: Callable[..., C]) -> C:
+    """`start` is `Cluster.start` with the arguments that a file does not have.  Raises what it
+    raises, ProviderError and SwarmListenError."""
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [
             opened.enter_context(closing(make_provider(name, given, loaded)))
             for name, given in loaded.providers.items()
         ]
-        cluster = Cluster.start(
+        cluster = start(
             loaded.shape,
             providers=providers,
             retry=loaded.retry,
@@ -31,9 +30,6 @@ def start_cluster(
                 swarm.listen, swarm.heartbeat, swarm.grace,
                 allow_remote=True, advertise=swarm.advertise,
             ),
-            trace=trace,
-            drain_timeout=drain_timeout,
-            store=store,
         )  # fmt: skip
         opened.pop_all()
     return cluster

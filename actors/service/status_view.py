@@ -8,23 +8,32 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import NodeStatus
-from cluster_reconciler.actors.service.desired_shape import Wanted, counts_of, scales
-from cluster_reconciler.messages.addresses import LOOPBACK
+from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, scales
+from cluster_reconciler.messages.addresses import LOOPBACK, group_of
 
 
 def run_status(
-    run: RunInfo, wanted: Wanted, hosts: Mapping[str, str], *, details: bool
+    run: RunInfo, desired: DesiredShape, hosts: Mapping[str, str], *, details: bool
 ) -> RunStatus:
     """`hosts`: where the nodes of other machines run.  Raises what the cluster raises."""
-    cluster, file = wanted.cluster, wanted.file.shape
+    cluster, file = desired.cluster, desired.file.shape
     status, shape = cluster.status(details=details), cluster.shape
-    entries = wanted.started.providers.items()
+    file = file if desired.file.file else shape
+    entries = desired.started.providers.items()
     local = {name: each.address or LOOPBACK for name, each in entries if each.kind == "process"}
     nodes = tuple(_view(n, local.get(n.provider) or hosts.get(n.node)) for n in status.nodes)
     running = Counter(node.group for node in nodes if node.state == "running")
+    stopped = Counter(map(group_of, shape.stopped))
     written = counts_of(file)
     groups = tuple(
-        GroupView(g.group_id, g.provider, g.count, written.get(g.group_id, 0), running[g.group_id])
+        GroupView(
+            g.group_id,
+            g.provider,
+            g.count,
+            written.get(g.group_id, 0),
+            running[g.group_id],
+            stopped[g.group_id],
+        )
         for g in shape.groups
     )
     is_heard = not any(node.unreachable for node in status.nodes)
@@ -55,4 +64,5 @@ def _view(node: NodeStatus, host: str | None) -> NodeView:
         last_failure=cause_of(failure.reason) if failure else None,
         last_failure_at=failure.at if failure else None,
         details=node.details,
+        address=node.address, ports=node.ports, exit_code=node.exit_code,
     )  # fmt: skip

@@ -1,6 +1,5 @@
 """The reconciler's hold on the folder of its run: the lock, and the record for later processes."""
 
-import json
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -8,9 +7,11 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.client import damaged
+from cluster_reconciler.actors.control.archive import archive
+from cluster_reconciler.actors.control.client import Run, damaged
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Record, RunFolder
+from cluster_reconciler.actors.control.selection import current_directory
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.providers import engine_variables, places_of, use_engine
 from cluster_reconciler.actors.service.resume_rules import (
@@ -20,9 +21,14 @@ from cluster_reconciler.actors.service.resume_rules import (
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
+
+
+class RunKept(RequestRefused):
+    """Another reconciler has the lock."""
 
 
 class StoredRun:
@@ -30,9 +36,11 @@ class StoredRun:
 
     def __init__(self, folder: RunFolder, *, create: bool = True) -> None:
         """Lock the folder.  Raises RequestRefused or OSError."""
+        if why := folder.why_too_new():
+            raise RequestRefused(why)
         if not folder.acquire(create=create):
             holder = folder.pid() or "unknown"
-            raise RequestRefused(f"process {holder} keeps this run already: end it first")
+            raise RunKept(f"process {holder} keeps this run already: end it first")
         self.folder = folder
         self.record = self._written = self._earlier = folder.record()
         self.fault: str | None = None
@@ -61,9 +69,8 @@ class StoredRun:
             stored = RunStore(self.folder.store).read()
         if record is None and not self._is_new:
             say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
-        if record is not None and run_identity.is_foreign(given, record):
-            if record.unattended or record.background:
-                raise run_identity.foreign_run(record)
+        has_nodes = record is not None and (record.unattended or record.background)
+        if record is not None and not has_nodes and run_identity.is_foreign(given, record):
             say(f"run {record.run_id} was last started from {record.file}; its rest is cleaned up")
         elif not self._is_new and not (stored and stored.draining):
             file, start = resumed(given, record, stored or self.folder.last_status(), say)
@@ -84,6 +91,7 @@ class StoredRun:
             limit.total_seconds(), datetime.now(UTC), places_of(start),
             {each.file: run_identity.plain(each) for each in (given, file)},
             run_identity.plain(start.providers), engine_variables(),
+            directory=self._directory(given.file),
         )  # fmt: skip
         if record is not None:
             # Until the store has the new shape, its counts must be compared with the old file's.
@@ -94,8 +102,26 @@ class StoredRun:
             raise RequestRefused(f"{self.fault}; make room, or set XDG_STATE_HOME")
         return file, replace(start, unattended=limit)
 
+    def _directory(self, file: str) -> str:
+        """A takeover that is typed in another project does not give the run to that project."""
+        if self._earlier is not None and file in self._earlier.files:
+            return self._earlier.directory
+        return str(current_directory() or "")
+
+    def of_program(self, name: str, run_id: int, unattended: timedelta) -> None:
+        """Store a run whose shape and providers only a Python program can make."""
+        self.record = Record(
+            VERSION, name, run_id, file="", first_file="", background=False,
+            unattended=unattended.total_seconds(), started_at=datetime.now(UTC), places=(),
+            files={}, providers={}, directory=self._directory(""),
+        )  # fmt: skip
+        self.update()
+
     def note_file(self, file: LoadedShape, drain: timedelta) -> None:
         """The cluster has accepted this file."""
+        if not file.file:
+            self.update(drain_seconds=drain.total_seconds())
+            return
         file = run_identity.settled(file)
         if file.file == self._given.file:
             self._given = file
@@ -108,8 +134,7 @@ class StoredRun:
             self.record = replace(self.record, **fields) if self.record else None
             if self.record is not None and self.record != self._written:
                 try:
-                    data = json.dumps(run_identity.plain(self.record)).encode()
-                    self.folder.write("run.json", data, durable=True)
+                    self.folder.write_record(self.record)
                     self._written, self.fault = self.record, None
                 except OSError as error:
                     self.fault = f"{self.folder.path}/run.json cannot be written: {error.strerror}"
@@ -117,7 +142,7 @@ class StoredRun:
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
         """`left`: what a drain has left.  None: there was no drain."""
         if left is not None and not left:
-            self.folder.remove()
+            archive(self.folder)
         elif left:
             self.update(left=tuple(map(str, left)), error=error)
         self.folder.release()
@@ -130,3 +155,14 @@ class StoredRun:
             self.record = self._earlier
             self.update(error=None)
         self.folder.release()
+
+
+def finish_down(folder: RunFolder, say: Callable[[str], None]) -> None:
+    """Let a `down` that was begun come to its end, so that none of its nodes is kept."""
+    if folder.is_ending():
+        say("`down` was begun for this run; it is finished first, then the run starts anew")
+        report = Run(folder).down()
+        if not report.drained and folder.pid() is None:
+            # The file may have the correction that is needed to reach the machines.
+            say(printable(f"{report.error}; this start takes over what is left"))
+            (folder.path / "down").unlink(missing_ok=True)

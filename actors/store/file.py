@@ -36,6 +36,18 @@ class StoreRefused(PicklableError):
     """The file cannot be read, is damaged, or is of a newer version."""
 
 
+class StoreTooNew(StoreRefused):
+    """A newer release has written it.  Without it, a start could end healthy machines."""
+
+
+def too_new(file: object, found: int, known: int) -> str:
+    """The message for a file of a later format."""
+    return (
+        f"{file} was written by a newer release (format {found}; this one reads format {known}), "
+        "so the run is left as it is; upgrade cluster-reconciler"
+    )
+
+
 class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """An attempt that has a machine, or may have one."""
 
@@ -98,10 +110,7 @@ def decoded(content: bytes, name: object) -> Stored:
     """Raises StoreRefused, which calls the file by this name."""
     try:
         if (version := msgspec.json.decode(content, type=_Versioned).version) > VERSION:
-            raise StoreRefused(
-                f"{name} was written by a newer release: it has format {version}, "
-                f"and this program reads format {VERSION}"
-            )
+            raise StoreTooNew(too_new(name, version, VERSION))
         file = msgspec.json.decode(content, type=_File)
         if crc32(file.run) != file.checksum:
             raise StoreRefused(f"{name} is damaged: its checksum does not fit")

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from cluster_reconciler.actors.service import file_watcher
-from cluster_reconciler.actors.service.file_watcher import SHORTER_RESTS, Following
+from cluster_reconciler.actors.service.file_watcher import SHORTER_RESTS, FileWatcher
 from tests.cli.cli_watch_kit import SHAPE, with_count
 
 WRONG = 'groups[0].count "two"'
@@ -25,8 +25,8 @@ class Looks:
     def __init__(self, file):
         file.write_text(SHAPE)
         self.file = file
-        self._following = Following(str(file), screen=None)
-        self._following.ended = self
+        self._watcher = FileWatcher(str(file), listener=None)
+        self._watcher.ended = self
 
     def wait(self, seconds):
         """Called before each look.  Returns whether there is none."""
@@ -41,10 +41,10 @@ class Looks:
         """What was told while the texts were written, and then the file rested."""
         self._texts = [*(texts or [None]), *[None] * rests]
         told = []
-        for news in self._following.edits():
+        for news in self._watcher.edits():
             told.append(said(news))
             if news.loaded is not None:
-                self._following.used = self.file.read_bytes()
+                self._watcher.used = self.file.read_bytes()
         return told
 
 

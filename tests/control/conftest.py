@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import shutil
 import signal
 from contextlib import suppress
@@ -10,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.control.folder import find_run, run_folders, runs_dir
+from cluster_reconciler.actors.control.folder import run_folders, runs_dir
+from cluster_reconciler.actors.control.selection import find_run
 from tests.cli.process_kit import until
 
 COMMAND = "echo up $WORD; exec sleep 300"
@@ -30,6 +32,7 @@ class User:
         command=COMMAND,
         more="",
     ):
+        (self.folder / file).parent.mkdir(exist_ok=True)
         (self.folder / file).write_text(
             f'{top}\nretry = {{ initial_delay = "20ms" }}\n[groups.w]\ncount = {count}\n'
             f'command = {json.dumps(command)}\nenv.WORD = "{word}"\nready.output = "up"\n{more}\n'
@@ -37,7 +40,7 @@ class User:
 
     def __call__(self, line, code=0):
         """Both streams of the command, which must end with this code."""
-        found = main(line.split())
+        found = main(shlex.split(line))
         self.out, errors = self._capfd.readouterr()
         assert found == code, self.out + errors
         return self.out + errors

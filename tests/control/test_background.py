@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cluster_reconciler import Cluster, ProcessProvider, collect_garbage, connect, list_runs
 from cluster_reconciler.actors.control import client
-from cluster_reconciler.actors.control.folder import find_run, runs_dir
+from cluster_reconciler.actors.control.folder import runs_dir
 from cluster_reconciler.actors.control.launch import PROGRAM
+from cluster_reconciler.actors.control.selection import find_run
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.cli.process_kit import until
 

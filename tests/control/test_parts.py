@@ -95,7 +95,9 @@ def test_the_files_are_bounded(tmp_path, monkeypatch):
         printed(kept, range(1, 50), node, attempt)
     kept.prune({"../w-0"})
     sizes = [path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()]
-    assert len(sizes) == 2 + 2 * journal.ATTEMPTS_MAX * 2 and max(sizes) < 650
+    assert len(sizes) == 2 + 2 * journal.ATTEMPTS_MAX * 2
+    lines = (x for path in tmp_path.glob("events/*") for x in path.read_bytes().splitlines())
+    assert max(sizes) <= 500 + max(map(len, lines))
 
 
 def test_a_full_disk_is_reported_until_there_is_room(tmp_path):

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import find_run
+from cluster_reconciler.actors.control.selection import find_run
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load

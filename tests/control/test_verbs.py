@@ -24,12 +24,15 @@ def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
     assert len(user.commands(3) - before) == 1
     assert user.json("logs w-0 -p")["attempt"] < user.json("logs w-0")["attempt"]
     assert "127.0.0.1" in user("status w-0") and "up a" in user.out
+    assert "boot " not in user.out and "boot " in user("status w-0 -v")
     assert "2 of 2 nodes are running, 1 stopped" in user("stop w-1")
+    assert "2 of 2" in user("status") and " 2/2 " in user.out
     assert run.start("w-1").run.running == 3
     assert "w-0" not in user("events w-1")
     for wrong in (
         "scale x=1",
         "scale w",
+        "scale w=1 w=2",
         "scale w=9999999",
         "stop",
         "stop x",

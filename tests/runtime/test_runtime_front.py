@@ -60,7 +60,7 @@ def run(*words, **options):
     return done
 
 
-def test_the_front_door_is_small():
+def test_every_public_name_can_be_imported():
     assert all(getattr(cluster_reconciler, name) for name in cluster_reconciler.__all__)
 
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, DrainIncomplete
+from cluster_reconciler.actors import StartFailed
 from cluster_reconciler.actors.runtime import resuming
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import Found
@@ -90,7 +91,18 @@ def test_restart_counts_go_on_and_ids_do_not_repeat_after_a_drain(run):
     assert (run.attempts(), run.node().restarts) == ([4], 0)
 
 
-@pytest.mark.parametrize("content", [b"", b'{"version": 2}'])
+def test_a_file_of_a_newer_release_stops_the_start_and_nothing_changes(run):
+    run.left_with(shape(group("a"), group("b")))
+    run.file.write_bytes(b'{"version": 2}')
+
+    with pytest.raises(StartFailed, match=r"newer release.*upgrade"):
+        run.start(shape(group("a")))
+
+    assert run.file.read_bytes() == b'{"version": 2}'
+    assert len(run.provider.list_leases(7)) == 2
+
+
+@pytest.mark.parametrize("content", [b"", b'{"version": 1}'])
 def test_a_refused_file_is_kept_and_the_machines_are_found_by_their_digests(run, content):
     run.left_with(shape(group("a"), group("b")))
     run.file.write_bytes(content)
@@ -99,7 +111,7 @@ def test_a_refused_file_is_kept_and_the_machines_are_found_by_their_digests(run,
 
     assert run.attempts() == [1, 1003]
     [warning] = cluster.status().warnings
-    assert ("newer release" if content else "is damaged") in warning
+    assert "is damaged" in warning
     assert run.file.with_name("run.json.refused-1").read_bytes() == content
     assert run.provider.expected[identity("b-0", 2)] == (None, "memory-7-b-0-2")
 

@@ -17,9 +17,9 @@ def add_running(
 
     def of_run(name: str, does: str, example: str, names: str = "", about: str = "") -> Parser:
         made = verb(name, does, example, data)
-        about = f"{about}; the run's name may come first" if about else "default: the only one"
+        about = f"{about}; the run's name may come first" if about else "default: this project's"
         made.add_argument("names", nargs="*", metavar=names or "RUN", help=about)
-        made.add_argument("-r", "--run", help="the name of the run; default: the only one")
+        made.add_argument("-r", "--run", help="the name of the run; default: this project's")
         return made
 
     def waits(made: Parser, default: str = "10m", *, changes: bool = True) -> Parser:
@@ -34,6 +34,7 @@ def add_running(
     verb("ps", "list the runs on this machine", "--json", data)
     new = of_run("status", "show groups and nodes, or one node", "worker-1", "NODE", "one node")
     new.add_argument("-w", "--watch", action="store_true", help="show changes, until Ctrl-C")
+    new.add_argument("-v", "--verbose", action="count", default=0, help="also a node's internals")
     logs = of_run("logs", "show the output of nodes", "worker -f --tail 20", *nodes)
     logs.add_argument("-p", "--previous", action="store_true", help="from before the last restart")
     logs.add_argument("-t", "--timestamps", action="store_true", help="show when each line came")

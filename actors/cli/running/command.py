@@ -14,34 +14,14 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plain_text import harmless
 from cluster_reconciler.actors.cli.running import tables
-from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
-from cluster_reconciler.actors.control.client import Run, connect
-from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import is_called, run_folders
+from cluster_reconciler.actors.cli.running.reporting import reported, tell_result
+from cluster_reconciler.actors.cli.running.target import chosen, may_have_moved
+from cluster_reconciler.actors.control.client import Run
+from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
 from cluster_reconciler.actors.system.text import printable
 
 WATCH_S = 0.5
-
-
-def _chosen(
-    options: Options, output: Output, *, least: int = 0, most: int = sys.maxsize
-) -> tuple[Run, list[str]]:
-    """The run, and the other words.  The first word is the run if there is one word too many, or
-    if a run has this name and the only run has no such node or group."""
-    name, words, folders = options.run, list(options.names), run_folders()
-    if name is None and len(words) > least:
-        nodes = folders[0].last_status().nodes if len(folders) == 1 else ()
-        is_run = any(is_called(folder.info(), words[0]) for folder in folders)
-        is_part = any(words[0] in {node.node, node.group} for node in nodes)
-        if is_run and is_part and least and options.verb != "scale":
-            raise RequestRefused(f"{words[0]} is the run and a part of it; name the run with --run")
-        if len(words) > most or (is_run and (len(words) > 1 or not is_part)):
-            name = words.pop(0)
-    if not least <= len(words) <= most:
-        cause = f"{words[most]} is one word too many" if words else "a node or group is missing"
-        raise RequestRefused(f"{cause}; `{options.verb} --help` has an example")
-    return connect(name, progress=progress(options, output)), words
 
 
 def _check_reader(output: Output) -> None:
@@ -62,12 +42,13 @@ def ps(options: Options, output: Output) -> int:
 @reported
 def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Returns 1 if no reconciler runs."""
-    run, words = _chosen(options, output, most=1)
+    run, words = chosen(options, output, most=1)
     redraws = options.watch and output.stdout_is_terminal and not options.json
     found, shown = run.status(*words), None
     while True:
         is_node = bool(words) and [node.node for node in found.nodes] == words
-        text = "\n".join((tables.node_lines if is_node else tables.status_lines)(found))
+        of_node = partial(tables.node_lines, verbose=options.verbose > 0)
+        text = "\n".join(of_node(found) if is_node else tables.status_lines(found))
         nodes = [replace(n, until=None, started_at=None, last_failure_at=None) for n in found.nodes]
         news = found.run.state, nodes, found.differences, len(found.warnings), found.output
         if redraws:
@@ -92,7 +73,7 @@ def status(options: Options, output: Output) -> int:
 @reported
 def logs(options: Options, output: Output) -> int:
     """Print each line behind its node's name, unless one node is asked for."""
-    run, names = _chosen(options, output)
+    run, names = chosen(options, output, ended=True)
     lines = run.logs(
         *names, tail=options.tail, previous=options.previous, follow=options.follow,
         idle=partial(_check_reader, output),
@@ -109,7 +90,7 @@ def logs(options: Options, output: Output) -> int:
 @reported
 def events(options: Options, output: Output) -> int:
     """Print the events of the run, or of some nodes."""
-    run, names = _chosen(options, output)
+    run, names = chosen(options, output, ended=True)
     for event in run.events(
         *names, tail=options.tail, steps=options.verbose > 0, follow=options.follow,
         idle=partial(_check_reader, output),
@@ -122,11 +103,7 @@ def events(options: Options, output: Output) -> int:
 @reported
 def apply(options: Options, output: Output) -> int:
     """Show the plan, ask, and change the run."""
-    if options.run is None and len(options.names) == 1 and len(run_folders()) > 1:
-        from cluster_reconciler.actors.service.run_identity import run_of_file  # noqa: PLC0415  # slow
-
-        options.run = run_of_file(options.names[0])
-    run, files = _chosen(options, output, most=1)
+    run, files = chosen(options, output, most=1)
     plan = run.plan(files[0] if files else run.status(details=False).run.file)
     for warning in plan.warnings:
         output.say(warning)
@@ -144,58 +121,69 @@ def apply(options: Options, output: Output) -> int:
         output.say("apply this? [y/N] ", end="", fit=False)
         if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
             raise RequestRefused("not applied")
-    return _change(partial(run.apply, plan), options, output)
+    return _change(run, partial(run.apply, plan), options, output)
 
 
 @reported
 def scale(options: Options, output: Output) -> int:
     """Set the counts of groups."""
-    run, words = _chosen(options, output, least=1)
+    run, words = chosen(options, output, least=1)
     counts = {}
     for word in words:
         group, _, count = word.rpartition("=")
         if not group or not count.isdecimal() or len(count) > 18:
             raise RequestRefused(f"expected GROUP=N, such as worker=3, found {word}")
+        if group in counts:
+            raise RequestRefused(f"group {group} is named twice; give it one count")
         counts[group] = int(count)
-    return _change(partial(run.scale, counts), options, output)
+    return _change(run, partial(run.scale, counts), options, output)
 
 
 @reported
 def _of_nodes(options: Options, output: Output) -> int:
-    run, names = _chosen(options, output, least=1)
-    return _change(partial(getattr(run, str(options.verb)), *names), options, output)
+    run, names = chosen(options, output, least=1)
+    return _change(run, partial(getattr(run, str(options.verb)), *names), options, output)
 
 
 restart = stop = start = _of_nodes
 
 
-def _change(call: Callable[..., RunStatus], options: Options, output: Output) -> int:
+def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: Output) -> int:
     try:
         return tell_result(call(wait=not options.no_wait, timeout=options.timeout), options, output)
     except KeyboardInterrupt:
-        output.say("Ctrl-C ends only the wait; `status` shows how far the change is")
+        output.say(f"Ctrl-C ends only the wait; {run.hint('status')} shows how far the change is")
         raise
 
 
 @reported
 def wait(options: Options, output: Output) -> int:
     """Wait until all nodes run."""
-    run, _ = _chosen(options, output, most=0)
+    run, _ = chosen(options, output, most=0)
     return tell_result(run.wait(options.timeout), options, output)
 
 
 @reported
 def down(options: Options, output: Output) -> int:
-    """End the run.  Returns 1 if machines may be left.  Without any run there is nothing to do."""
-    if not run_folders():
-        output.say("there is no run on this machine; `gc` looks for machines without one")
+    """End the run.  Returns 1 if machines may be left.  Without a run there is nothing to do."""
+    try:
+        run, _ = chosen(options, output, most=0)
+    except NotUp as not_up:
+        if may_have_moved():  # A script must not conclude that its machines are gone.
+            raise
+        said = (
+            *str(not_up).split("\n"),
+            "nothing was changed; `gc` looks for machines without a run",
+        )
+        output.say("\n".join(map(printable, said)))
         report = DownReport(options.run or "".join(options.names[:1]), drained=True)
     else:
-        report = _chosen(options, output, most=0)[0].down(options.timeout)
+        report = run.down(options.timeout)
         if not report.drained:
             lines = *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
             output.say("\n".join(map(printable, lines)))
-            output.say("machines may be left; `down` tries again")
+            again = "" if run.has_ended() else f"; {run.hint('down')} tries again"
+            output.say(printable(f"machines may be left{again}"))
         elif not options.json and not options.quiet:
             output.data(f"run {printable(report.name)} has ended: nothing is left")
     if options.json:

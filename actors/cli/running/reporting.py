@@ -2,19 +2,26 @@
 
 from collections.abc import Callable
 from functools import wraps
+from pathlib import Path
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running import tables
-from cluster_reconciler.actors.control.errors import ControlError, NotReady, RequestRefused
+from cluster_reconciler.actors.control.errors import ControlError, NotReady, NotUp, RequestRefused
+from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.reports import ErrorReport, RunEvent, RunStatus
+from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.system.text import printable
 
 Verb = Callable[[Options, Output], int]
 
 _NEWS = {"failed", "retry", "warning", "ready", "reaped", "progress"}
-_CODES = {RequestRefused: exit_codes.INVALID, NotReady: exit_codes.NOT_CONVERGED}
+_CODES = {
+    NotUp: exit_codes.INVALID,
+    RequestRefused: exit_codes.INVALID,
+    NotReady: exit_codes.NOT_CONVERGED,
+}
 NAMED_MAX = 20
 
 
@@ -46,8 +53,9 @@ def _tell_late(status: RunStatus, output: Output) -> None:
     output.data(tables.headline(status))
     if late:
         output.data("\n".join(tables.nodes_lines(late, status.at)))
-    more = printable(f"status {late[0].node}" if late else "status")
-    output.say(f"the reconciler goes on: `{more}` tells more, `down` ends the run")
+    folder = RunFolder(Path(status.run.folder))
+    more, down = hint(folder, "status", *(node.node for node in late[:1])), hint(folder, "down")
+    output.say(printable(f"the reconciler goes on: {more} tells more, {down} ends the run"))
 
 
 def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:

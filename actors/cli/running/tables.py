@@ -8,6 +8,10 @@ from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunInf
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 
+_PROGRAM = "(Python program)"
+_PLACES = ("directory", "container")
+"""The details that say where to look.  The others are a provider's internals."""
+
 
 def runs_table(runs: Sequence[RunInfo]) -> str:
     """The output of `ps`."""
@@ -16,7 +20,7 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
         (
             run.name if names.count(run.name) == 1 else run.id, run.state,
             f"{_known(run.running)}/{_known(run.wanted)}", run.pid, _age(run.started_at, now),
-            _unattended(run), run.file,
+            _unattended(run), run.file or _PROGRAM,
         )
         for run in runs
     ]  # fmt: skip
@@ -28,7 +32,7 @@ def headline(status: RunStatus) -> str:
     run = status.run
     if run.state != "running":
         return printable(f"run {run.name}: {run.state}")
-    stopped = sum(node.state == "stopped" for node in status.nodes)
+    stopped = sum(group.stopped for group in status.groups)
     text = f"run {run.name}: {run.running} of {run.wanted} nodes are running"
     return printable(text + f", {stopped} stopped" * bool(stopped))
 
@@ -37,11 +41,17 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     """The run, its groups and its nodes."""
     run = status.run
     yield headline(status)
-    yield printable(f"file {run.file}, pid {run.pid or 'none'}, unattended {_unattended(run)}")
+    yield printable(
+        f"file {run.file or _PROGRAM}, pid {run.pid or 'none'}, unattended {_unattended(run)}"
+    )
     yield from (printable(f"differs from the file: {text}") for text in status.differences)
     yield from _warnings(status)
     groups = [
-        (each.group, f"{'?' if run.running is None else each.running}/{each.count}", each.provider)
+        (
+            each.group,
+            f"{'?' if run.running is None else each.running}/{each.count - each.stopped}",
+            each.provider,
+        )
         for each in status.groups
     ]
     yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
@@ -63,17 +73,20 @@ def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
             yield f"    {printable(node.error)}"
 
 
-def node_lines(status: RunStatus) -> Iterator[str]:
+def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     """All about the only node of the status."""
     node, now = status.nodes[0], status.at
     failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
     facts = {
         "node": node.node, "state": node.state, "waits for": _wait(node, now),
         "age": _age(node.started_at, now), "restarts": str(node.restarts),
+        "exit code": None if node.exit_code is None else str(node.exit_code),
         "last failure": failure or node.error, "provider": node.provider, "host": node.host,
-        "machine": node.machine,
+        "address": node.address, "ports": ", ".join(node.ports),
     }  # fmt: skip
-    facts |= {key.replace("_", " "): text for key, text in node.details.items()}
+    details = {"machine": node.machine, **node.details}
+    shown = (key for key in details if verbose or key in _PLACES)
+    facts |= {key.replace("_", " "): details[key] for key in shown}
     yield from _warnings(status)
     yield from (printable(f"{key + ':':<16} {text}") for key, text in facts.items() if text)
     last = None

@@ -23,24 +23,28 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, words
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.log import configure_log, restore_log
+from cluster_reconciler.actors.cli.log import configure_log, keep_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.detached import once_timeout
 from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.screen import UpScreen
+from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.giving_up import Failures
+from cluster_reconciler.actors.control.launch import STARTED, StartReport
 from cluster_reconciler.actors.driver.events import EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.service.desired_shape import Wanted
-from cluster_reconciler.actors.service.file_watcher import Following
-from cluster_reconciler.actors.service.run_service import Hosting
+from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.file_watcher import FileWatcher
+from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
+from cluster_reconciler.actors.service.start_cluster import start_cluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
+from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 
 
 def up(options: Options, output: Output, start: Callable[..., Cluster] | None = None) -> int:
@@ -66,7 +70,13 @@ class UpSession:
         self._screen = UpScreen(options, output, self._reader_gone)
         self._report = UpReport(options.file)
         down = partial(self._news.put, partial(sys.exit, exit_codes.DONE))
-        self._hosting = Hosting(options, self._screen.warn, down)
+        settings = ServiceSettings(
+            background=options.service, once=options.once, unattended=options.unattended,
+            watched=options.file if options.watch else None, finish=options.finish,
+            takes_over=options.run,
+        )  # fmt: skip
+        self._service = RunService(settings, self._screen.warn, down)
+        self._start_report = StartReport(options.report_to)
         self._drains = not options.service
         """False: the nodes are left for the next reconciler."""
         self._threads = ThreadPoolExecutor(max_workers=100)
@@ -74,7 +84,7 @@ class UpSession:
         self._cluster: Cluster | None = None
         self._events: Future[None] | None = None
         """The printing of events.  None: no thread could be started for it."""
-        self._following = Following(options.file, self._screen)
+        self._watcher = FileWatcher(options.file, self._screen)
         self._converging: Future[ClusterStatus] | None = None
         """The wait for the present shape."""
         self._gives_up = options.once and options.timeout is None
@@ -101,10 +111,11 @@ class UpSession:
             # A failed start leaves no machines.
             code = exit_codes.INVALID if self._cluster is None else exit_codes.LEFT_OR_DIED
             self._failed(self._line_of(error))
-        self._drains = self._drains or self._hosting.is_ending
+        self._drains = self._drains or self._service.is_ending
         if self._cluster is not None:
             code = (self._drain if self._drains else self._leave)(self._cluster, code)
-        self._hosting.end(self._left(), self._report.error)
+        self._service.end(self._left(), self._report.error)
+        self._start_report.send(self._report.error or "")
         if code == exit_codes.READER_GONE and self._signal is signal.SIGHUP:
             code = exit_codes.after_signal(signal.SIGHUP)  # A closed terminal causes both.
         is_read = self._end(code)
@@ -124,12 +135,13 @@ class UpSession:
         configure_log(options, self._output, screen.warn)
         loaded = None if options.finish else self._load()
         if self._start_cluster is None or loaded is None:
-            wanted = self._hosting.start(loaded)
+            desired = self._service.start(loaded, self._start_in)
         else:
             given = loaded, options.trace, options.drain_timeout
-            wanted = Wanted(self._start_cluster(*given), loaded)
-        cluster = self._cluster = wanted.cluster
-        self._hosting.begin(wanted)
+            desired = DesiredShape(self._start_cluster(*given), loaded)
+        cluster = self._cluster = desired.cluster
+        self._service.begin(desired)
+        self._start_report.send(STARTED)
         # They are not printed here, because the log has reported them.
         leftovers = tuple(map(errors.named_leftover, cluster.leftovers))
         self._report = replace(self._report, leftovers=leftovers)
@@ -138,7 +150,15 @@ class UpSession:
         self._await_convergence(cluster)
         if options.watch:
             applied = partial(self._news.put, partial(self._await_convergence, cluster))
-            self._begin(Future.result, self._following.run, wanted, applied)
+            self._begin(Future.result, self._watcher.run, desired, applied)
+
+    def _start_in(self, loaded: LoadedShape, folder: RunFolder | None) -> Cluster:
+        options = self._options
+        if folder is not None and options.service:
+            keep_log(folder.log, options)
+        OPEN_FILES.raise_limit()
+        start = partial(Cluster.start, trace=options.trace, drain_timeout=options.drain_timeout)
+        return start_cluster(loaded, partial(start, store=folder.store if folder else None))
 
     def _load(self) -> LoadedShape:
         options, screen = self._options, self._screen
@@ -160,8 +180,8 @@ class UpSession:
 
     def _leave(self, cluster: Cluster, code: int) -> int:
         """End without the nodes, and return the exit code."""
-        self._following.ended.set()
-        self._hosting.leave(self._signal.name if self._signal else self._report.error)
+        self._watcher.ended.set()
+        self._service.leave(self._signal.name if self._signal else self._report.error)
         cluster.close(drain=False)
         if self._events is not None:
             wait([self._events])
@@ -170,8 +190,8 @@ class UpSession:
     def _drain(self, cluster: Cluster, code: int) -> int:
         """Return the exit code."""
         limit = cluster.drain_timeout()
-        self._hosting.refuse_changes()
-        self._following.ended.set()
+        self._service.refuse_changes()
+        self._watcher.ended.set()
         self._screen.say(f"stopping all nodes, for at most {format_duration(limit)}")
         if self._report.counts is None:
             with suppress(Exception):  # The drain meets the same error, and reports it.
@@ -233,7 +253,7 @@ class UpSession:
         if self._options.once:
             self._observe(status)
             sys.exit(exit_codes.DONE)
-        end = "`down`" if self._options.service else "Ctrl-C"
+        end = self._service.hint("down") if self._options.service else "Ctrl-C"
         self._screen.say(f"converged: {words.summary(status)}; {end} stops them")
 
     def _tell_events(self, cluster: Cluster) -> None:

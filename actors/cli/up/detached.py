@@ -1,7 +1,6 @@
 """`up -d`: starts a reconciler in the background, and waits for its nodes."""
 
 import sys
-from collections.abc import Callable
 from datetime import timedelta
 from time import monotonic
 
@@ -13,7 +12,9 @@ from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.stored_run import finish_down
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
@@ -41,6 +42,7 @@ def up(options: Options, output: Output) -> int:
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     try:
+        run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), options.run)
         finish_down(run_identity.folder_of(loaded), output.say)
         folder = run_identity.folder_of(loaded)
     except ProviderError as error:
@@ -56,11 +58,16 @@ def up(options: Options, output: Output) -> int:
             status = _started(folder, loaded, options, output)
         code = tell_result(status, options, output)
     except KeyboardInterrupt:
-        output.say("Ctrl-C ends only the wait; `status` shows the run, `down` ends it")
+        output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if not options.quiet:
-        output.say("`status` and `logs` show the run, `down` ends it")
+        output.say(_next_steps(folder))
     return code
+
+
+def _next_steps(folder: RunFolder) -> str:
+    status, logs, down = (hint(folder, verb) for verb in ("status", "logs", "down"))
+    return printable(f"{status} and {logs} show the run, {down} ends it")
 
 
 def _started(folder: RunFolder, loaded: LoadedShape, options: Options, output: Output) -> RunStatus:
@@ -76,9 +83,9 @@ def _launched(folder: RunFolder, options: Options) -> bool:
     """False: another terminal was faster.  Raises RequestRefused."""
     drain = None if options.drain_timeout is DRAIN_TIMEOUT else options.drain_timeout
     times = {"unattended": options.unattended, "drain-timeout": drain}
-    files = {"trace": options.trace, "log": options.log_file}
+    texts = {"trace": options.trace, "log": options.log_file, "run": options.run}
     words = [f"--{key}={span.total_seconds()}" for key, span in times.items() if span is not None]
-    words += [f"--{key}={path}" for key, path in files.items() if path]
+    words += [f"--{key}={text}" for key, text in texts.items() if text]
     words += ["--watch"] * options.watch + ["-v"] * options.verbose
     try:
         launch = Launch([*words, "--", options.file])
@@ -93,8 +100,7 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
     run, record = Run(folder).status(details=False).run, folder.record()
     if run.pid is None:
         return
-    if record is not None and run_identity.is_foreign(loaded, record):
-        raise run_identity.foreign_run(record)
+    run_identity.refuse_other_run(loaded, folder, options.run)
     where = "" if run.background else ", in a terminal"
     output.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
     if (
@@ -102,20 +108,7 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
         and (last := run_identity.stored_file(record))
         and not run_identity.is_same(last, loaded)
     ):
-        file = printable(options.file)
-        output.say(
-            f"{file} differs from what runs, and is not used; `apply {file}` changes the run"
-        )
+        file, apply = printable(options.file), printable(hint(folder, "apply", options.file))
+        output.say(f"{file} differs from what runs, and is not used; {apply} changes the run")
     if options.watch or options.trace or options.log_file or options.unattended is not None:
         output.say("its options stay as they are until the reconciler is started again")
-
-
-def finish_down(folder: RunFolder, say: Callable[[str], None]) -> None:
-    """Let a `down` that was begun come to its end, so that none of its nodes is kept."""
-    if folder.is_ending():
-        say("`down` was begun for this run; it is finished first, then the run starts anew")
-        report = Run(folder).down()
-        if not report.drained and folder.pid() is None:
-            # The file may have the correction that is needed to reach the machines.
-            say(printable(f"{report.error}; this start takes over what is left"))
-            (folder.path / "down").unlink(missing_ok=True)

@@ -1,0 +1,229 @@
+"""`AsyncCluster`: a `Cluster` for asyncio programs.
+
+A wait holds no thread, so it can be cancelled at any moment.  A call that blocks gets a thread of
+its own and always runs to its end; a cancellation takes effect after it.  The loop's executor is
+not used, because the host may keep it busy.
+"""
+
+# ruff: noqa: ASYNC109  # unlike `asyncio.timeout`, these timeouts raise errors that name the nodes
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from math import inf
+from os import PathLike
+from time import monotonic
+from typing import Any, Self, TypeVar, Unpack
+
+from cluster_reconciler.actors.driver.events import ClusterEvent
+from cluster_reconciler.actors.driver.status import ClusterStatus
+from cluster_reconciler.actors.runtime.arguments import FileOptions, StartOptions
+from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.errors import (
+    DrainIncomplete,
+    DriverDied,
+    LeftLease,
+    NotConverged,
+)
+from cluster_reconciler.actors.runtime.subscriptions import Reader
+from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.messages import ClusterShape
+
+POLL_S = 0.02
+"""Waits read a flag this often, so that the driver's thread never calls into the host's loop."""
+
+T = TypeVar("T")
+
+
+class AsyncCluster:
+    """Has the methods of `Cluster`, with the same arguments and errors.
+
+    ```python
+    async with AsyncCluster.from_file("cluster.toml") as cluster:
+        await cluster.wait_converged(timeout=60)
+    ```
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        """Wrap a running cluster.  `start` and `from_file` make one without blocking the loop."""
+        self.sync = cluster
+        """The same cluster, for threads."""
+        self.found, self.leftovers = cluster.found, cluster.leftovers
+
+    @classmethod
+    def start(
+        cls, shape: ClusterShape, *, providers: Iterable[Provider], **options: Unpack[StartOptions]
+    ) -> "Starting":
+        """`Cluster.start`, for `await` or `async with`."""
+        return Starting(cls._started(partial(Cluster.start, shape, providers=providers, **options)))
+
+    @classmethod
+    def from_file(
+        cls, path: str | PathLike[str], *, serve: bool = False, **options: Unpack[FileOptions]
+    ) -> "Starting":
+        """`Cluster.from_file`, for `await` or `async with`."""
+        return Starting(cls._started(partial(Cluster.from_file, path, serve=serve, **options)))
+
+    @classmethod
+    async def _started(cls, start: Callable[[], Cluster]) -> Self:
+        started: list[Cluster] = []
+        try:
+            await _in_thread(lambda: started.append(start()))
+        except asyncio.CancelledError:
+            if started:  # The caller never gets it, so nobody else could close it.
+                await _in_thread(started[0].close)
+            raise
+        return cls(started[0])
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    @property
+    def shape(self) -> ClusterShape:
+        """A copy of the accepted shape."""
+        return self.sync.shape
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a drain has begun."""
+        return self.sync.is_draining
+
+    def story(self, node: str) -> list[str]:
+        """The latest messages and events of one node."""
+        return self.sync.story(node)
+
+    def possibly_left(self) -> tuple[LeftLease, ...]:
+        """Every machine that exists or may exist."""
+        return self.sync.possibly_left()
+
+    def drain_timeout(self) -> timedelta:
+        """How long a drain would wait now."""
+        return self.sync.drain_timeout()
+
+    def events(self, *, past: bool = False) -> AsyncIterator[ClusterEvent]:
+        """The events from this call on, until the cluster is closed; with `past` also earlier ones.
+        A cancelled read loses no event."""
+        return _Events(self.sync._assembly.subscriptions.reader(past=past))
+
+    async def status(self, *, details: bool = True) -> ClusterStatus:
+        """The present state."""
+        return await _in_thread(lambda: self.sync.status(details=details))
+
+    async def update_desired(self, shape: ClusterShape) -> None:
+        """Ask for another shape."""
+        await _in_thread(lambda: self.sync.update_desired(shape))
+
+    async def update_retry(self, policy: RetryPolicy) -> None:
+        """Use another retry policy."""
+        await _in_thread(lambda: self.sync.update_retry(policy))
+
+    async def restart(self, nodes: str | Iterable[str]) -> None:
+        """Replace these nodes or groups."""
+        await _in_thread(lambda: self.sync.restart(nodes))
+
+    async def stop_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Remove the machines of these nodes or groups until `start_nodes`."""
+        await _in_thread(lambda: self.sync.stop_nodes(nodes))
+
+    async def start_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Start stopped nodes or groups again."""
+        await _in_thread(lambda: self.sync.start_nodes(nodes))
+
+    async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
+        """Wait until the nodes match the accepted shape.  Cancelling it changes nothing."""
+        limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
+        deadline = monotonic() + limit
+        while True:
+            await self._converged_or(deadline)
+            try:
+                return await _in_thread(lambda: self.sync.wait_converged(0))
+            except NotConverged:  # Before the deadline: a node was lost in between.
+                if monotonic() >= deadline:
+                    raise
+
+    async def drain(self, timeout: timedelta | float | None = None) -> None:
+        """Delete all nodes.  Cancelling it ends only the wait."""
+        generation, deadline = await _in_thread(lambda: self.sync._begin_drain(timeout))
+        await self._converged_or(deadline)
+        await _in_thread(lambda: self.sync._finish_drain(generation, deadline))
+
+    async def close(self, drain: bool = True) -> None:
+        """Delete all nodes and stop, also if the task is cancelled meanwhile.  To cut that short,
+        call `close(drain=False)` from another task."""
+        await _in_thread(lambda: self.sync.close(drain))
+
+    async def _converged_or(self, deadline: float) -> None:
+        generation = self.sync._driver.desired.shape.generation
+        while not self.sync._wait_converged(generation, 0) and monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+
+
+class Starting(Coroutine[Any, Any, AsyncCluster]):
+    """The coroutine of a start, which `async with` accepts too."""
+
+    def __init__(self, start: Coroutine[Any, Any, AsyncCluster]) -> None:
+        self._start = start
+
+    def __await__(self) -> Generator[Any, None, AsyncCluster]:
+        return self._start.__await__()
+
+    def send(self, value: object) -> object:
+        """For `asyncio.create_task`, like the next two."""
+        return self._start.send(value)
+
+    def throw(self, *error: Any) -> object:  # noqa: ANN401
+        """Raise an error inside."""
+        return self._start.throw(*error)
+
+    def close(self) -> None:
+        """Discard it."""
+        self._start.close()
+
+    async def __aenter__(self) -> AsyncCluster:
+        self._cluster = await self._start
+        return self._cluster
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._cluster.close()
+
+
+class _Events(AsyncIterator[ClusterEvent]):
+    """Not a generator, which a cancelled read would end."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._taken: list[ClusterEvent] = []
+
+    async def __anext__(self) -> ClusterEvent:
+        await asyncio.sleep(0)  # A flood of events must not starve other tasks.
+        while not self._taken:
+            if not self._reader.is_ready():
+                await asyncio.sleep(POLL_S)
+            elif events := self._reader.get():
+                self._taken += events
+            else:
+                raise StopAsyncIteration
+        return self._taken.pop(0)
+
+
+async def _in_thread(call: Callable[[], T]) -> T:
+    """The thread has ended when this returns or raises."""
+    cancelled = None
+    with ThreadPoolExecutor(1, "async-cluster") as thread:
+        result = asyncio.wrap_future(thread.submit(call))
+        while not result.done():
+            try:
+                await asyncio.wait([result])
+            except asyncio.CancelledError as error:
+                cancelled = error
+    # A cancellation must not hide that machines are left.
+    if cancelled and not isinstance(result.exception(), DrainIncomplete | DriverDied):
+        raise cancelled
+    return result.result()
