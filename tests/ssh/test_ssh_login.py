@@ -165,6 +165,7 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
 def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatch, impatient):
     host, tries, real = lab.host(), [], socket.getaddrinfo
     lab.config.write_text(f"HostName localhost\nAddressFamily inet\n{lab.config.read_text()}")
+    lab.known_hosts.write_text(f"[localhost]:{host.port} {lab.host_key}")
     cluster = start(workers(1))
     cluster.wait_converged(30)
 

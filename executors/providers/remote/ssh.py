@@ -10,17 +10,29 @@ import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase
+from cluster_reconciler.executors.providers.remote.host_key_rules import (
+    CERTIFICATE,
+    HostKey,
+    HostKeyRules,
+    key_type,
+)
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from cluster_reconciler.executors.providers.remote.proxy_command import ProxyCommand
-from cluster_reconciler.executors.providers.remote.ssh_settings import read_by_ssh
+from cluster_reconciler.executors.providers.remote.ssh_settings import (
+    check_without_ssh,
+    prefers_known_keys,
+    read_by_ssh,
+)
 
 with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
     warnings.simplefilter("ignore")
     import asyncssh
+    from asyncssh.public_key import decode_ssh_public_key, get_certificate_algs, get_public_key_algs
 
 LOGIN_S = 15.0
 """From the look-up of the name to the end of the login, unless `ConnectTimeout` is longer."""
@@ -102,11 +114,18 @@ class _Login(asyncssh.SSHClient):
         }
         self._seconds = LOGIN_S
         self._host, self._port, self._user = address.host, 22, ""
-        self._is_connected = self._has_begun_login = self._has_known_key = False
-        self._offered = self._agent = self._proxy = ""
+        self._connection: asyncssh.SSHClientConnection | None = None
+        self._has_begun_login = False
+        self._known_types: set[str] = set()
+        self._offered = self._offered_type = self._agent = self._proxy = ""
         self._keys: list[asyncssh.SSHKeyPair] = []
         self._public: list[bytes] = []
-        self._only_these = self._saves_keys = False
+        self._only_these = self._saves_keys = self._has_alias = False
+        self._target = shlex.split(self._typed("ssh"))[1:]
+        self._settings: dict[str, str] = {}
+        self._rules, self._known = HostKeyRules({}), asyncssh.SSHKnownHosts()
+        self._is_pinned = bool(address.host_key or address.trust_first_key)
+        self._objection: str | None = None
 
     def prepare(self) -> list[SshAddress]:
         """Read settings and keys, and return the jump hosts.  Unlike asyncssh, and like `ssh`, skip
@@ -119,29 +138,64 @@ class _Login(asyncssh.SSHClient):
         files = [address.key_file] if address.key_file else config.get("IdentityFile", _KEY_FILES)
         self._keys, self._public = _keys(files, _existing(config.get("CertificateFile", ())))
         self._saves_keys = config.get("UserKnownHostsFile") not in ([], ["/dev/null"])
-        known: Any = _known_hosts(config)
-        if address.host_key is not None:
-            known = [asyncssh.import_public_key(address.host_key)], [], []
-        elif address.trust_first_key:
-            known = list(self._first_keys), [], []
-        else:
-            port = None if self._port == 22 else self._port
-            self._has_known_key = bool(known.match(read.host_key_alias or self._host, "", port)[0])
+        self._prepare_host_keys(read)
         self._only_these = bool(config.get("IdentitiesOnly") or address.key_file)
         agent = (config.get("IdentityAgent", "SSH_AUTH_SOCK") or "").removeprefix("$")
         self._agent = os.path.expanduser(agent) if "/" in agent else os.environ.get(agent, "")
-        self._options.update(
-            known_hosts=known, client_certs=[], agent_identities=None, agent_path=None
-        )
+        self._options.update(client_certs=[], agent_identities=None, agent_path=None)
         return [parse_host(jump) for jump in (config.get("ProxyJump") or "").split(",") if jump]
 
+    def _prepare_host_keys(self, read: asyncssh.SSHClientConnectionOptions) -> None:
+        """Keys are looked up by name alone.  asyncssh would also trust those of the IP address."""
+        self._known, alias = _known_hosts(read.config), read.host_key_alias
+        self._has_alias = bool(alias)
+        keys, authorities, revoked = self._known.match(alias or self._entry(self._host), "", None)[
+            :3
+        ]
+        if not (keys or authorities or alias):
+            keys, authorities, more = self._known.match(self._host, "", None)[:3]
+            revoked = [*revoked, *more]
+        if self._address.host_key is not None:
+            keys, authorities = [asyncssh.import_public_key(self._address.host_key)], []
+        elif self._address.trust_first_key:
+            keys, authorities = list(self._first_keys), []
+        self._known_types = {key_type(key.get_algorithm()) for key in keys}
+        self._rules = HostKeyRules(self._settings, [key.public_data for key in revoked])
+        self._options["known_hosts"] = keys, authorities, []
+        if self._rules.algorithms:
+            self._options["server_host_key_algs"] = self._algorithms(bool(authorities))
+
+    def _entry(self, host: str) -> str:
+        return host if self._port == 22 else f"[{host}]:{self._port}"
+
+    def _algorithms(self, has_authority: bool) -> list[str]:
+        """In the order of `ssh`, so that a host with several keys shows both of us the same."""
+        supported = [name.decode() for name in (*get_public_key_algs(), *get_certificate_algs())]
+        allowed = [name for name in self._rules.algorithms if name in supported]
+        if not (has_authority or self._rules.revokes_any):  # A certificate would change nothing.
+            needless = {name + CERTIFICATE for name in allowed}
+            allowed = [name for name in allowed if name not in needless]
+
+        def is_unknown(name: str) -> bool:
+            is_certified = has_authority and name.endswith(CERTIFICATE)
+            return not is_certified and key_type(name) not in self._known_types
+
+        known_first = sorted(allowed, key=is_unknown)
+        if known_first == allowed or self._is_pinned or prefers_known_keys(self._target, LOGIN_S):
+            allowed = known_first
+        # A host without an allowed key would only hang up.  This way `_check_key` can say why.
+        return allowed + [name for name in supported if not self._rules.allows_type_of(name)]
+
     def _read_settings(self) -> asyncssh.SSHClientConnectionOptions:
-        if plain := read_by_ssh(shlex.split(self._typed("ssh"))[1:], LOGIN_S):
+        if plain := read_by_ssh(self._target, LOGIN_S):
             file = tempfile.TemporaryFile("w+")  # noqa: SIM115 - it lives as long as this object
             self._close_file = weakref.finalize(self, file.close)
             file.write(plain[0])
             file.flush()
             self._options["config"] = [f"/proc/self/fd/{file.fileno()}"]
+            self._settings = plain[1]
+        else:
+            check_without_ssh(self._config)
         read = asyncssh.SSHClientConnectionOptions(
             **self._options, client_keys=None, agent_identities=None
         )
@@ -150,7 +204,8 @@ class _Login(asyncssh.SSHClient):
             name = self._address.host
             tokens = {"h": read.host, "p": str(read.port), "r": read.username, "n": name}
             tokens |= {"k": read.host_key_alias or name, "%": "%"}
-            self._proxy = re.sub("%(.)", lambda found: tokens.get(found[1], found[0]), plain[1])
+            command = self._settings.get("proxycommand", "")
+            self._proxy = re.sub("%(.)", lambda found: tokens.get(found[1], found[0]), command)
         return read
 
     async def _keys_in_order(self, opened: AsyncExitStack) -> list[asyncssh.SSHKeyPair]:
@@ -189,8 +244,54 @@ class _Login(asyncssh.SSHClient):
         finally:
             self._close_file()
 
-    def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:  # noqa: ARG002
-        self._is_connected = True
+    def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:
+        self._connection = conn
+        # No callback of asyncssh gets a known key or a certificate before the login begins.
+        check = partial(self._check_key, conn, conn.validate_server_host_key)
+        conn.validate_server_host_key = check  # type: ignore[method-assign]
+
+    def _check_key(
+        self,
+        connection: asyncssh.SSHClientConnection,
+        trusted: Callable[[bytes], asyncssh.SSHKey],
+        key_data: bytes,
+    ) -> asyncssh.SSHKey:
+        try:
+            key = HostKey(key_data)
+            plain = decode_ssh_public_key(key.plain)
+        except ValueError as error:
+            self._objection = f"cannot be read ({error}); see what `{self._typed('ssh')}` says"
+            raise asyncssh.HostKeyNotVerifiable(self._objection) from None
+        self._offered, self._offered_type = f" {plain.get_fingerprint()}", key.type
+        self._objection = self._rules.against_key(key)
+        if self._objection:
+            raise asyncssh.HostKeyNotVerifiable(self._objection)
+        self._objection = self._rules.against_certificate(key)
+        if key.authority and self._options["known_hosts"][1] and not self._objection:
+            try:
+                return trusted(key_data)
+            except asyncssh.HostKeyNotVerifiable as error:
+                advice = "ask the host's administrator for a new one"
+                self._objection = f"has a certificate that is refused ({error.reason}); {advice}"
+        if objection := self._against_address(connection, plain):
+            self._objection = objection
+            raise asyncssh.HostKeyNotVerifiable(objection)
+        return trusted(key.plain)
+
+    def _against_address(
+        self, connection: asyncssh.SSHClientConnection, key: asyncssh.SSHKey
+    ) -> str | None:
+        is_exempt = self._is_pinned or self._proxy or self._has_alias
+        if is_exempt or self._settings.get("checkhostip") != "yes":
+            return None
+        address = (connection.get_extra_info("peername") or [""])[0]
+        if not address or address == "::1" or address.startswith("127."):
+            return None  # `ssh` checks neither loopback nor a host behind a jump host.
+        keys = self._known.match(entry := self._entry(address), "", None)[0]
+        if keys and key not in keys:
+            advice = f"if that is out of date, run `ssh-keygen -R {shlex.quote(entry)}`"
+            return f"differs from that of {entry} in known_hosts, and CheckHostIP is on; {advice}"
+        return None
 
     def begin_auth(self, username: str) -> None:  # noqa: ARG002
         self._has_begun_login = True
@@ -201,7 +302,6 @@ class _Login(asyncssh.SSHClient):
         self, host: str, addr: str, port: int, key: asyncssh.SSHKey  # noqa: ARG002
     ) -> bool:  # fmt: skip
         """Called for a key that is not known."""
-        self._offered = f" {key.get_fingerprint()}"
         if self._address.trust_first_key and not (self._address.host_key or self._first_keys):
             self._first_keys.append(key)
             return True
@@ -227,16 +327,24 @@ class _Login(asyncssh.SSHClient):
             return Fault(Phase.LOGIN, text, lasts=True)
         if self._has_begun_login:
             return Fault(Phase.LOGIN, f"{cause}; see whether `{ssh}` works")
-        if self._is_connected:
+        if self._connection and self._connection.get_extra_info("server_version"):
+            advice = f"see whether `{ssh}` works, and check HostKeyAlgorithms"
+            return Fault(Phase.CONNECTION, f"the key exchange fails ({cause}); {advice}")
+        if self._connection:
             text = f"{place} accepts, but does not speak SSH ({cause}); check the port and its sshd"
             return Fault(Phase.CONNECTION, text)
         return Fault(Phase.CONNECTION, f"{place}: {cause}; check that it is on and runs sshd")
 
     def _about_key(self) -> str:
         key, ssh = f"its key{self._offered}", self._typed("ssh")
-        if self._address.host_key or self._address.trust_first_key:
+        if self._objection:
+            return f"{key} {self._objection}"
+        if self._is_pinned:
             return f"{key} is not the expected one; another machine may have this address"
-        if self._has_known_key:
+        if self._known_types and self._offered_type not in self._known_types:
+            cause = f"is of type {self._offered_type}, and known_hosts has only other types for it"
+            return f"{key} {cause}; check HostKeyAlgorithms, and see what `{ssh} true` says"
+        if self._known_types:
             advice = f"if it was installed anew, `{ssh}` says how to remove the old one"
             return f"{key} differs from the one in known_hosts; {advice}"
         first = "" if self._saves_keys else "remove UserKnownHostsFile from its settings, then "
