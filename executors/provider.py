@@ -284,6 +284,21 @@ class KeepsNodes(Protocol):
         """
 
 
+class RunLock(Protocol):
+    """A held lock."""
+
+    def close(self) -> None:
+        """Release it.  May be called again."""
+
+
+@runtime_checkable
+class LocksRuns(Protocol):
+    """Optional: a provider that lets only one process use a run."""
+
+    def lock_run(self, run_id: RunId) -> RunLock:
+        """Lock the run.  Raises an exception that names the process that has the lock."""
+
+
 @runtime_checkable
 class ListsRuns(Protocol):
     """Optional: a provider at which `gc` finds the machines of forgotten runs."""

@@ -5,6 +5,7 @@ afterwards.
 """
 
 import math
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -184,7 +185,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
             self,
             run_id: int = ...,
             generation: int = ...,
-            groups: tuple[RunNodeGroupSpec, ...] = ...,
+            groups: Sequence[RunNodeGroupSpec] = ...,
             limits: dict[str, ProviderLimits] | dict[ProviderKind, ProviderLimits] = ...,
             stopped: tuple[str, ...] = ...,
             restarts: dict[str, int] | dict[LogicalNodeId, NodeAttemptId] = ...,

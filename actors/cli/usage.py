@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.cli.exit_codes import INVALID
 from cluster_reconciler.actors.cli.running.completion import BASH
-from cluster_reconciler.actors.shapes.faults import nearest
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.text import nearest
 
 PROGRAM = "cluster-reconciler"
 SHELLS = ("bash", "zsh", "fish", "tcsh", "powershell")

@@ -23,6 +23,7 @@ __all__ = [
     "DrainIncomplete",
     "DriverDied",
     "EventKind",
+    "Group",
     "LeftLease",
     "LoadedShape",
     "Machine",
@@ -82,6 +83,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.reports import RunStatus
     from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
     from cluster_reconciler.actors.shapes.faults import ShapeFileError
+    from cluster_reconciler.actors.shapes.group import Group
     from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape
     from cluster_reconciler.decider import RetryPolicy
     from cluster_reconciler.executors.machines import CommandAddress, Machine, Machines, SshAddress
@@ -128,6 +130,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.actors.control.machine": ("collect_garbage", "list_runs"),
             "cluster_reconciler.actors.control.reports": ("RunStatus",),
             "cluster_reconciler.actors.shapes.faults": ("ShapeFileError",),
+            "cluster_reconciler.actors.shapes.group": ("Group",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),
             "cluster_reconciler.actors.runtime.async_cluster": ("AsyncCluster",),
             "cluster_reconciler.decider": ("RetryPolicy",),

@@ -21,7 +21,6 @@ from cluster_reconciler.actors.runtime.lease_check import some_of
 from cluster_reconciler.actors.runtime.takeover import (
     LISTING_TIMEOUT,
     STILL_ALIVE,
-    LocksRuns,
     Resumed,
     Takeover,
     begin_call,
@@ -37,7 +36,7 @@ from cluster_reconciler.actors.store.first_state import (
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import checked_listing, said
-from cluster_reconciler.executors.provider import KeepsNodes, Provider
+from cluster_reconciler.executors.provider import KeepsNodes, LocksRuns, Provider
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,

@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -24,7 +24,13 @@ from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import FirstState
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import WrongType, checked_listing
-from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
+from cluster_reconciler.executors.provider import (
+    LeaseState,
+    ListedLease,
+    LocksRuns,
+    Provider,
+    RunLock,
+)
 from cluster_reconciler.messages import NodeAttemptId, RunId
 
 LISTING_TIMEOUT = timedelta(seconds=30)
@@ -33,21 +39,6 @@ LISTING_TIMEOUT = timedelta(seconds=30)
 STILL_ALIVE = "left by an earlier process and still alive, end it there: {}"
 
 T = TypeVar("T")
-
-
-class RunLock(Protocol):
-    """A held lock."""
-
-    def close(self) -> None:
-        """Release it.  May be called again."""
-
-
-@runtime_checkable
-class LocksRuns(Protocol):
-    """A provider that lets only one process use a run."""
-
-    def lock_run(self, run_id: RunId) -> RunLock:
-        """Lock the run.  Raises an exception that names the process that has the lock."""
 
 
 class Resumed(Struct, frozen=True):

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.shapes.comparison import (
 )
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, NodeStage
 
 
@@ -138,7 +139,9 @@ class DesiredShape:
             *(f"! this undoes `scale`: {text}" for text in _undone(file.shape, running, new)),
             *(f"! {node} stays stopped" for node in shape.canonical().stopped),
         )  # fmt: skip
-        compared = msgspec.json.encode((running, file.retry, loading.loaded))
+        compared = msgspec.json.encode(
+            (running, file.retry, loading.loaded), enc_hook=ProviderEntry.stored
+        )
         return RunPlan(
             loading.file, sha256(compared).hexdigest(), report.changed, str(report.counts),
             **asdict(report.counts), lines=lines, needs_restart=later,

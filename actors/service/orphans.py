@@ -13,30 +13,29 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.control.reports import GcReport, Orphan
 from cluster_reconciler.actors.runtime.errors import StartFailed
-from cluster_reconciler.actors.runtime.takeover import LISTING_TIMEOUT, LocksRuns, begin_call
+from cluster_reconciler.actors.runtime.takeover import LISTING_TIMEOUT, begin_call
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.providers import (
     engine_variables,
-    make_provider,
-    place_of,
     use_engine,
 )
-from cluster_reconciler.actors.shapes.kinds import ProviderEntry
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
+from cluster_reconciler.executors.kinds import built_in
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
 from cluster_reconciler.executors.provider import (
     GivesNotices,
     LeaseState,
     ListedLease,
     ListsRuns,
+    LocksRuns,
     NoNotices,
     Provider,
     ProviderError,
 )
 from cluster_reconciler.executors.providers.run_lock import RunHeld
-from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.messages import ClusterShape, ProviderKind, RunId
+from cluster_reconciler.messages import ClusterShape, RunId
 
 AT_ONCE = 32
 
@@ -47,7 +46,7 @@ def find_orphans(files: list[str], *, removes: bool) -> GcReport:
 
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
-    """What names providers, each with the variables of its Docker engine."""
+    """What names providers, each with the variables of its engine."""
     own = engine_variables()
     for loading in map(load, files):
         if loading.loaded is None:
@@ -56,16 +55,13 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
     for record in filter(None, (folder.record() for folder in run_folders())):
         if loaded := run_identity.as_started(record):
             yield loaded, record.environment
-    with suppress(ProviderError):  # Without a state directory there is nothing in it.
-        names = "process", *(path.name for path in default_state_dir().glob("providers/*"))
-        local = {ProviderKind(name): ProviderEntry(ProviderKind("process")) for name in names}
-        shape = ClusterShape(groups=())
-        yield (
-            LoadedShape(
-                (), providers=local, file="", shape=shape, run_id_line=None, is_short=False
-            ),
-            own,
-        )
+    empty = LoadedShape(
+        (), file="", shape=ClusterShape(groups=()), run_id_line=None, is_short=False
+    )
+    for name, kind in built_in().items():
+        with suppress(ProviderError):  # Without a state directory there is nothing in it.
+            providers = dict.fromkeys(kind.known_providers(), ProviderEntry(name))
+            yield replace(empty, providers=providers), own
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
@@ -98,7 +94,7 @@ class _Search(NoNotices):
                     continue
                 seen.append((name, entry, variables))
                 try:
-                    given = make_provider(name, entry, loaded), place_of(name, entry)
+                    given = loaded.make_provider(name), entry.place(name)
                     threads.append(
                         threading.Thread(None, self._ask, args=(*given, run_ids), daemon=True)
                     )

@@ -14,12 +14,11 @@ from cluster_reconciler.actors.service.desired_shape import (
     with_counts,
     with_scales,
 )
-from cluster_reconciler.actors.service.providers import place_of, places_of, use_engine
-from cluster_reconciler.actors.shapes.kinds import KEYS, ProviderEntry
+from cluster_reconciler.actors.service.providers import places_of, use_engine
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.redaction import secret_references
-from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.messages import ClusterShape
 
 
@@ -74,29 +73,17 @@ def with_earlier_providers(
     places, needed = places_of(start), {}
     for name in sorted(used & earlier.providers.keys()):
         old, new = earlier.providers[name], start.providers.get(name)
-        if place_of(name, old) not in places:
+        if old.place(name) not in places:
             needed[name] = old
         elif new is None:
             raise _hidden(f"provider {name} was renamed")
-        # The machines of a plug-in stay also after a run in the foreground.
-        if record.unattended if old.kind in KEYS else name in holding:
-            if old.kind == "docker":
-                use_engine(record.environment)
-            was, now = _whereabouts(old), _whereabouts(new or old)
+        kind = kind_of(old.kind)
+        if name in holding if kind.machines_stay else record.unattended:
+            use_engine(record.environment, kind.variables)
+            was, now = old.whereabouts(), (new or old).whereabouts()
             if key := next((key for key in was | now if was.get(key) != now.get(key)), None):
                 raise _hidden(f"providers.{name}.{key} has changed")
     return replace(start, providers=needed | start.providers)
-
-
-def _whereabouts(entry: ProviderEntry) -> dict[str, object]:
-    """Any argument of a plug-in may be a region or an account.  A secret must be renewable."""
-    own = {
-        key: value
-        for key, value in entry.arguments.items()
-        if not secret_references.is_reference(str(value))
-        and without_secrets(str(value), key) == str(value)
-    }
-    return {"kind": entry.kind, "state_dir": entry.state_dir, "host": entry.host, **own}
 
 
 def _hidden(cause: str) -> RequestRefused:

@@ -13,8 +13,8 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import Record, RunFolder, run_folders, runs_dir
 from cluster_reconciler.actors.control.selection import current_project, hint, is_called, local_runs
 from cluster_reconciler.actors.service.providers import places_of
-from cluster_reconciler.actors.shapes.kinds import ProviderEntry
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import ProviderKind
 
 
@@ -96,7 +96,7 @@ def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:
     """This file, or the run's, as it was last used.  None if that cannot be read."""
     content = record.files.get(file or record.file)
     try:
-        return msgspec.convert(content, LoadedShape)
+        return msgspec.convert(content, LoadedShape, dec_hook=ProviderEntry.restored)
     except msgspec.ValidationError:
         return None
 
@@ -104,7 +104,9 @@ def stored_file(record: Record, file: str | None = None) -> LoadedShape | None:
 def as_started(record: Record) -> LoadedShape | None:
     """The run's file with the providers that have its machines."""
     try:
-        providers = msgspec.convert(record.providers, dict[ProviderKind, ProviderEntry])
+        providers = msgspec.convert(
+            record.providers, dict[ProviderKind, ProviderEntry], dec_hook=ProviderEntry.restored
+        )
     except msgspec.ValidationError:
         return None
     loaded = stored_file(record)
@@ -113,7 +115,7 @@ def as_started(record: Record) -> LoadedShape | None:
 
 def plain(value: object) -> dict[str, Any]:
     """For a `Record`."""
-    return dict(msgspec.to_builtins(value))
+    return dict(msgspec.to_builtins(value, enc_hook=ProviderEntry.stored))
 
 
 def is_same(stored: LoadedShape, given: LoadedShape) -> bool:

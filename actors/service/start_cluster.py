@@ -5,7 +5,6 @@ from contextlib import ExitStack, closing
 from typing import TypeVar
 
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.service.providers import make_provider
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 
@@ -18,8 +17,7 @@ def start_cluster(loaded: LoadedShape, start: Callable[..., C]) -> C:
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [
-            opened.enter_context(closing(make_provider(name, given, loaded)))
-            for name, given in loaded.providers.items()
+            opened.enter_context(closing(loaded.make_provider(name))) for name in loaded.providers
         ]
         cluster = start(
             loaded.shape,

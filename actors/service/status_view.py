@@ -9,7 +9,7 @@ from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunIn
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, scales
-from cluster_reconciler.messages.addresses import LOOPBACK, group_of
+from cluster_reconciler.messages.addresses import group_of
 
 
 def run_status(
@@ -20,7 +20,7 @@ def run_status(
     status, shape = cluster.status(details=details), cluster.shape
     file = file if desired.file.file else shape
     entries = desired.started.providers.items()
-    local = {name: each.address or LOOPBACK for name, each in entries if each.kind == "process"}
+    local = {name: each.local_address() for name, each in entries}
     nodes = tuple(_view(n, local.get(n.provider) or hosts.get(n.node)) for n in status.nodes)
     running = Counter(node.group for node in nodes if node.state == "running")
     stopped = Counter(map(group_of, shape.stopped))

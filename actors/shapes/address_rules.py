@@ -3,9 +3,11 @@
 import re
 from collections.abc import Mapping
 
-from cluster_reconciler.actors.shapes import keys
+from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import Document
-from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.text import nearest, quoted
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
 from cluster_reconciler.messages.addresses import (
     PREFIX,
@@ -16,7 +18,7 @@ from cluster_reconciler.messages.addresses import (
 )
 
 
-def judge_addresses(document: Document, checked: keys.Checked) -> None:
+def judge_addresses(document: Document, checked: Checked) -> None:
     """Add faults for unknown nodes and circles, and warnings about addresses that cannot work."""
     groups = {group.group_id: group for group in checked.groups.values()}
     counts = {name: group.count for name, group in groups.items()}
@@ -42,9 +44,9 @@ def judge_addresses(document: Document, checked: keys.Checked) -> None:
         document.fault(place, "nodes that can start one after another", found, hint=hint)
 
 
-def _values(path: Path, group: keys.Group) -> dict[Path, str]:
+def _values(path: Path, group: GroupTable) -> dict[Path, str]:
     """A group without nodes waits for nothing, so that all counts can be set to 0."""
-    tables = {(*path, "env"): group.env, (*path, "boot", "env"): group.boot.env}
+    tables = {(*path, "env"): group.short.get("env", {}), (*path, "boot", "env"): group.boot.env}
     return {(*at, name): env[name] for at, env in tables.items() for name in env if group.count}
 
 
@@ -69,10 +71,11 @@ def _judge_text(
         document.caution(place, text)
 
 
-def _is_out_of_reach(checked: keys.Checked, named: ProviderKind, naming: ProviderKind) -> bool:
+def _is_out_of_reach(checked: Checked, named: ProviderKind, naming: ProviderKind) -> bool:
     """Whether nodes that are no processes of this machine would get its loopback address."""
     there, here = checked.providers[named], checked.providers[naming]
-    return there.kind == "process" != here.kind and not there.address
+    is_elsewhere = here.kind and not here.local_address()
+    return bool(is_elsewhere and there.local_address() and "address" not in there.settings)
 
 
 def _no_address(node: str, named: str, naming: str) -> str:

@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes import plans, shape_file
-from cluster_reconciler.actors.shapes.faults import Fault, Path, format_path
-from cluster_reconciler.actors.shapes.keys import SHORT_KEYS, VERIFY_TIME
+from cluster_reconciler.actors.shapes.faults import Fault, format_path
+from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS, VERIFY_TIME
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.shapes.start_order import (
     address_lines,
@@ -21,10 +21,11 @@ from cluster_reconciler.actors.shapes.start_order import (
 )
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration, parse_duration
+from cluster_reconciler.executors.kinds.key import Key, Path
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
 from cluster_reconciler.messages import ClusterShape, ProviderLimits, ReadyCheck
 
-_SHORT: dict[Path, Path] = {("boot", key): (name,) for name, key in SHORT_KEYS.items()}
+_SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORMS.items()}
 """How a file can write these paths."""
 _OF_THE_START = ("swarm", "providers", "unattended")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
@@ -119,7 +120,7 @@ def _groups(
         becomes = after.get(name) or replace(was, count=0)
         stay = min(was.count, becomes.count)
         changes = _changes(replace(was, count=becomes.count), becomes, short) if stay else ()
-        anew = any(change.path not in {"repair_share", "max_unavailable"} for change in changes)
+        anew = any(_key_of(change).replaces for change in changes)
         both: plans.NodeChange = "replaced" if anew else "kept"
         more, fewer = becomes.count - stay, was.count - stay
         fates = [both] * stay + ["added"] * more + ["removed"] * fewer
@@ -131,6 +132,10 @@ def _groups(
         groups.append(replace(planned, max_unavailable=becomes.max_unavailable))
         nodes += [plans.NodePlan(f"{name}-{n}", name, fate) for n, fate in enumerate(fates)]
     return tuple(groups), tuple(nodes)
+
+
+def _key_of(change: plans.ValueChange) -> Key:
+    return GROUP_KEYS[change.path.partition(".")[0].partition("[")[0]]
 
 
 def _waves(
@@ -156,7 +161,11 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[plans.ValueChange, ..
             "retry": file.retry,
             "swarm": file.swarm,
             "unattended": file.unattended,
-            "providers": {name: file.providers.get(name) for name in new.providers},
+            "providers": {
+                name: each.stored()
+                for name, each in file.providers.items()
+                if name in new.providers
+            },
         }
         for file in (old, new)
     )

@@ -8,8 +8,10 @@ from functools import cached_property, lru_cache
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, Path, format_path, quoted
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_path
+from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import hidden_as_in, line_without_secrets
+from cluster_reconciler.executors.text import quoted
 
 _without_secrets = lru_cache(maxsize=64)(line_without_secrets)
 _KEY_ALONE = re.compile(r"""^(?:- )?["']?([\w-]+)["']?:$""")
@@ -38,6 +40,8 @@ class Document(Struct, dict=True):
     """The lines with a syntax error.  Nothing else is reported there."""
     faults: list[Fault] = []
     cautions: list[Caution] = []
+    folder_name: str = "the folder of this file"
+    """What messages call the folder at which relative paths begin."""
 
     def fault(
         self, path: Path, expected: str, found: str, than: Sequence[str] = (), **more: str | None
@@ -74,6 +78,16 @@ class Document(Struct, dict=True):
         """Whether a fault was found at this path or below it."""
         where = format_path(path)
         return any(f"{each.path}.".startswith((f"{where}.", f"{where}[")) for each in self.faults)
+
+    def was_tried(self, key: str, *tables: Path) -> bool:
+        """Whether one of the tables has this key with a fault, misspelt, or in a misspelt table."""
+        inside = tuple(f"{format_path(table)}." for table in tables)
+        return any(
+            each.nearest in {key, "shape"} or each.path.endswith(f".{key}")
+            if each.path.startswith(inside)
+            else each.nearest == "providers"
+            for each in self.faults
+        )
 
     def twice(self, path: Path, first: int, at: int) -> None:
         """Add a fault for a key that is in its table twice.  `first` and `at` are its positions."""

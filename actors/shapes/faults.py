@@ -5,12 +5,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.text import printable, quoted, shortened
 from cluster_reconciler.messages import ShapeError
-
-Path = tuple[str | int, ...]
-"""A place in a document: keys, and the indexes of list entries."""
 
 
 class Fault(Struct, frozen=True, gc=False):
@@ -66,30 +63,17 @@ def told(faults: Iterable[Fault | Caution], *, sources: bool) -> list[str]:
     """Return a text for each fault.  `sources` adds the faulty line of the file.  Use it only for
     terminals: in a pipe, each fault must be one line."""
     return [
-        f"{fault}\n{fault.line:>6} | {printable(_short(fault.source, 100))}"
+        f"{fault}\n{fault.line:>6} | {printable(shortened(fault.source, 100))}"
         if sources and isinstance(fault, Fault) and fault.source
         else str(fault)
         for fault in faults
     ]
 
 
-def format_path(path: Path) -> str:
+def format_path(path: Iterable[str | int]) -> str:
     """Return the path as text, such as `groups[1].boot.env.MODE`, with secrets hidden."""
     text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
     return printable(without_secrets(text.removeprefix(".")))
-
-
-def nearest(word: str, known: Iterable[str]) -> str | None:
-    """Return the known word that is most similar to `word`, or None if none is similar."""
-    from difflib import get_close_matches  # noqa: PLC0415  # slow, and only needed for faults
-
-    return next(iter(get_close_matches(word[:100].lower(), known, n=1)), None)
-
-
-def quoted(text: str) -> str:
-    """Return the text in double quotes: on one line, shortened, and safe for a terminal."""
-    written = json.dumps(_short(text), ensure_ascii=False)
-    return printable(written.replace("\\\\", "\\"))
 
 
 def described(value: object) -> str:
@@ -100,11 +84,7 @@ def described(value: object) -> str:
         return "a table" if isinstance(value, dict) else "a list"
     if isinstance(value, int) and value.bit_length() > 200:
         return "a number with more than 60 digits"  # Python refuses to convert very long ones.
-    return _short(json.dumps(value, default=str).strip('"'))
-
-
-def _short(text: str, length: int = 60) -> str:
-    return text if len(text) <= length else f"{text[: length - 3]}..."
+    return shortened(json.dumps(value, default=str).strip('"'))
 
 
 def _place(told: Fault | Caution) -> str:

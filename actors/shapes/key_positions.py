@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 
-from cluster_reconciler.actors.shapes.faults import Path
+from cluster_reconciler.executors.kinds.key import Path
 
 _STRING = r'"(?:[^"\\\n]|\\.)*+"' + r"|'[^'\n]*'"
 _PART = re.compile(rf"{_STRING}|[\w-]+")

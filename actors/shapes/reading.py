@@ -7,9 +7,9 @@ import tomllib
 from itertools import islice
 
 from cluster_reconciler.actors.shapes.document import Broken, Document
-from cluster_reconciler.actors.shapes.faults import quoted
 from cluster_reconciler.actors.shapes.key_positions import Places
 from cluster_reconciler.actors.shapes.newer_toml import newer_forms
+from cluster_reconciler.executors.text import quoted
 
 SIZE_MAX = 1024 * 1024
 """Bytes.  A thousand groups need a tenth of this, so a larger file is probably not a shape file."""

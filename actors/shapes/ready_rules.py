@@ -2,10 +2,13 @@
 
 from datetime import timedelta
 
+from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import Document
-from cluster_reconciler.actors.shapes.faults import Path, quoted
-from cluster_reconciler.actors.shapes.keys import READY_HINT, Checked, Group
-from cluster_reconciler.actors.shapes.kinds import ProviderEntry
+from cluster_reconciler.actors.shapes.group_keys import READY_HINT
+from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.boot import ReadyCheck, signs_of
 
 _EVERY_LEAST = timedelta(milliseconds=100)
@@ -15,10 +18,10 @@ _OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER
 
 def judge_readiness(document: Document, checked: Checked) -> None:
     """Add the faults and warnings to the document."""
-    ports: dict[int, Group] = {}
+    ports: dict[int, GroupTable] = {}
     for path, group in checked.groups.items():
-        ready = group.ready or group.boot.ready
-        place = (*path, "ready") if group.ready else (*path, "boot", "ready")
+        ready = group.short.get("ready") or group.boot.ready
+        place = (*path, "ready") if "ready" in group.short else (*path, "boot", "ready")
         if ready is None or place not in document.places:  # A misspelt table has its fault.
             continue
         _judge_keys(document, place, ready)
@@ -28,8 +31,8 @@ def judge_readiness(document: Document, checked: Checked) -> None:
         if ready.port is None or not group.count:
             continue
         provider = checked.providers[group.provider]
-        if provider.kind != "process":
-            if _share_a_host(group, provider):
+        if not provider.local_address():
+            if kind_of(provider.kind).shares_ports(provider.settings, group):
                 text = f"nodes on the same host cannot all have port {ready.port}"
                 document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
             continue
@@ -40,14 +43,6 @@ def judge_readiness(document: Document, checked: Checked) -> None:
         elif first is not group:
             text = f"group {quoted(first.group_id)} has port {ready.port} on this machine too"
             document.caution((*place, "port"), f"{text}; choose another one")
-
-
-def _share_a_host(group: Group, provider: ProviderEntry) -> bool:
-    """Whether some nodes of the group must use the ports of one host."""
-    if provider.kind == "docker":
-        network = group.network or group.shape.options.get("network") or provider.network
-        return network == "host" and group.count > 1
-    return (provider.slots or 1) > 1 and group.count > len(provider.hosts or ())
 
 
 def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:

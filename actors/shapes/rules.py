@@ -1,19 +1,24 @@
 """Checks the rules of shape files that types cannot express, and warns about probable mistakes."""
 
-import os
 import re
 from collections.abc import Mapping
 from datetime import timedelta
 
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.address_rules import judge_addresses
+from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import ODD_SPACE, Document, name_of
-from cluster_reconciler.actors.shapes.faults import Path, nearest, quoted
-from cluster_reconciler.actors.shapes.kind_rules import judge_kinds
+from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS
+from cluster_reconciler.actors.shapes.group_spec import EMPTY, long_form
+from cluster_reconciler.actors.shapes.kind_rules import judge_kind_keys, judge_providers
 from cluster_reconciler.actors.shapes.ready_rules import judge_readiness
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.kinds.paths import HOME, full_reference
 from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
+from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.shape import NODES_MAX, OF_ITS_SHAPE
 
 _PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
@@ -22,30 +27,20 @@ _ADDRESS = 'host:port with a port up to 65535, such as "127.0.0.1:0" or "[::1]:0
 _REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
 _WRITTEN_OUT = f"this looks like a secret in plain text; put into env {_REFERENCE}"
 _ENV = "below a [[groups]] this is its env; for a group named env write one more [[groups]]"
+_UNSET = GroupTable(count=0)
 
 
-def judge(document: Document, checked: keys.Checked) -> None:
+def judge(document: Document, checked: Checked) -> None:
     """Add all faults and warnings to the document."""
-    file, texts = checked.file, checked.texts
-    judge_kinds(document, checked)
-    _judge_names(document, checked)
-    _judge_arguments(document, texts["argument"])
-    for key in ("", "command", "output", "start_swactor_command", "join_token_ref"):
-        _judge_texts(document, texts[key])
+    file = checked.file
+    judge_providers(document, checked)
+    _judge_names(document, {("providers", name): name for name in file.providers})
+    _judge_arguments(document, checked.texts["argument"])
+    judge_groups(document, checked)
     for path, group in checked.groups.items():
         if group.run_id not in {OF_ITS_SHAPE, file.run_id}:
             expected, found = "the run_id of the file, or none", str(group.run_id)
             document.fault((*path, "run_id"), expected, found, than=["run_id"])
-        for short in group.short_forms():
-            key = keys.SHORT_KEYS[short]
-            is_written = (*path, "boot", key) in document.places
-            # Only `stop_time` has a default that is not empty.
-            if is_written if key == "stop_time" else getattr(group.boot, key):
-                document.fault((*path, short), f"it here or as boot.{key}", "both")
-        if isinstance(path[-1], int) and {*group.env} & {"command", "count"}:
-            document.caution((*path, "env"), _ENV)
-        _judge_join_after(document, path, group)
-    judge_readiness(document, checked)
     judge_addresses(document, checked)
     total = sum(group.count for group in checked.groups.values())
     if total > NODES_MAX:
@@ -53,24 +48,42 @@ def judge(document: Document, checked: keys.Checked) -> None:
     _judge_settings(document, file)
 
 
-def _judge_names(document: Document, checked: keys.Checked) -> None:
-    """Check that names can be those of files and of one thing."""
-    file, texts = checked.file, checked.texts
-    for path, name in texts["containment"].items():
-        if name not in keys.CONTAINMENTS:
-            wanted = " or ".join(map(quoted, keys.CONTAINMENTS))
-            document.fault(path, wanted, quoted(name), nearest=nearest(name, keys.CONTAINMENTS))
-    names = texts["group_id"] | {("providers", name): name for name in file.providers}
+def judge_groups(document: Document, checked: Checked) -> None:
+    """Add the faults and warnings that do not depend on the rest of a file."""
+    for path, group in checked.groups.items():
+        judge_kind_keys(document, path, group, checked.providers[group.provider].kind)
+        _judge_short_forms(document, path, group)
+        if isinstance(path[-1], int) and {*group.short.get("env", ())} & {"command", "count"}:
+            document.caution((*path, "env"), _ENV)
+        _judge_join_after(document, path, group)
+    _judge_names(document, checked.texts["group_id"])
+    first: dict[str, Path] = {}
+    for path, name in checked.texts["group_id"].items():
+        if (same := first.setdefault(name, path)) != path:
+            found = f"{quoted(name)}, as on line {document.line_of(same)}"
+            document.fault(path, "a group_id of its own", found)
+    long_keys = (key.destination[-1] for key in SHORT_FORMS.values())
+    for name in dict.fromkeys(("", *SHORT_FORMS, *long_keys, "output", "join_token_ref")):
+        _judge_texts(document, checked.texts[name])
+    judge_readiness(document, checked)
+
+
+def _judge_short_forms(document: Document, path: Path, group: GroupTable) -> None:
+    for name, value in group.short.items():
+        if (key := GROUP_KEYS.get(name)) is None or value in EMPTY:
+            continue
+        long, is_written = long_form(group, key), (*path, *key.destination) in document.places
+        if long not in EMPTY and (is_written or long != long_form(_UNSET, key)):
+            document.fault((*path, name), f"it here or as {key.to}", "both")
+        elif key.check:
+            key.check(document, (*path, name), value)
+
+
+def _judge_names(document: Document, names: Mapping[Path, str]) -> None:
+    """Check that the names can be those of files."""
     for path, name in names.items():
         if not (_PLAIN_NAME.fullmatch(name) and name.isprintable()):
             document.fault(path, "a short name without spaces and slashes", quoted(name))
-    for key in "group_id", "state_dir":
-        first: dict[str, Path] = {}
-        for path, name in texts[key].items():
-            same = first.setdefault(os.path.normpath(name), path)  # `./x` is `x`.
-            if same != path:
-                found = f"{quoted(name)}, as on line {document.line_of(same)}"
-                document.fault(path, f"a {key} of its own", found)
 
 
 def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
@@ -87,13 +100,13 @@ def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
             _judge_reference(document, path, text)
         elif value_without_secrets(texts, path) != text:
             document.caution(path, _WRITTEN_OUT)
-        elif ("boot" in path and above[-1] != "ready") or keys.SHORT_KEYS.keys().isdisjoint(path):
+        elif ("boot" in path and above[-1] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
             continue  # Released files, which may have passed `--strict`, get no new warnings.
         elif odd := ODD_SPACE.search(text):
             at = document.places.get(path, 0)
             document.places[path] = max(at, document.text.find(odd[0], at))
             document.caution(path, f"there is a {name_of(odd[0])} in it")
-        elif name not in {"command", "output"} and keys.HOME.match(text):
+        elif name not in {"command", "output"} and HOME.match(text):
             document.caution(path, "~ and $HOME stay as they are here; write the full path")
 
 
@@ -103,18 +116,6 @@ def _judge_arguments(document: Document, texts: Mapping[Path, str]) -> None:
             _judge_reference(document, path, text)
         elif value_without_secrets(texts, path) != text:
             document.caution(path, f"this looks like a secret in plain text; write {_REFERENCE}")
-
-
-def full_reference(file: str, text: str) -> str:
-    """Make the path of a `file:` reference absolute.  Other texts stay unchanged.
-
-    Version 0.1.0 looked in the current folder: a secret that is only there is still found.
-    """
-    kind, _, path = text.partition(":")
-    if kind != "file" or not path:
-        return text
-    places = keys.full_path(file, path), os.path.abspath(path)
-    return f"file:{next(filter(os.path.exists, places), places[0])}"
 
 
 def _judge_reference(document: Document, place: Path, text: str) -> None:
@@ -130,7 +131,7 @@ def _judge_reference(document: Document, place: Path, text: str) -> None:
         document.caution(place, f"leads to nothing here and now: {reason}")
 
 
-def _judge_join_after(document: Document, path: Path, group: keys.Group) -> None:
+def _judge_join_after(document: Document, path: Path, group: GroupTable) -> None:
     shape = group.shape
     if "join_after" in shape.options:
         from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow

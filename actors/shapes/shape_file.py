@@ -1,17 +1,31 @@
 """Loads a shape file: reads it, checks it, and makes the values that `up` needs."""
 
 import os
+from contextlib import ExitStack, closing
+from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.shapes import keys
+from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError
-from cluster_reconciler.actors.shapes.machine_keys import with_machine, without_defaults
+from cluster_reconciler.actors.shapes.group_keys import SHORT_FORMS
+from cluster_reconciler.actors.shapes.group_spec import EMPTY, spec_of
 from cluster_reconciler.actors.shapes.reading import read_document
-from cluster_reconciler.actors.shapes.rules import full_reference, judge
-from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, RunId, ShapeRefused
+from cluster_reconciler.actors.shapes.rules import judge
+from cluster_reconciler.messages import (
+    NEXT_GENERATION,
+    ClusterShape,
+    ProviderKind,
+    RunId,
+    ShapeRefused,
+)
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.provider import Provider
 
 
 class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
@@ -28,6 +42,24 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     """Whether it has `command`, `env` and the like outside `boot`."""
     warnings: tuple[Caution, ...] = ()
     """Probable mistakes in the file.  Only `load_shape` sets them, and a run stores none."""
+
+    def make_providers(self) -> list["Provider"]:
+        """New providers for `Cluster.start`, one for each that the file has or uses.
+
+        Raises:
+            ProviderError: one cannot be made.  The others are closed again.
+        """
+        with ExitStack() as opened:
+            made = [opened.enter_context(closing(self.make_provider(n))) for n in self.providers]
+            opened.pop_all()
+        return made
+
+    def make_provider(self, name: str) -> "Provider":
+        """A new provider for this entry of `providers`.  Raises ProviderError."""
+        from cluster_reconciler.executors.kinds.factory import make_provider  # noqa: PLC0415  # slow
+
+        entry, unattended = self.providers[ProviderKind(name)], self.unattended or timedelta(0)
+        return make_provider(name, entry, self.file, self.name, unattended)
 
 
 class Loading(Struct, frozen=True):
@@ -60,7 +92,7 @@ def load(file: str, *, starts: bool = False) -> Loading:
     document = read_document(file)
     loaded = None
     if document.tree is not None:
-        checked = keys.Checked(document)
+        checked = Checked(document)
         judge(document, checked)
         loaded = _loaded(document, checked, starts=starts) if not document.faults else None
     # A fault in a YAML alias is found wherever the alias is used: report it once.
@@ -82,26 +114,24 @@ def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
     return same if same == old else replace(same, generation=old.generation + 1)
 
 
-def _loaded(document: Document, checked: keys.Checked, *, starts: bool) -> LoadedShape | None:
+def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShape | None:
     """Make the result.  If the types of `messages` refuse a value, add a fault and return None."""
-    file, groups = checked.file, [_whole(document.file, each) for each in checked.groups.values()]
-    groups = [
-        with_machine(document.file, each, checked.providers[each.provider]) for each in groups
-    ]
+    file, tables = checked.file, checked.groups.values()
+    groups = [spec_of(document.file, each, checked.providers[each.provider]) for each in tables]
     try:
         run_id = _run_id(file, starts=starts)
         shape = ClusterShape(run_id, file.generation, tuple(groups), file.limits).canonical()
     except ShapeRefused as refused:
         document.fault((), "a shape that can run", str(refused))
         return None
-    providers = {name: without_defaults(entry) for name, entry in checked.providers.items()}
+    providers = {name: entry.without_defaults() for name, entry in checked.providers.items()}
     known = file.run_id if file.name else run_id
     return LoadedShape(
-        **asdict(replace(file, run_id=known, providers=providers)),
+        **asdict(replace(file, groups=shape.groups, run_id=known, providers=providers)),
         file=document.file,
         shape=shape,
         run_id_line=document.line_of(("run_id",)) or document.line_of(("name",)),
-        is_short=any(group.short_forms() for group in groups),
+        is_short=any(each.short.get(name) not in EMPTY for name in SHORT_FORMS for each in tables),
     )
 
 
@@ -125,16 +155,3 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
             raise ShapeRefused(str(error)) from error
         user = ""
     return RunId(int.from_bytes(blake2b(f"{user} {file.name}".encode(), digest_size=6).digest()))
-
-
-def _whole(file: str, group: keys.Group) -> keys.Group:
-    """Return the group with full paths, its defaults, and its short forms as a part of `boot`."""
-    short = {keys.SHORT_KEYS[name]: value for name, value in group.short_forms().items()}
-    boot = replace(group.boot, **short)
-    # Without verify lines the limit means nothing, so writing it must replace no node.
-    verify_time = (boot.verify_time or keys.VERIFY_TIME) if boot.verify_commands else None
-    boot = replace(boot, verify_time=verify_time)
-    boot = replace(boot, env={name: full_reference(file, boot.env[name]) for name in boot.env})
-    join = group.swarm_join
-    join = replace(join, join_token_ref=full_reference(file, join.join_token_ref))
-    return replace(group, role=group.role or group.group_id, boot=boot, swarm_join=join)

@@ -10,8 +10,8 @@ from bisect import bisect_right
 from collections.abc import Callable
 
 from cluster_reconciler.actors.shapes.document import ODD_SPACE, Broken, Document, name_of
-from cluster_reconciler.actors.shapes.faults import quoted
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.text import quoted
 
 _REASONS = {
     r"Invalid stat.*\n\{(?![{%])": "TOML; if this is JSON, its name must end in .json",

@@ -10,7 +10,7 @@ import yaml
 from msgspec import Struct
 
 from cluster_reconciler.actors.shapes.document import Broken, Document, name_of
-from cluster_reconciler.actors.shapes.faults import Path
+from cluster_reconciler.executors.kinds.key import Path
 
 _PLACES_MAX = 200_000
 """The most positions in a file.  Nested aliases in a few lines could otherwise fill the memory."""

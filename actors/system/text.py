@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from cluster_reconciler.executors.text import printable as printable  # noqa: PLC0414
+
 REASON_LENGTH_MAX = 500
 """How much of a reason is shown, which may contain a node's last lines of output."""
 
@@ -9,17 +11,6 @@ REASON_LENGTH_MAX = 500
 def one_line(text: str, length_max: int = REASON_LENGTH_MAX) -> str:
     """The text as one line of limited length, with control characters escaped."""
     return printable(text if len(text) <= length_max else text[: length_max - 1] + "…")
-
-
-def printable(text: str) -> str:
-    """The text with control characters escaped."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else _escaped(c) for c in text)
-
-
-def _escaped(character: str) -> str:
-    return character.encode("unicode_escape").decode("ascii")
 
 
 def listed(names: Sequence[str]) -> str:

@@ -9,9 +9,9 @@ from cluster_reconciler.executors.provider import ProviderError
 _PACKAGES = {"ssh": "asyncssh", "docker": "docker"}
 
 
-def require(extra: str) -> None:
+def require(extra: str, package: str = "") -> None:
     """Raises ProviderError if the extra's library is missing.  It is not imported."""
-    package = _PACKAGES[extra]
+    package = package or _PACKAGES[extra]
     found = find_spec(package)
     # A folder named `docker` in the user's project is found too, but has no origin.
     if found is None or found.origin is None:

@@ -9,9 +9,8 @@ import pytest
 from cluster_reconciler import ClusterEvent, EventKind, ProviderError
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.giving_up import Failures
-from cluster_reconciler.actors.runtime.takeover import LocksRuns
-from cluster_reconciler.actors.service.plug_in_proxy import PlugInProxy
-from cluster_reconciler.executors.provider import DescribesNodes
+from cluster_reconciler.executors.kinds.plug_in_proxy import PlugInProxy
+from cluster_reconciler.executors.provider import DescribesNodes, LocksRuns
 from cluster_reconciler.messages import Disposition
 
 WHOLE = """

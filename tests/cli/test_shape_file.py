@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.keys import SwarmSettings
-from cluster_reconciler.actors.shapes.kinds import ProviderEntry
 from cluster_reconciler.actors.shapes.shape_file import (
     load,
     next_generation,
 )
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import format_duration, parse_duration
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import (
     BootSpec,
     ClusterShape,
@@ -123,7 +123,7 @@ def test_a_shape_means_the_same_in_every_format():
         seconds = [timedelta(seconds=number) for number in (2, 7.5)]
         assert found.swarm == SwarmSettings("[::1]:7000", *seconds, None)
         folder = str(Path(found.file).with_name("state"))
-        assert found.providers == {"big": ProviderEntry("process", folder)}
+        assert found.providers == {"big": ProviderEntry("process", {"state_dir": folder})}
         assert (found.run_id, found.generation, found.run_id_line) == (7, 3, 1)
 
 
@@ -369,7 +369,7 @@ state_dir = "$HOME/nodes"
     assert group.boot.env == {
         "A": f"file:{tmp_path}/key.txt", "B": at_home, "C": at_home, "D": "~/data"
     }  # fmt: skip
-    assert loading.loaded.providers["process"].state_dir == f"{tmp_path}/home/nodes"
+    assert loading.loaded.providers["process"].settings["state_dir"] == f"{tmp_path}/home/nodes"
 
 
 def test_a_name_gives_a_run_its_own_number_for_each_user(tmp_path, monkeypatch):

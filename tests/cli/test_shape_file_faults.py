@@ -44,7 +44,7 @@ IN_TOML = {
     "forms_of_other_tools": ('[groups.w]\ncommand = ["a", "b"]\nenv = ["A=1"]\nname = "x"\n',
         "2:1: groups.w.command: expected a string, found a list; write it as one text",
         "3:1: groups.w.env: expected a table, found a list; write a key and a value for each",
-        '4:1: groups.w.name: expected a known key, found "name"; move it to the top of the file'),
+        '4:1: groups.w.name: expected a known key, found "name"; a group is named by its table; a run\'s name goes at the top of the file'),
     "groups": (f"{TOML}run_id = 8\n[[groups]]\ngroup_id = 'w'\n[[groups]]\ngroup_id = 'our workers'\n",
         "7:1: groups[0].run_id: expected the run_id of the file, or none, found 8",
         '9:1: groups[1].group_id: expected a group_id of its own, found "w", as on line 3',

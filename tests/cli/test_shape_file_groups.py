@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster_reconciler.actors.shapes.rules import full_reference
+from cluster_reconciler.executors.kinds.paths import full_reference
 from tests.cli.shape_file_kit import TOML, read, told, unknown
 
 

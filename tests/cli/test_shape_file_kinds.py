@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import ProviderMount
-from cluster_reconciler.actors.shapes import kinds
 from cluster_reconciler.actors.shapes.comparison import plan_report
+from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.providers.docker import settings
 from tests.cli.shape_file_kit import read, told
 
@@ -28,7 +28,7 @@ def test_a_group_overrides_the_defaults_of_its_provider():
         ProviderMount("v", "/v"),
     )
     assert loading.cautions == ()
-    assert (*settings.OPTIONS, "ports") == kinds.DOCKER_OPTIONS
+    assert ["image", "mounts", *settings.OPTIONS, "ports"] == [*kinds.kind_of("docker").group_keys]
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_a_default_that_moves_to_the_group_changes_nothing():
 def test_only_paths_of_this_machine_are_made_absolute():
     table = '{ kind = "ssh", hosts = ["a"], state_dir = "~/nodes", copy = "." }'
     loading = read(f'providers.a = {table}\nproviders.b = {table}\ngroups.w.provider = "a"')
-    assert loading.loaded.providers["a"].given() == {"hosts": ("a",), "state_dir": "~/nodes"}
+    assert loading.loaded.providers["a"].settings == {"hosts": ("a",), "state_dir": "~/nodes"}
     assert loading.loaded.shape.groups[0].shape.options == {"copy": str(Path(loading.file).parent)}
 
 
@@ -61,11 +61,12 @@ def test_a_process_provider_may_have_the_name_of_another_kind():
     assert docker('kind = "process"').loaded.providers["docker"].kind == "process"
 
 
-@pytest.mark.parametrize("kind", [*kinds.KEYS, "a:B"])
+@pytest.mark.parametrize("kind", [*kinds.BUILT_IN, "a:B"])
 def test_no_value_of_any_key_raises(kind):
+    of_providers = {key for each in kinds.built_in().values() for key in each.provider_keys()}
     for value in '""', '"\\u0000"', '"~no/:"', "-1", "nan", "true", '[1, ""]', '["a"]', "{}":
         table, group = (
             "".join(f"{key} = {value}\n" for key in keys)
-            for keys in (kinds.ProviderEntry.__struct_fields__[1:], kinds.MACHINE_KEYS)
+            for keys in (of_providers, kinds.all_group_keys())
         )
         assert told(f'[providers.p]\nkind = "{kind}"\n{table}[groups.w]\nprovider = "p"\n{group}')

@@ -15,9 +15,9 @@ import pytest
 
 from cluster_reconciler import actors
 from cluster_reconciler.actors.cli import exit_codes, signals
-from cluster_reconciler.actors.shapes import kinds
-from cluster_reconciler.actors.shapes.keys import ShapeFile
+from cluster_reconciler.actors.shapes.schema import json_schema
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import ShapeRefused
 from tests.project.lifecycle_documents import DRAWN, filled
@@ -152,24 +152,15 @@ def test_every_exit_code_and_exception_is_explained():
     assert errors - {*NAME.findall(read("docs/python.md"))} == set()
 
 
-def keys_of(kind):
-    """Every key that may stand in a shape file, at whatever depth."""
-    fields = {f.encode_name: f.type for f in getattr(kind, "fields", ())}
-    parts = [*fields.values(), *getattr(kind, "types", ())]
-    parts += [
-        getattr(kind, key) for key in ("item_type", "value_type", "type") if hasattr(kind, key)
-    ]
-    return {*fields}.union(*map(keys_of, parts))
-
-
 def test_every_key_of_a_shape_file_is_explained():
     text = read("docs/shape-file.md")
-    keys = keys_of(msgspec.inspect.type_info(ShapeFile))
+    tables = {name: {*table["properties"]} for name, table in json_schema()["$defs"].items()}
+    del tables["ProviderEntry"]  # A plug-in's keys are among those of ssh.
+    for kind in kinds.BUILT_IN.keys() - {kinds.DEFAULT}:
+        own = tables.pop(f"{kind.title()}Provider") - {"kind"}
+        assert own - {*NAME.findall(read(f"docs/{kind}.md"))} == set()
+    keys = set().union(*tables.values())
     assert len(keys) > 40
-    keys.remove("arguments")  # It stands for the keys of a plug-in.
-    for kind in "ssh", "docker":
-        assert {*kinds.KEYS[kind]} - {*NAME.findall(read(f"docs/{kind}.md"))} == set()
-        keys -= {*kinds.KEYS[kind]} - {*kinds.KEYS["process"], *kinds.MACHINE_KEYS}
     assert keys - {*re.findall(r"[`[.]([a-z_]+)", text)} == set()
 
     told = dict(re.findall(r"^\| `(\w+)` \| `([^`]+)` \|", text, re.MULTILINE))

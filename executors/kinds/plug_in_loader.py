@@ -5,36 +5,31 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import timedelta
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, cast
+from typing import cast
 
-from cluster_reconciler.actors.service.plug_in_proxy import PlugInProxy
-from cluster_reconciler.actors.shapes import kinds
-from cluster_reconciler.actors.shapes.faults import nearest, quoted
-from cluster_reconciler.actors.shapes.rules import full_reference
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.foreign_code import where_raised
+from cluster_reconciler.executors.kinds.kind import Request
+from cluster_reconciler.executors.kinds.login import GROUP_KEYS, SETTINGS, provider_of
+from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.redaction import secret_references
-from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.text import nearest, quoted
 
 
-def plug_in(name: str, entry: kinds.ProviderEntry, loaded: LoadedShape) -> Provider:
-    """Raises ProviderError, whose text has no secret."""
-    secrets: list[str] = []
-    kind, login = str(entry.kind), entry.given()
-    arguments = _resolved(entry.arguments, "", loaded.file, secrets)
-    make = _imported(kind if ":" in kind else kinds.installed()[kind], loaded.file, secrets)
+def load_plug_in(path: str, request: Request) -> Provider:
+    """`path` is `module:name`.  Raises ProviderError, whose text has no secret."""
+    kind, login, secrets = request.kind, request.settings, request.secrets
+    arguments = dict(request.arguments)
+    make = _imported(path, request.file, secrets)
     parameters = _parameters(make)
     is_whole = hasattr(make, "create_lease")
     arguments |= {key: login[key] for key in login if is_whole or key in (parameters or ())}
-    unattended = loaded.unattended or timedelta(0)
     if "unattended" in (parameters or ()):
-        arguments.setdefault("unattended", unattended)
+        arguments.setdefault("unattended", request.unattended)
     if parameters is not None:
         _check_arguments(kind, parameters, arguments)
     with _explained(f"{kind} could not be made", secrets):
@@ -42,42 +37,15 @@ def plug_in(name: str, entry: kinds.ProviderEntry, loaded: LoadedShape) -> Provi
         is_provider = any(hasattr(made, method) for method in ("create_lease", "list_leases"))
         protocol: type = Provider if is_provider else Machines
         lacking = _lacking(made, protocol)
-        # Messages about a wrong answer name the class.
-        proxy = type(type(made).__name__, (PlugInProxy,), {})(made, name, secrets)
+        proxy = proxy_of(made, request.name, secrets)
     if lacking:
         needs = f"a {protocol.__name__} needs {', '.join(_members(protocol))}"
         raise ProviderError(f"{kind} has no {', '.join(lacking)}; {needs}")
     if not is_provider:
-        from cluster_reconciler.executors.providers.remote import MachinesProvider  # noqa: PLC0415  # slow
-
-        return MachinesProvider(
-            cast("Machines", proxy),
-            kind=name,
-            secrets=secrets,
-            run_name=loaded.name,
-            unattended=unattended,
-            **login,
-        )
+        return provider_of(cast("Machines", proxy), request)
     if unused := sorted(login.keys() - arguments):
         raise ProviderError(f"{kind} has no key {quoted(unused[0])}; remove it")
     return cast("Provider", proxy)
-
-
-def _resolved(value: Any, key: str, file: str, secrets: list[str]) -> Any:  # noqa: ANN401
-    """The value with its references read.  Adds what must not be shown to `secrets`."""
-    if isinstance(value, dict):
-        return {name: _resolved(item, name, file, secrets) for name, item in value.items()}
-    if isinstance(value, list):
-        return [_resolved(item, key, file, secrets) for item in value]
-    if not isinstance(value, str):
-        return value
-    try:
-        found = secret_references.resolve(full_reference(file, value))
-    except secret_references.ReferenceUnresolved as error:
-        raise ProviderError(f"{key} = {error.reason}") from None
-    if secret_references.is_reference(value) or without_secrets(value, key) != value:
-        secrets += found, repr(found)[1:-1]
-    return found
 
 
 def _imported(path: str, file: str, secrets: list[str]) -> Callable[..., object]:
@@ -125,7 +93,7 @@ def _check_arguments(
     }
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
     for key in () if takes_any else sorted(arguments.keys() - named):
-        meant = _meant(key, [name for name in (*named, *kinds.LOGIN_KEYS) if name != key])
+        meant = _meant(key, [name for name in (*named, *GROUP_KEYS, *SETTINGS) if name != key])
         takes = ", ".join(named) or "none"
         raise ProviderError(f"{kind} has no key {quoted(key)}{meant}; it takes {takes}")
     if missing := [

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
+from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.takeover import LocksRuns
 from cluster_reconciler.executors import provider
 from cluster_reconciler.executors.foreign_code import where_raised
 from cluster_reconciler.executors.machines import Machines
@@ -13,8 +13,10 @@ from cluster_reconciler.executors.provider import ListedLease, ProviderError
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts, LogicalNodeSpec
 
+T = TypeVar("T")
+
 _PROTOCOLS = (
-    Machines, provider.Provider, LocksRuns, provider.ListsRuns,
+    Machines, provider.Provider, provider.LocksRuns, provider.ListsRuns,
     provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
     provider.KnowsExitCodes,
 )  # fmt: skip
@@ -47,6 +49,13 @@ class PlugInProxy:
             # Messages name the type, whose constructor may need other arguments.
             raise type(type(error).__name__, (Exception,), {})(text + where_raised(error)) from None
         return _renamed(answer, self._inner_kind, self.kind)
+
+
+def proxy_of(inner: T, kind: str, secrets: Sequence[str]) -> T:
+    """A proxy whose class has the name of the inner one, which messages about wrong answers use."""
+    if isinstance(inner, PlugInProxy):
+        return inner
+    return cast("T", type(type(inner).__name__, (PlugInProxy,), {})(inner, kind, secrets))
 
 
 def _renamed(value: object, old: str, new: str) -> object:

@@ -1,0 +1,96 @@
+"""`Group`: a group written in Python, with the keys, defaults and checks of a shape file."""
+
+import os
+import warnings
+from abc import ABC
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from numbers import Integral, Real
+from typing import TYPE_CHECKING, TypeVar, Unpack
+
+from msgspec import Struct
+from msgspec.structs import fields, replace
+
+from cluster_reconciler.actors.shapes.checked import Checked
+from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError, format_path
+from cluster_reconciler.actors.shapes.group_keys import GroupKeys
+from cluster_reconciler.actors.shapes.group_spec import spec_of
+from cluster_reconciler.actors.shapes.rules import judge_groups
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
+from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.messages import RunNodeGroupSpec
+
+_Told = TypeVar("_Told", Fault, Caution)
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.kinds import KindKeys
+
+    class _Keys(GroupKeys, KindKeys): ...
+
+    class Group(RunNodeGroupSpec, frozen=True):
+        """A group with the keys, defaults and checks of `[groups.NAME]` in a shape file."""
+
+        def __init__(self, name: str, **keys: Unpack[_Keys]) -> None: ...
+
+else:
+    # A subclass of a Struct can have no constructor, and would not equal the cluster's own copy.
+    class Group(ABC):  # noqa: B024  # for `register`
+        """A group with the keys, defaults and checks of `[groups.NAME]` in a shape file.
+
+            Group("worker", count=3, command="python3 serve.py", ready={"output": "listening"})
+
+        The result is a plain `RunNodeGroupSpec`.  Relative paths begin at the current folder.
+        Faults raise `ShapeFileError`, and probable mistakes give a `UserWarning`.
+        """
+
+        def __new__(cls, name: str, **keys: object) -> RunNodeGroupSpec:
+            """Check the keys and make the spec."""
+            return _checked_spec(name, keys)
+
+    Group.register(RunNodeGroupSpec)
+
+
+def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
+    if not isinstance(name, str):
+        raise TypeError(f"the first argument of Group is its name, found {name!r}")
+    document = Document("Group", folder_name="the current folder")
+    document.tree = _as_written({"groups": {name: keys}}, (), document.places)
+    checked = Checked(document)
+    judge_groups(document, checked)
+    cautions = [_in_the_call(each, name) for each in document.cautions]
+    if document.faults:
+        faults = (replace(f, found=line_without_secrets(f.found, "")) for f in document.faults)
+        raise ShapeFileError((_in_the_call(each, name) for each in faults), cautions)
+    for each in cautions:
+        warnings.warn(f"{each.file}: {each.path}: {each.text}", stacklevel=3)
+    [group] = checked.groups.values()
+    return spec_of(document.file, group, checked.providers[group.provider])
+
+
+def _as_written(value: object, path: Path, places: dict[Path, int]) -> object:
+    """The value as a file would have it.  Notes in `places` which keys are given."""
+    places[path] = 0
+    if isinstance(value, Struct):
+        given = ((field, getattr(value, field.name)) for field in fields(value))
+        value = {field.name: item for field, item in given if item != field.default}
+    if isinstance(value, Mapping):
+        return {_text(k): _as_written(v, (*path, _text(k)), places) for k, v in value.items()}
+    if isinstance(value, str | os.PathLike):
+        return _text(os.fsdecode(value))
+    if isinstance(value, Sequence) and not isinstance(value, bytes):
+        return [_as_written(item, (*path, n), places) for n, item in enumerate(value)]
+    if not isinstance(value, bool) and isinstance(value, Real):  # Such as the numbers of NumPy.
+        return int(value) if isinstance(value, Integral) else float(value)
+    return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+def _text(value: object) -> str:
+    """A plain `str`.  For a member of a `(str, Enum)`, `str()` would give its name."""
+    return str.__str__(value) if isinstance(value, str) else str(value)
+
+
+def _in_the_call(told: _Told, name: str) -> _Told:
+    path = told.path.removeprefix(f"{format_path(('groups', _text(name)))}.")
+    return replace(told, file=f"Group({quoted(name)})", path=path, line=None, column=None)

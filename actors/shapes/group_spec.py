@@ -1,0 +1,85 @@
+"""Makes the spec of a checked group: short forms go to their destinations, paths become absolute.
+
+A provider's defaults go into the spec too, so that a change of them replaces the nodes.
+"""
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.group_keys import SHORT_FORMS, VERIFY_TIME
+from cluster_reconciler.executors import kinds
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.kinds.key import Key, as_text
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.kinds.paths import full_mount, full_path, full_reference
+from cluster_reconciler.messages import ProviderMount, RunNodeGroupSpec
+
+OPTIONS = "shape.options."
+MOUNTS = "boot.mounts"
+EMPTY: tuple[object, ...] = (None, "", (), {})
+"""Values that say nothing.  A time of 0 and `false` do."""
+
+
+def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
+    """The group as the cluster gets it.  Digests of running nodes depend on every detail."""
+    spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
+    keys = kinds.kind_of(provider.kind).group_keys
+    if keys and (group.shape.options or group.boot.mounts):
+        keys = {**kinds.all_group_keys(), **keys}  # Long forms are read alike for all of them.
+    for name, key in {**SHORT_FORMS, **keys}.items():
+        long = long_form(group, key)
+        value = _merged(file, key, group.short.get(name), long, provider.settings.get(name))
+        if value is not long:
+            spec = _with(spec, key.destination, value)
+    boot, join = spec.boot, spec.swarm_join
+    # Without verify lines the limit means nothing, so writing it must replace no node.
+    verify_time = (boot.verify_time or VERIFY_TIME) if boot.verify_commands else None
+    env = {name: full_reference(file, value) for name, value in boot.env.items()}
+    return replace(
+        spec,
+        role=spec.role or spec.group_id,
+        boot=replace(boot, verify_time=verify_time, env=env),
+        swarm_join=replace(join, join_token_ref=full_reference(file, join.join_token_ref)),
+    )
+
+
+def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
+    """What the group has at the key's destination."""
+    value: Any = group
+    for part in key.destination:
+        value = value.get(part) if isinstance(value, dict) else getattr(value, part)
+    return value
+
+
+def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:  # noqa: ANN401
+    if key.to == MOUNTS:
+        mounts = (
+            *(_mount(file, text) for text in default or ()),
+            *(replace(each, host_path=full_mount(file, each.host_path)) for each in long),
+            *(_mount(file, text) for text in short or ()),
+        )
+        return tuple({os.path.normpath(each.container_path): each for each in mounts}.values())
+    if key.to.startswith(OPTIONS):  # Here an empty value undoes the default.
+        given = next((each for each in (short, long, default) if each is not None), "")
+        value = as_text(given) or None
+    elif short not in EMPTY:
+        value = short
+    else:
+        value = long if long or default is None else default
+    return os.path.normpath(full_path(file, value)) if key.is_path and value else value
+
+
+def _with(table: Any, path: Sequence[str], value: object) -> Any:  # noqa: ANN401
+    """A copy with the value at this path.  None removes an entry of a dict."""
+    name, *below = path
+    if isinstance(table, dict):
+        return {key: item for key, item in (table | {name: value}).items() if item is not None}
+    return replace(table, **{name: _with(getattr(table, name), below, value) if below else value})
+
+
+def _mount(file: str, text: str) -> ProviderMount:
+    source, inside, *mode = full_mount(file, text).split(":")
+    return ProviderMount(source, inside, readonly=mode == ["ro"])

@@ -1,0 +1,52 @@
+"""The kinds of providers that a shape file can name.
+
+A built-in kind is a module with a `Kind` called `KIND`, and a line in `BUILT_IN`.  The module is
+imported when a file needs it, and imports its provider only in `make`.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from cluster_reconciler.executors.kinds.key import Key
+from cluster_reconciler.executors.kinds.kind import Kind
+from cluster_reconciler.messages import ProviderKind
+
+BUILT_IN = {
+    "process": "cluster_reconciler.executors.kinds.process",
+    "ssh": "cluster_reconciler.executors.kinds.ssh",
+    "docker": "cluster_reconciler.executors.kinds.docker",
+}
+
+DEFAULT = ProviderKind("process")
+"""The provider of a group that names none."""
+EXAMPLE = "ssh"
+"""The kind that messages suggest."""
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.kinds import docker, login
+
+    class KindKeys(docker.GroupKeys, login.GroupKeys):
+        """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
+
+
+def kind_of(name: str) -> Kind:
+    """The built-in kind of this name, or else the one that stands for all plug-ins."""
+    kind: Kind = import_module(BUILT_IN.get(name, f"{__name__}.plug_in")).KIND
+    return kind
+
+
+def built_in() -> dict[str, Kind]:
+    """All built-in kinds by name."""
+    return {name: kind_of(name) for name in BUILT_IN}
+
+
+def all_group_keys() -> dict[str, Key]:
+    """The group keys of all built-in kinds.  Of two with the same name, the first kind's."""
+    kinds = reversed(built_in().values())
+    return {name: key for kind in kinds for name, key in kind.group_keys.items()}
+
+
+def for_kind(key: str) -> str | None:
+    """Say which built-in kinds have this key, if any."""
+    owners = " or ".join(name for name, kind in built_in().items() if key in kind.provider_keys())
+    return f"this key is for kind {owners}" if owners else None

@@ -1,0 +1,150 @@
+"""The kind `docker`: nodes are containers of a Docker or Podman engine."""
+
+from datetime import timedelta
+from typing import Annotated, TypedDict
+
+from cluster_reconciler.executors.kinds.key import (
+    Findings,
+    Key,
+    Path,
+    Texts,
+    above_zero,
+    as_text,
+    declared,
+    entries,
+)
+from cluster_reconciler.executors.kinds.kind import (
+    GroupTable,
+    Kind,
+    Request,
+    Usage,
+    Values,
+    check_address,
+)
+from cluster_reconciler.executors.kinds.paths import full_mount
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.text import quoted
+
+
+def _expected(key: str, text: str) -> str | None:
+    from cluster_reconciler.executors.providers.docker.settings import expected
+
+    return expected(key, text)
+
+
+def _check(findings: Findings, place: Path, value: str | float | tuple[str, ...]) -> None:
+    texts = (
+        entries(findings, place, value) if isinstance(value, tuple) else [(place, as_text(value))]
+    )
+    for path, text in texts:
+        if wanted := _expected(str(place[-1]), text):
+            findings.fault(path, wanted, quoted(text))
+
+
+def _check_mounts(findings: Findings, place: Path, mounts: tuple[str, ...]) -> None:
+    inside: dict[str, Path] = {}
+    for path, text in entries(findings, place, mounts):
+        full = full_mount(findings.file, text)
+        if wanted := _expected("mounts", full):
+            findings.fault(path, wanted, quoted(text), hint='a relative path begins with "./"')
+        elif inside.setdefault(full.split(":")[1].rstrip("/"), path) != path:
+            findings.fault(path, "one mount for each path inside", quoted(text))
+
+
+class GroupKeys(TypedDict, total=False):
+    """The keys that this kind adds to a group."""
+
+    image: Annotated[
+        str | None, Key('The image, such as "python:3.12".', to="shape.image", check=_check)
+    ]
+    mounts: Annotated[
+        Texts | None,
+        Key('Folders or volumes, such as "./in:/in:ro".', to="boot.mounts", check=_check_mounts),
+    ]
+    gpus: Annotated[
+        str | int | None,
+        Key('"all", a number, or devices: "device=0,1".', to="shape.options.gpus", check=_check),
+    ]
+    memory: Annotated[
+        str | None, Key('The memory limit, such as "2g".', to="shape.options.memory", check=_check)
+    ]
+    cpus: Annotated[
+        float | None,
+        Key("The CPU limit, in cores.", bounds=(0, 100_000), to="shape.options.cpus", check=_check),
+    ]
+    network: Annotated[
+        str | None,
+        Key('"host", "none" or the name of a network.', to="shape.options.network", check=_check),
+    ]
+    shm_size: Annotated[
+        str | None,
+        Key('The size of /dev/shm, such as "2g".', to="shape.options.shm_size", check=_check),
+    ]
+    user: Annotated[
+        str | None,
+        Key('Who runs the command, such as "1000:1000".', to="shape.options.user", check=_check),
+    ]
+    ports: Annotated[
+        Texts | None,
+        Key('Published ports, such as "8080:80".', to="shape.options.ports", check=_check),
+    ]
+
+
+class _Settings:
+    host: Annotated[
+        str | None,
+        Key(
+            "The engine.  Default: DOCKER_HOST, or the current context.", check=_check, locates=True
+        ),
+    ]
+    address: Annotated[
+        str | None, Key("Where other nodes reach these containers.", check=check_address)
+    ]
+    lost_after: Annotated[
+        timedelta | None,
+        Key("How long a container may be silent before its node is lost.", expected=above_zero),
+    ]
+
+
+class _Docker(Kind):
+    settings = declared(_Settings)
+    group_keys = declared(GroupKeys)
+    extras = {"docker": "docker"}
+    variables = (
+        "DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_CONFIG", "DOCKER_CERT_PATH", "DOCKER_TLS_VERIFY",
+    )  # fmt: skip
+
+    def make(self, request: Request) -> Provider:
+        from cluster_reconciler.executors.providers.docker import DockerProvider
+
+        return DockerProvider(**request.common(), **request.settings)
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        for path, group in usage.groups.items():
+            has_image = group.short.get("image") or group.shape.image or "image" in usage.settings
+            if not (has_image or findings.was_tried("image", path, usage.place)):
+                hint = 'write one here or in its provider, such as image = "python:3.12"'
+                findings.fault(path, "an image", "none", hint=hint)
+            _check_fixed_ports(findings, path, group.short, group.count)
+        others = sum(group.count for group in usage.groups.values() if "ports" not in group.short)
+        _check_fixed_ports(findings, usage.place, usage.settings, others)
+
+    def unread(self, part: str) -> str:
+        return "a docker provider does not read this; remove it"
+
+    def shares_ports(self, settings: Values, group: GroupTable) -> bool:
+        network = group.short.get("network") or group.shape.options.get("network")
+        return (network or settings.get("network")) == "host" and group.count > 1
+
+
+def _check_fixed_ports(findings: Findings, place: Path, table: Values, nodes: int) -> None:
+    from cluster_reconciler.executors.providers.docker.settings import port
+
+    for number, text in enumerate(table.get("ports", ())):
+        if nodes > 1 and not _expected("ports", text) and (outer := int(port(text)[1] or 0)):
+            cause = f"{nodes} nodes cannot all have port {outer} of the host"
+            advice = "name only the port inside, or set ports in a group of one node"
+            findings.caution((*place, "ports", number), f"{cause}; {advice}")
+
+
+KIND = _Docker()

@@ -1,0 +1,125 @@
+"""How a key of a shape file is declared.  Checks, the JSON schema and plans follow from that.
+
+A table's keys are the annotations of a class, so that type checkers read the same declaration:
+
+    slots: Annotated[int | None, Key("How many nodes a host runs.", bounds=(1, 100))]
+
+The first member of a union is the type of the loaded value.  The others are further forms in which
+it may be given.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import timedelta
+from types import UnionType
+from typing import Any, Protocol, Union, get_args, get_origin
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+Path = tuple[str | int, ...]
+"""A place in a document: keys, and the indexes of list entries."""
+
+Duration = timedelta | float | str
+PathText = str | os.PathLike[str]
+Texts = tuple[str, ...] | Sequence[PathText]
+
+FROM_ONE = (1, 1_000_000)
+"""The bounds of a count that cannot be 0."""
+
+
+class Findings(Protocol):
+    """Collects the faults and warnings of one file."""
+
+    file: str
+    folder_name: str
+    """What messages call the folder at which relative paths begin."""
+
+    def fault(self, path: Path, expected: str, found: str, *, hint: str | None = None) -> None:
+        """Add a fault."""
+
+    def caution(self, path: Path, text: str) -> None:
+        """Add a warning."""
+
+    def has_fault(self, path: Path) -> bool:
+        """Whether there is a fault at this path or below it."""
+
+    def was_tried(self, key: str, *tables: Path) -> bool:
+        """Whether the key is missing from these tables only because of another fault."""
+
+
+class Key(Struct, frozen=True):
+    """Everything that is known about one key."""
+
+    help: str = ""
+    bounds: tuple[float, float] | None = None
+    choices: tuple[str, ...] = ()
+    expected: Callable[[Any], str | None] | None = None
+    """Given a value of the right type, returns what was expected if it is not allowed."""
+    check: Callable[[Findings, Path, Any], None] | None = None
+    """For a check that needs the file's folder, or that reports several faults."""
+    hint: str | None = None
+    """What to do about a value of the wrong type."""
+    is_path: bool = False
+    """It is a path on this machine, and is made absolute."""
+
+    # Only for keys of a group:
+    to: str = ""
+    """The part of the group's spec that it is short for, such as "shape.options.gpus"."""
+    replaces: bool = True
+    """Whether a change replaces the group's nodes."""
+
+    # Only for settings of a provider:
+    required: tuple[str, str] | None = None
+    """What is expected when it is missing, and an example of a value."""
+    unique: bool = False
+    """No two providers may have the same value."""
+    secret: bool = False
+    """It should be "env:NAME" or "file:PATH", which is read when the provider is made."""
+    locates: bool = False
+    """With another value, the provider would not find the machines that it has made."""
+
+    # Filled in by `declared`:
+    name: str = ""
+    types: tuple[Any, ...] = ()
+
+    @property
+    def destination(self) -> tuple[str, ...]:
+        """The path of a group's key in the group's spec."""
+        return tuple((self.to or self.name).split("."))
+
+
+Keys = Mapping[str, Key]
+
+
+def declared(table: type, **described: Key) -> dict[str, Key]:
+    """The keys of a class.  `described` is for classes whose annotations have only the types."""
+    keys = {}
+    for name, annotation in table.__annotations__.items():
+        form, key = annotation, described.get(name, Key())
+        if hasattr(annotation, "__metadata__"):
+            form, key = get_args(annotation)
+        types = get_args(form) if get_origin(form) in {Union, UnionType} else (form,)
+        keys[name] = replace(key, name=name, types=types)
+    return keys
+
+
+def above_zero(value: timedelta) -> str | None:
+    """For `Key.expected`."""
+    return None if value else "a duration greater than 0"
+
+
+def as_text(value: object) -> str:
+    """A value as `shape.options` has it.  2 and 2.0 are the same."""
+    if isinstance(value, tuple):
+        return " ".join(map(as_text, value))
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    return value if isinstance(value, str) else str(value).lower().removesuffix(".0")
+
+
+def entries(findings: Findings, place: Path, texts: Sequence[str]) -> Iterator[tuple[Path, str]]:
+    """The entries of a list that have no fault yet."""
+    for number, text in enumerate(texts):
+        if text or not findings.has_fault((*place, number)):
+            yield (*place, number), text

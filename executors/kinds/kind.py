@@ -1,0 +1,109 @@
+"""What shape files and the service need to know about a kind of provider."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.kinds.key import Findings, Keys, Path
+from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.addresses import is_host
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.provider import Provider
+
+Values = Mapping[str, Any]
+"""The keys of a table that are set, with their checked values."""
+
+
+class GroupTable(RunNodeGroupSpec, frozen=True):
+    """A group as it is written, before its short forms are moved to their destinations."""
+
+    short: dict[str, Any] = {}
+
+
+class Usage(Struct, frozen=True):
+    """A provider in a file, and the groups that use it."""
+
+    kind: str
+    place: Path
+    settings: Values
+    """Also the defaults for its groups."""
+    groups: Mapping[Path, GroupTable]
+
+
+class Request(Struct, frozen=True):
+    """What a provider is made from.  References to secrets have been read."""
+
+    name: str
+    kind: str
+    settings: Values
+    arguments: Values
+    """The keys that the kind does not declare; only plug-ins have any."""
+    secrets: list[str]
+    """Texts that no message may show."""
+    file: str
+    run_name: str
+    unattended: timedelta
+
+    def common(self) -> dict[str, Any]:
+        """The arguments that all providers of this package take."""
+        return {"kind": self.name, "run_name": self.run_name, "unattended": self.unattended}
+
+
+class Kind(ABC):
+    """A kind overrides `make`, and whatever else differs from these defaults."""
+
+    settings: Keys = {}
+    """The keys of `[providers.NAME]`."""
+    group_keys: Keys = {}
+    """The keys that it adds to groups.  In the provider's table they are defaults."""
+    also_reads: tuple[str, ...] = ()
+    """Parts of a group's spec that it reads and has no key for, such as "shape.disk_gb"."""
+    extras: Mapping[str, str] = {}
+    """The extras that it needs, each with the library that it installs."""
+    variables: tuple[str, ...] = ()
+    """Environment variables that choose its engine or account.  A run stores their values, so they
+    must not be secret."""
+    machines_stay = False
+    """Whether its machines outlive the reconciler even when `unattended` is 0."""
+
+    @abstractmethod
+    def make(self, request: Request) -> "Provider":
+        """Import and make the provider.  Raises ProviderError or ValueError."""
+
+    def provider_keys(self) -> Keys:
+        """All keys of the provider's table, apart from `kind`."""
+        return {**self.group_keys, **self.settings}
+
+    def check(self, findings: Findings, usage: Usage) -> None:  # noqa: B027  # optional
+        """Check how keys go together.  It must not connect anywhere."""
+
+    def unread(self, part: str) -> str | None:
+        """The warning for a part of a group's spec that it is not declared to read."""
+        return "this kind of provider does not read this; remove it"
+
+    def shares_ports(self, settings: Values, group: GroupTable) -> bool:
+        """Whether some nodes of the group must use the ports of the same host."""
+        return False
+
+    def local_address(self, settings: Values) -> str | None:
+        """The address of its nodes if they are processes of this machine."""
+        return None
+
+    def place(self, name: str, settings: Values) -> str:
+        """Providers with the same place see the same machines as theirs."""
+        return name
+
+    def known_providers(self) -> Iterable[str]:
+        """The providers that `gc` asks even if no file names them.  Raises ProviderError."""
+        return ()
+
+
+def check_address(findings: Findings, place: Path, text: str) -> None:
+    """The `Key.check` of a setting that says where nodes are reached."""
+    if not is_host(text):
+        findings.fault(place, "a host name or an IP address without a port", quoted(text))

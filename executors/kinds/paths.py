@@ -1,0 +1,32 @@
+"""Makes the paths of a shape file absolute."""
+
+import os
+import re
+
+HOME = re.compile(r"^(?:~|\$HOME|\$\{HOME\})(?:/|$)")
+
+
+def full_path(file: str, path: str) -> str:
+    """Expand ~ and $HOME.  Relative paths start at the folder of the shape file."""
+    folder = os.path.dirname(os.path.abspath(file))
+    return os.path.join(folder, os.path.expanduser(HOME.sub("~/", path)))
+
+
+def full_mount(file: str, text: str) -> str:
+    """Make a source that begins with `.` or `~` absolute.  Other relative ones are volumes."""
+    source, colon, rest = text.partition(":")
+    if source.startswith(".") or HOME.match(source):
+        source = os.path.normpath(full_path(file, source))
+    return source + colon + rest
+
+
+def full_reference(file: str, text: str) -> str:
+    """Make the path of a `file:` reference absolute.  Other texts stay unchanged.
+
+    Version 0.1.0 looked in the current folder: a secret that is only there is still found.
+    """
+    kind, _, path = text.partition(":")
+    if kind != "file" or not path:
+        return text
+    places = full_path(file, path), os.path.abspath(path)
+    return f"file:{next(filter(os.path.exists, places), places[0])}"

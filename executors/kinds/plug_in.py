@@ -1,0 +1,61 @@
+"""The kind that stands for all kinds that users write.  Only `make` runs any of their code."""
+
+import re
+import sys
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.kinds import all_group_keys, login
+from cluster_reconciler.executors.kinds.key import Findings, Keys
+from cluster_reconciler.executors.kinds.kind import Request, Usage
+from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.provider import Provider, ProviderError
+
+ENTRY_POINTS = "cluster_reconciler.providers"
+IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
+
+
+def installed() -> dict[str, str]:
+    """The kinds that installed packages offer, each with its `module:name`."""
+    from importlib.metadata import entry_points
+
+    found = entry_points(group=ENTRY_POINTS)
+    return {each.name: each.value.partition("[")[0].replace(" ", "") for each in found}
+
+
+class _PlugIn(login.MachinesKind):
+    # A plug-in has its own names of images and sizes, so only what we read ourselves is checked.
+    group_keys = {
+        name: key if name in {"mounts", *login.GROUP_KEYS} else replace(key, check=None)
+        for name, key in all_group_keys().items()
+    }
+
+    def make(self, request: Request) -> Provider:
+        from cluster_reconciler.executors.kinds.plug_in_loader import load_plug_in
+
+        path = request.kind if ":" in request.kind else installed().get(request.kind)
+        if path is None:
+            raise ProviderError(f"no package offers the kind {request.kind}; install it again")
+        return load_plug_in(path, request)
+
+    def provider_keys(self) -> Keys:
+        # Any other key, even `image`, is an argument of the plug-in.
+        return login.GROUP_KEYS | login.SETTINGS
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        if not IMPORT_PATH.fullmatch(usage.kind):
+            return
+        # Looking for a module inside a package would run the package.
+        top, folder = usage.kind.partition(":")[0].partition(".")[0], full_path(findings.file, "")
+        if not (top in sys.modules or find_spec(top) or PathFinder.find_spec(top, [folder])):
+            cause = f"there is no module {top} here and now"
+            advice = f"install it, or put {top}.py beside this file"
+            findings.caution((*usage.place, "kind"), f"{cause}; {advice}")
+
+    def unread(self, part: str) -> None:
+        return None
+
+
+KIND = _PlugIn()

@@ -1,0 +1,70 @@
+"""The kind `process`: nodes are processes of this machine."""
+
+import os
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Annotated
+
+from cluster_reconciler.executors.kinds.key import Key, declared
+from cluster_reconciler.executors.kinds.kind import Kind, Request, Values, check_address
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.provider import Provider
+
+
+class _Settings:
+    state_dir: Annotated[
+        str | None,
+        Key("The folder in which it keeps its nodes.", is_path=True, unique=True, locates=True),
+    ]
+    containment: Annotated[
+        str | None,
+        Key(
+            "How all processes of a node are found.  Default: namespace where allowed.",
+            choices=("namespace", "subreaper"),
+        ),
+    ]
+    address: Annotated[
+        str | None, Key("Where other nodes reach this machine.", check=check_address)
+    ]
+
+
+class _Process(Kind):
+    settings = declared(_Settings)
+
+    def make(self, request: Request) -> "Provider":
+        from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
+
+        containment = request.settings.get("containment")
+        return ProcessProvider(
+            _state_dir(request.name, request.settings),
+            containment=Containment(containment) if containment else None,
+            address=request.settings.get("address"),
+            **request.common(),
+        )
+
+    def unread(self, part: str) -> str:
+        return (
+            "a process provider reads only options.join_after: its nodes are this machine as it is"
+        )
+
+    def local_address(self, settings: Values) -> str:
+        return str(settings.get("address", "127.0.0.1"))
+
+    def place(self, name: str, settings: Values) -> str:
+        return os.path.realpath(_state_dir(name, settings))
+
+    def known_providers(self) -> Iterable[str]:
+        from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+        return "process", *(path.name for path in default_state_dir().glob("providers/*"))
+
+
+def _state_dir(name: str, settings: Values) -> str:
+    """Two providers in one directory would both manage all machines in it."""
+    from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+    own = () if name == "process" else ("providers", name)
+    return str(settings.get("state_dir") or default_state_dir().joinpath(*own))
+
+
+KIND = _Process()

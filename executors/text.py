@@ -1,0 +1,33 @@
+"""Quotes what a user has written, and finds the word that they meant."""
+
+import json
+from collections.abc import Iterable
+
+
+def printable(text: str) -> str:
+    """The text with control characters escaped."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else _escaped(c) for c in text)
+
+
+def _escaped(character: str) -> str:
+    return character.encode("unicode_escape").decode("ascii")
+
+
+def nearest(word: str, known: Iterable[str]) -> str | None:
+    """Return the known word that is most similar to `word`, or None if none is similar."""
+    from difflib import get_close_matches  # noqa: PLC0415  # slow, and only needed for faults
+
+    return next(iter(get_close_matches(word[:100].lower(), known, n=1)), None)
+
+
+def quoted(text: str) -> str:
+    """Return the text in double quotes: on one line, shortened, and safe for a terminal."""
+    written = json.dumps(shortened(text), ensure_ascii=False)
+    return printable(written.replace("\\\\", "\\"))
+
+
+def shortened(text: str, length: int = 60) -> str:
+    """The text, with dots in place of its end if it is too long."""
+    return text if len(text) <= length else f"{text[: length - 3]}..."
