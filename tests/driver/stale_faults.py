@@ -40,12 +40,12 @@ def not_told(put, of):
     """The reconciler is not told of the changes for which `of(old, new)` is true."""
     before = Driver._put
 
-    def deaf(self, node_id, node, allocated=False):
+    def deaf(self, node_id, node, allocated=False, cause=None):
         touch = self.planning.touch
         if of(self.state.nodes.get(node_id), node):
             self.planning.touch = lambda _node_id: None
         try:
-            before(self, node_id, node, allocated=allocated)
+            before(self, node_id, node, allocated, cause)
         finally:
             self.planning.touch = touch
 
