@@ -1,9 +1,10 @@
-"""What every test stands on: how hypothesis searches, and what belongs to the repository.
+"""Set-up for all tests: their seeds, and the files of the repository.
 
 Holds no fixture of any one part.
 """
 
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -13,14 +14,39 @@ from pathlib import Path
 import loguru
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from cluster_reconciler.executors.log import logger
+from tests.seeds import DEFAULT_SEED, SEED, seed_variables
 
 # No deadline for a single example: the machine that tests is shared, and a slow moment is no fault.
-# On a build machine the search is the same in every run, so that a red build is red twice.
-settings.register_profile("here", deadline=None, print_blob=True)
-settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True, database=None)
-settings.load_profile("ci" if os.environ.get("CI") else "here")
+# No database either, so that a run does not depend on earlier ones.
+settings.register_profile(
+    "seeded", deadline=None, print_blob=True, derandomize=SEED == DEFAULT_SEED, database=None
+)
+settings.load_profile("seeded")
+
+# Hypothesis mixes the constants of all imported modules into its examples, and has no setting for
+# that.  The examples would depend on which tests the same worker happened to run before.
+providers._get_local_constants = providers.Constants
+
+# For the workers of xdist and for subprocesses.  This process has its hash seed already.
+os.environ.update(seed_variables(SEED))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    if SEED != DEFAULT_SEED:
+        config.option.hypothesis_seed = SEED
+
+
+def pytest_report_header():
+    return f"TEST_SEED={SEED}"
+
+
+@pytest.fixture(autouse=True)
+def seeded_random():
+    random.seed(SEED)
 
 
 # Under nohup, or behind a shell's `&`, every `up` that a test starts would ignore these, too: a

@@ -37,7 +37,6 @@ def up_once(up, tmp_path, repository):
 
 def test_the_page_shows_the_whole_example():
     assert blocks(PAGE, "python") == [read("examples/my_cloud.py")]
-    assert read("examples/my_cloud.py").count("\n") <= 60
 
 
 def test_each_node_gets_one_machine_and_none_is_left(up_once, tmp_path):

@@ -5,11 +5,15 @@
     python -m tests.proofs --quick                 # what a build has time for: about two minutes
     python -m tests.proofs --list
 
+A long run draws a fresh seed and prints it. `--quick` has a fixed seed and no time limits, so it
+checks the same cases on every machine.
+
 The output of a proof is shown when it fails. The exit code is 1 when one failed. Each proof has a
 command of its own with more options; `--list` names it.
 """
 
 import os
+import secrets
 import signal
 import subprocess
 import sys
@@ -19,10 +23,14 @@ import time
 from msgspec import Struct
 
 from tests.proofs.command_line import parser_of
+from tests.seeds import DEFAULT_SEED, seed_variables
 
 
 class Proof(Struct, frozen=True):
-    """What it does, and the modules that it runs, a line each. N: the number of workers."""
+    """What it does, and the modules that it runs, a line each.
+
+    N stands for the number of workers, and SEED for the seed.
+    """
 
     what: str
     runs: str
@@ -32,6 +40,11 @@ class Proof(Struct, frozen=True):
 
 PROOFS = {
     "marked": Proof("the tests that are too long for the suite", "pytest -q -m proof"),
+    "properties": Proof(
+        "the property tests and replays of the suite, with a fresh seed",
+        """pytest -q -m hypothesis
+        pytest -q tests/proofs/test_state_machine.py tests/trace""",
+    ),
     "dispatch": Proof(
         "every fault at every point where an effect is dispatched",
         "tests.proofs.dispatch_points --workers N",
@@ -51,16 +64,15 @@ PROOFS = {
     "simulation": Proof(
         "random lives of small clusters, from fixed seeds and from new ones",
         """tests.proofs.simulation --seeds 100000 --seconds 600 --workers N
-        tests.proofs.simulation --seeds 100000 --seconds 600 --fresh --workers N
+        tests.proofs.simulation --seeds 100000 --seconds 600 --first SEED --workers N
         tests.proofs.simulation --seeds 100 --nodes 20 --workers N""",
-        """tests.proofs.simulation --seeds 100000 --seconds 10
-        tests.proofs.simulation --seeds 100000 --seconds 10 --fresh""",
+        "tests.proofs.simulation --seeds 120",
     ),
     "takeover": Proof(
         "the reconciler is killed between any two steps, and started again",
-        """tests.proofs.simulation --kills --seeds 100000 --seconds 600 --fresh --workers N
+        """tests.proofs.simulation --kills --seeds 100000 --seconds 600 --first SEED --workers N
         tests.proofs.search one --kills 1 --faults 3""",
-        """tests.proofs.simulation --kills --seeds 100000 --seconds 10
+        """tests.proofs.simulation --kills --seeds 40
         tests.proofs.search one --kills 1 --faults 2""",
     ),
     "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
@@ -77,17 +89,25 @@ PROOFS = {
         tests.proofs.mutation --set executors --workers N""",
     ),
     "planted": Proof("which proof notices which planted fault", "tests.proofs.planted_faults"),
-    "survivors": Proof("no process of a node outlives `up`", "tests.proofs.survivors"),
+    "survivors": Proof("no process of a node outlives `up`", "tests.proofs.survivors --seed SEED"),
     "ssh": Proof("many SSH hosts, a partition and a power cut", "tests.proofs.ssh_hosts"),
-    "kills": Proof("real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills"),
+    "kills": Proof(
+        "real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills --seed SEED"
+    ),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 
 
-def run(command, output):
+def run(command, output, seed):
     """The exit code. On Ctrl-C the proof gets it too, and is waited for."""
     words = [sys.executable, "-m", *command.split()]
-    process = subprocess.Popen(words, stdout=output, stderr=output, start_new_session=True)
+    process = subprocess.Popen(
+        words,
+        env=os.environ | seed_variables(seed),
+        stdout=output,
+        stderr=output,
+        start_new_session=True,
+    )
     try:
         return process.wait()
     except KeyboardInterrupt:
@@ -96,13 +116,13 @@ def run(command, output):
         raise
 
 
-def passes(name, commands):
+def passes(name, commands, seed):
     """Run one proof's commands and print a line about it, with the output of what failed."""
     begun, failures = time.monotonic(), []
     print(f"{name:11} {PROOFS[name].what} ... ", end="", flush=True)
     for command in commands:
         with tempfile.TemporaryFile("w+", errors="replace") as output:
-            if code := run(command, output):
+            if code := run(command, output, seed):
                 output.seek(0)
                 failures.append(f"{output.read()}\npython -m {command}: exit code {code}\n")
     print(f"{'FAILED' if failures else 'passed'}, {time.monotonic() - begun:.0f} s", flush=True)
@@ -116,14 +136,18 @@ def main(arguments=None):
     parser.add_argument("--quick", action="store_true", help="short forms, about two minutes")
     parser.add_argument("--workers", type=int, default=1, help="processes at once")
     parser.add_argument("--list", action="store_true", help="print the proofs and their commands")
+    parser.add_argument("--seed", type=int, help="repeat the run that printed this seed")
     asked = parser.parse_args(arguments)
     if unknown := set(asked.names) - set(PROOFS):
         parser.error(f"no such proof: {', '.join(sorted(unknown))}; there are {', '.join(PROOFS)}")
+    seed = asked.seed
+    if seed is None:
+        seed = DEFAULT_SEED if asked.quick else secrets.randbits(32)
     chosen = {}
     for name in asked.names or PROOFS:
         text = PROOFS[name].quick if asked.quick else PROOFS[name].runs
         if text:
-            lines = text.replace("N", str(asked.workers)).splitlines()
+            lines = text.replace("N", str(asked.workers)).replace("SEED", str(seed)).splitlines()
             chosen[name] = [line.strip() for line in lines]
         elif asked.names:
             parser.error(f"{name} has no quick form")
@@ -132,9 +156,10 @@ def main(arguments=None):
             print(f"{name:11} {PROOFS[name].what}")
             print("".join(f"{'':12}python -m {command}\n" for command in commands), end="")
         return 0
+    print(f"to repeat this run: --seed {seed}", flush=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        results = [passes(name, commands) for name, commands in chosen.items()]
+        results = [passes(name, commands, seed) for name, commands in chosen.items()]
     except KeyboardInterrupt:
         print("interrupted")
         return 130

@@ -77,6 +77,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--seed", type=int, default=int(time.time()))
     options = parser.parse_args()
+    print(f"seed {options.seed}", flush=True)
     chance, slowest = random.Random(options.seed), 0.0
     containments = ["namespace"] * bool(unshare_command()) + ["subreaper"]
     counts = {case: Counter() for case in product(containments, ("SIGTERM", "SIGKILL", "terminal"))}
@@ -96,7 +97,7 @@ def main():
             counts[containment, way].update(kills=1, processes=running, survivors=left)
     for case, count in counts.items():
         print(*case, dict(count))
-    print(f"seed {options.seed}; the last process ended {slowest:.2f} s after up")
+    print(f"the last process ended {slowest:.2f} s after up")
     total = sum(counts.values(), Counter())
     return 1 if total["survivors"] or not total["processes"] else 0
 

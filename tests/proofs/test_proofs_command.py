@@ -28,3 +28,22 @@ def test_a_choice_and_the_quick_form(proofs, capsys):
     assert command.main(["two"]) == 0
     assert command.main(["--quick", "--list"]) == 0
     assert capsys.readouterr().out.endswith("passes\n            python -m platform --quick\n")
+
+
+def test_only_a_long_run_draws_a_seed_and_it_can_be_repeated(monkeypatch, capsys):
+    runs = []
+    monkeypatch.setattr(command, "run", lambda line, _output, seed: runs.append((line, seed)))
+    monkeypatch.setattr(command.secrets, "randbits", lambda _bits: 77)
+
+    def started_by(*arguments):
+        runs.clear()
+        command.main(arguments)
+        return list(runs)
+
+    long, quick = started_by(), started_by("--quick")
+
+    assert {seed for _, seed in long} == {77}
+    assert "--seed 77" in capsys.readouterr().out
+    assert {seed for _, seed in started_by("--seed", "5")} == {5}
+    assert {seed for _, seed in quick} == {0}
+    assert [line for line, _ in quick if "--fresh" in line or "--seconds" in line] == []

@@ -4,7 +4,7 @@ After every step the world is checked. When the faults stop, the cluster must be
 for last, stay silent, and leave nothing behind. The suite runs the same examples each time; for new
 ones, and more of them:
 
-    STATE_MACHINE_EXAMPLES=5000 .venv/bin/pytest -q tests/proofs/test_state_machine.py
+    TEST_SEED=17 STATE_MACHINE_EXAMPLES=5000 .venv/bin/pytest -q tests/proofs/test_state_machine.py
 """
 
 import os
@@ -209,12 +209,10 @@ class Cluster(stateful.RuleBasedStateMachine):
 
 
 def run_examples(examples, **more):
-    """The same ones each time, unless the environment asks for more."""
     chosen = settings(
         max_examples=examples,
         stateful_step_count=40,
         deadline=None,
-        derandomize=not EXAMPLES,
         database=None,
         suppress_health_check=list(HealthCheck),
         print_blob=True,

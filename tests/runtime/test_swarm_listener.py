@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 import socket
 import threading
 import time
@@ -261,7 +262,7 @@ def test_two_thousand_silent_or_wrong_connections_keep_no_node_out(world):
         for number in range(2_000):
             connected = world.connect()
             if number % 2:
-                connected.sendall(os.urandom(20))
+                connected.sendall(random.randbytes(20))
             if number % 10:  # Every tenth one stays open.
                 world.sockets.pop().close()
         world.join()

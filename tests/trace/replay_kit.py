@@ -1,8 +1,5 @@
 """Replays of traces, by `Replay` itself and by the verb `replay`."""
 
-import os
-import random
-
 import msgspec
 
 from cluster_reconciler.actors.cli.trace.document import ReplayReport
@@ -11,13 +8,6 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from tests.trace.trace_kit import run_verb
-
-
-def fresh_seed():
-    """A random seed, or the one in `REPLAY_SEED`.  It is printed, to repeat a failure."""
-    seed = int(os.environ.get("REPLAY_SEED") or random.SystemRandom().randrange(1_000_000))
-    print(f"REPLAY_SEED={seed}")
-    return seed
 
 
 def replay(*arguments):

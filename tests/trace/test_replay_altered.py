@@ -11,7 +11,8 @@ import pytest
 
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.messages import Trigger
-from tests.trace.replay_kit import fresh_seed, replay, report, sealed
+from tests.seeds import SEED
+from tests.trace.replay_kit import replay, report, sealed
 from tests.trace.trace_kit import POLICY, Recording
 
 EARLIER = "2026-01-02T03:04:05+00:00"
@@ -77,7 +78,7 @@ def test_an_unchanged_log_is_equal(log):
 
 
 def test_a_changed_byte_is_reported_at_its_line(log):
-    dice, lines = random.Random(fresh_seed()), lines_of(log)
+    dice, lines = random.Random(SEED), lines_of(log)
     for number, line in enumerate(lines, 1):
         for place in (0, dice.randrange(len(line) - 1), len(line) - 3):
             other = bytes([(line[place] + dice.randint(1, 90)) % 256])

@@ -35,7 +35,8 @@ from tests.driver.planning_kit import plan_by
 from tests.proofs.simulation.acts import act
 from tests.proofs.simulation.schedule import draw
 from tests.proofs.simulation.world import SimulatedWorld
-from tests.trace.replay_kit import fresh_seed, lines_of, proved, replayed, trace_world
+from tests.seeds import SEED
+from tests.trace.replay_kit import lines_of, proved, replayed, trace_world
 from tests.trace.trace_kit import POLICY, Recording
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -49,9 +50,9 @@ def run(tmp_path):
     return Recording(tmp_path / "life.jsonl", shape())
 
 
-@pytest.mark.parametrize("seed", [2, 5, None])
+@pytest.mark.parametrize("seed", sorted({2, 5, SEED}))
 def test_a_simulated_life_replays_equal(tmp_path, seed):
-    life, path = draw(fresh_seed() if seed is None else seed), tmp_path / "life.jsonl"
+    life, path = draw(seed), tmp_path / "life.jsonl"
     world = SimulatedWorld(life)
     writer = trace_world(world, path, life.retry)
     try:

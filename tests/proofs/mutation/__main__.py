@@ -24,6 +24,7 @@ from pathlib import Path
 from tests.proofs.command_line import parser_of
 from tests.proofs.mutation.sets import DESELECT, ROOT, SETS, SOURCES
 from tests.proofs.mutation.stage import NO_TESTS, SURVIVED, verdicts_of
+from tests.seeds import DEFAULT_SEED, seed_variables
 
 SURVIVORS = Path(__file__).parent / "survivors.md"
 LEAST_NOTICED = 0.95
@@ -84,7 +85,7 @@ def run_in_a_copy(folder, *arguments, add=None):
     for name, text in {"pyproject.toml": _SETTINGS, **(add or {})}.items():
         (folder / name).write_text(text)
     # Always the same hashes and examples.
-    variables = {"PYTHONPATH": f"{source.parent}:{folder}", "PYTHONHASHSEED": "0", "CI": "1"}
+    variables = {"PYTHONPATH": f"{source.parent}:{folder}", **seed_variables(DEFAULT_SEED)}
     process = subprocess.Popen(
         [sys.executable, *arguments],
         cwd=folder,

@@ -93,7 +93,7 @@ class _Stage:
         """That an example fails is enough: it needs no shrinking."""
         settings, phase = hypothesis.settings, hypothesis.Phase
         phases = (phase.explicit, phase.generate)
-        settings.register_profile("mutants", settings.get_profile("ci"), phases=phases)
+        settings.register_profile("mutants", settings.get_profile("seeded"), phases=phases)
         settings.load_profile("mutants")
 
     def pytest_runtestloop(self, session):
