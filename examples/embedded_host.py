@@ -1,7 +1,7 @@
-"""A program with machines and a membership of its own: its nodes are pykka actors in this process.
+"""A custom provider and swarm source, whose nodes are pykka actors in this process.
 
-Run it: `python examples/embedded_host.py`. It brings up three nodes, lets one crash, waits until it
-is back as a new attempt, removes one, and leaves nothing behind.
+Run `python examples/embedded_host.py`. It starts three nodes, crashes one, waits for it to restart,
+scales down to two nodes, and cleans up.
 """
 
 import threading
@@ -32,7 +32,7 @@ ENDPOINT = LocalEndpoint("in this process")
 
 
 class HostSwarm:
-    """The membership: nodes tell it when they come and go, and it tells the reconciler."""
+    """Tracks which nodes are alive, and reports joins and losses to the reconciler."""
 
     def __init__(self) -> None:
         self._alive: set[AttemptIdentity] = set()
@@ -44,31 +44,31 @@ class HostSwarm:
         joined: Callable[[AttemptIdentity, BootstrapSessionId, SwactorId], None],
         lost: Callable[[AttemptIdentity, str], None],
     ) -> None:
-        """Keep what is to be called for each node that joins, and for each that is lost."""
+        """Store the callbacks for joins and losses."""
         self._joined, self._lost = joined, lost
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """What a node needs to join: nothing, since it is in this process."""
+        """Return a placeholder, because nodes in this process need no address or token."""
         return SwarmTicket("in this process", "not checked")
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """The attempt is over."""
+        """Forget an attempt that has ended."""
         self._alive.discard(identity)
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Asked when the provider does not list the node's lease."""
+        """Called when the provider does not list the node's lease."""
         return identity in self._alive
 
     def close(self, timeout: timedelta) -> None:
         """Nothing to close."""
 
     def came(self, identity: AttemptIdentity, session: BootstrapSessionId) -> None:
-        """A node has joined."""
+        """Report that a node has joined."""
         self._alive.add(identity)
         self._joined(identity, session, SwactorId(f"actor of {identity.node}"))
 
     def went(self, identity: AttemptIdentity, reason: str) -> None:
-        """A node is gone."""
+        """Report that a node is lost."""
         self._alive.discard(identity)
         self._lost(identity, reason)
 
@@ -84,17 +84,17 @@ class NodeActor(pykka.ThreadingActor):
         self._swarm = swarm
 
     def on_start(self) -> None:
-        """Join."""
+        """Join the swarm."""
         self._swarm.came(self._context.identity, self._context.session_id)
 
     def on_receive(self, message: object) -> None:
-        """Whatever it is told, it crashes."""
+        """Simulate a crash on any message."""
         self._swarm.went(self._context.identity, f"it crashed, told {message}")
         self.stop()
 
 
 class ActorProvider:
-    """Makes the machines. Each is a name that follows from the attempt, with an actor on it."""
+    """A provider whose machines are dictionary entries, each with one actor as its node."""
 
     kind = "actors"
     settle_time = timedelta(0)
@@ -107,13 +107,13 @@ class ActorProvider:
         self._sessions: dict[AttemptIdentity, BootstrapSessionId] = {}
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """One machine for an attempt, however often it is asked for."""
+        """Create the attempt's machine. Repeated calls return the same one."""
         lease = LeaseFacts(self.kind, f"{identity.node}/{identity.attempt}")
         with self._lock:
             return LeaseCreated(self._leases.setdefault(identity, lease), ENDPOINT)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Look, and make nothing."""
+        """Return the attempt's machine if it exists, without creating one."""
         with self._lock:
             lease = self._leases.get(identity)
         return None if lease is None else LeaseCreated(lease, ENDPOINT)
@@ -121,7 +121,7 @@ class ActorProvider:
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """Where the machine is reached."""
+        """Return the machine's address."""
         return LeaseAbsent() if self.find_lease(identity) is None else EndpointLookup(ENDPOINT)
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
@@ -132,24 +132,24 @@ class ActorProvider:
             self._sessions[context.identity] = context.session_id
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Look, and start nothing."""
+        """Return the attempt's session if it exists, without starting one."""
         with self._lock:
             return self._sessions.get(identity)
 
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Nothing was held open for the start."""
+        """Do nothing, because a session holds no resources here."""
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """End the node, if there is one."""
+        """Stop the node, if there is one."""
         with self._lock:
             node = self._nodes.pop(identity, None)
         if node is not None:
             node.stop(block=True, timeout=5)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """End the node and its machine; True: both are gone."""
+        """Stop the node and remove its machine. True confirms that both are gone."""
         self.cancel_bootstrap(identity, BootstrapSessionId(0))
         with self._lock:
             self._leases.pop(identity, None)
@@ -157,7 +157,7 @@ class ActorProvider:
         return True
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Every machine of the run."""
+        """Return every machine of the run."""
         with self._lock:
             return [
                 ListedLease(i, lease) for i, lease in self._leases.items() if i.run_id == run_id
@@ -167,22 +167,22 @@ class ActorProvider:
         """Nothing to close."""
 
     def crash(self, name: str) -> None:
-        """For this demonstration."""
+        """Crash a node. This is not part of the provider interface."""
         with self._lock:
             [node] = [node for identity, node in self._nodes.items() if identity.node == name]
         node.tell("to crash")
 
 
 def workers(count: int) -> ClusterShape:
-    """What is wanted."""
+    """Return a shape with `count` workers."""
     return ClusterShape(
         groups=(RunNodeGroupSpec(group_id="worker", count=count, provider="actors"),)
     )
 
 
 def main() -> None:
-    """The program."""
-    logger.disable("cluster_reconciler")  # It would warn of the crash.
+    """Run the demonstration."""
+    logger.disable("cluster_reconciler")  # Hide the warning about the deliberate crash.
     swarm = HostSwarm()
     provider = ActorProvider(swarm)
     retry = RetryPolicy(initial_delay=timedelta(milliseconds=50))

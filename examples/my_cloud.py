@@ -1,4 +1,4 @@
-"""Machines of a made-up cloud, whose command line is the program `mycloud`."""
+"""A plug-in for a fictional cloud that is managed with the `mycloud` command."""
 
 import json
 import os
@@ -10,20 +10,20 @@ from cluster_reconciler import CommandAddress, DesiredNodeShape, Machine, Provid
 
 
 class Machines:
-    """Its arguments are the keys of its table in the shape file."""
+    """The constructor receives the keys of the provider's table in the shape file."""
 
     def __init__(self, token: str, region: str = "north") -> None:
         self._env = {**os.environ, "MYCLOUD_TOKEN": token, "MYCLOUD_REGION": region}
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """Order one machine, and return its id."""
+        """Create one machine and return its id."""
         answer = self._ask("create", name, shape.image, json.dumps(dict(tags)))
         if "refused" in answer:
-            raise ProviderError(answer["refused"])  # Nothing was made.
+            raise ProviderError(answer["refused"])  # Nothing was created.
         return str(answer["id"])
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """The machines that have all these tags."""
+        """Return the machines that have all these tags."""
         return [
             Machine(each["id"], each["name"], each["tags"], alive=each["state"] != "stopped")
             for each in self._ask("list")["machines"]
@@ -31,14 +31,14 @@ class Machines:
         ]
 
     def address(self, machine: str) -> CommandAddress | None:
-        """How to run a command there, once it has booted."""
+        """Return how to run a command on the machine, or None while it is booting."""
         found = self._ask("show", machine)
         if found["state"] != "running":
             return None
         return CommandAddress(("mycloud", "exec", machine, "--"), peer_host=found["ip"])
 
     def destroy(self, machine: str) -> bool:
-        """Whether it is gone."""
+        """Request deletion, and return whether the machine is gone."""
         return bool(self._ask("delete", machine)["state"] == "gone")
 
     def _ask(self, *words: str) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Checks a provider against the laws of the conformance kit, without pytest.
 
-Run it: `python examples/provider_contract.py`. It checks the provider for nodes on this machine.
-For yours, change the function in `Subject`. See docs/conformance.md.
+Run `python examples/provider_contract.py` to check the built-in process provider.
+To check your own, change the factory passed to `Subject`. See docs/conformance.md.
 """
 
 import tempfile
