@@ -1,7 +1,6 @@
 """The content of a shape file, with the positions of its values and its faults."""
 
 import re
-import unicodedata
 from bisect import bisect_right
 from collections.abc import Sequence
 from functools import cached_property, lru_cache
@@ -14,16 +13,19 @@ from cluster_reconciler.executors.redaction.secret_words import hidden_as_in, li
 from cluster_reconciler.executors.text import quoted
 
 _without_secrets = lru_cache(maxsize=64)(line_without_secrets)
-_KEY_ALONE = re.compile(r"""^(?:- )?["']?([\w-]+)["']?:$""")
+_KEY_ALONE = r"""^(?:- )?["']?([\w-]+)["']?:$"""
 
-ODD_SPACE = re.compile(
+ODD_SPACE = (
     "[\0-\x08\x0e-\x1f\x7f\x85\xa0\xad\u1680\u2000-\u200b\u2028-\u202f\u205f-\u2064\u3000\ufeff]"
 )
-"""Characters that are invisible or look like a space, but do not count as one."""
+"""Characters that are invisible or look like a space, but do not count as one.  The pattern is slow
+to compile, and most files never need it."""
 
 
 def name_of(character: str) -> str:
     """Return the name of a character, such as `no-break space (U+00A0)`."""
+    import unicodedata  # noqa: PLC0415  # only needed for faults
+
     unnamed = "next-line character" if character == "\x85" else "character"
     return f"{unicodedata.name(character, unnamed).lower()} (U+{ord(character):04X})"
 
@@ -51,7 +53,7 @@ class Document(Struct, dict=True):
         `than`: the keys that were compared.  If one has a fault itself, this is none.
         """
         at = self._place(path)[0]
-        odd = ODD_SPACE.search(self.text, at, at + 200)
+        odd = re.compile(ODD_SPACE).search(self.text, at, at + 200)
         if odd and quoted(odd[0])[1:-1] in found:
             self.places[path] = odd.start()
             more["hint"] = f"there is a {name_of(odd[0])} in it"
@@ -65,7 +67,7 @@ class Document(Struct, dict=True):
         source = None
         if line and column:
             written, before = self._lines[line - 1], self._lines[line - 2] if line > 1 else ""
-            shown = _without_secrets(written, _KEY_ALONE.sub(r"--\1", before[-100:]))
+            shown = _without_secrets(written, re.sub(_KEY_ALONE, r"--\1", before[-100:]))
             found = hidden_as_in(found, written, shown)
             # These can have parts of a secret, which are not known as such.
             is_part = found in {"a table", "a list"} or re.search("\"{3}|'{3}", written)

@@ -8,7 +8,6 @@ from itertools import islice
 
 from cluster_reconciler.actors.shapes.document import Broken, Document
 from cluster_reconciler.actors.shapes.key_positions import Places
-from cluster_reconciler.actors.shapes.newer_toml import newer_forms
 from cluster_reconciler.executors.text import quoted
 
 SIZE_MAX = 1024 * 1024
@@ -42,6 +41,8 @@ def read_document(file: str) -> Document:
 
             parse_all(document, read, sign)
         elif suffix == ".toml" and _reads_newer_toml():
+            from cluster_reconciler.actors.shapes.newer_toml import newer_forms  # noqa: PLC0415
+
             for at, warning in islice(newer_forms(document.text), 100):
                 document.caution_at(at, warning)
     except RecursionError:

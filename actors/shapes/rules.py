@@ -102,7 +102,7 @@ def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
             document.caution(path, _WRITTEN_OUT)
         elif ("boot" in path and above[-1] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
             continue  # Released files, which may have passed `--strict`, get no new warnings.
-        elif odd := ODD_SPACE.search(text):
+        elif not text.isprintable() and (odd := re.search(ODD_SPACE, text)):
             at = document.places.get(path, 0)
             document.places[path] = max(at, document.text.find(odd[0], at))
             document.caution(path, f"there is a {name_of(odd[0])} in it")

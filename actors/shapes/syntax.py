@@ -51,7 +51,7 @@ _OPEN_LIST = re.compile(rf"^{_KEY}[ \t]*[=:][ \t]*(\[)[^\[\]{{]*\Z", re.MULTILIN
 _EXTRA = re.compile(r",(?=\s*[\]}]\s*(?:[,\]}]|\Z))|(?://|#).*|/\*[\s\S]*?\*/")
 """A comma or a comment that does not belong there."""
 _NO_COMMA = re.compile(r"(?:Expecting ','|Unclosed array).*\n\s[\"{]")
-_ODD = re.compile(rf"{ODD_SPACE.pattern}|(?<=[-=:,\[{{ ])[\u201c-\u201e\u2018\u2019]")
+_ODD = re.compile(rf"{ODD_SPACE}|(?<=[-=:,\[{{ ])[\u201c-\u201e\u2018\u2019]")
 
 
 def parse_all(document: Document, parse: Callable[..., Broken | None], sign: str) -> None:

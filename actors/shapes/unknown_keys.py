@@ -95,6 +95,8 @@ def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str |
         if all(isinstance(each, dict) for each in value.values()):
             return "providers", None
         return None, other_tools.PROVIDER_HINT
+    if name == "python" and isinstance(value, str | float) and str(value)[:1].isdigit():
+        return None, "no Python is installed for you; name one in the command, or use an image"
     return None
 
 

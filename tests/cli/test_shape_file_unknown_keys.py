@@ -16,6 +16,7 @@ from tests.cli.shape_file_kit import read, told
         ('commands = ["a", "b"]', 'did you mean "command"?'),
         ('environment = ["A=b"]', 'did you mean "env"?'),
         ('evn = { A = "address:absent-0" }', 'did you mean "env"?'),
+        ('python = "3.12"', "no Python is installed for you"),
         ("num_nodes = 2", 'did you mean "count"?'),
         ("maxUnavailable = 2", 'did you mean "max_unavailable"?'),
         ("disk_size = 2", "here it is called disk_gb; move it to [groups.NAME.shape]"),
