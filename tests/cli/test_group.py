@@ -13,11 +13,15 @@ from cluster_reconciler import (
     ClusterShape,
     Group,
     ReadyCheck,
+    RetryPolicy,
     RunNodeGroupSpec,
     ShapeFileError,
     load_shape,
 )
+from cluster_reconciler.actors.testing.cluster import SteppingCluster
+from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import expand_node_group
 
 PROVIDERS = '[providers]\nlab = { kind = "ssh", hosts = ["a"] }\nbox.kind = "docker"\n'
@@ -119,3 +123,15 @@ def test_a_cluster_from_a_file_keeps_its_node_when_it_gets_the_same_group_from_p
 
         kept, _ = cluster.status().nodes
         assert kept.attempt == before.attempt
+
+
+def test_the_stepping_helpers_take_a_list_of_groups():
+    shape, retry = ClusterShape(groups=[Group("w", count=2)]), RetryPolicy()
+    world = SteppingWorld(
+        shape, retry=retry, providers=lambda now: [MemoryProvider(kind="process", now=now)]
+    )
+
+    world.run(60)
+
+    assert world.ready == {"w-0", "w-1"}
+    assert len(SteppingCluster(shape, retry=retry).drive()) == 2
