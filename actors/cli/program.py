@@ -3,6 +3,7 @@
 Shells expect that: a loop around the program then ends too, and `$?` is 130.
 """
 
+import gc
 import signal
 
 if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
@@ -18,6 +19,7 @@ def run() -> int:
     from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 
+    gc.freeze()  # Modules live until the end, so collections need not visit them again.
     code = main()
     if code == after_signal(signal.SIGINT):
         signal.signal(signal.SIGINT, signal.SIG_DFL)

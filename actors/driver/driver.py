@@ -339,7 +339,8 @@ class Driver:
         converged = self.planning.is_converged(self.state, self.desired)
         news = self._changes.after(plan, self.planning, self.state, self.desired, converged)
         for kind, text in news:
-            self._tell(kind, text)
+            event = ClusterEvent(self._now, kind, None, None, text)
+            self._outputs.append(replace(event, generation=plan.observed_generation))
         self._outputs.append(PassDone(plan.observed_generation, converged))
 
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:

@@ -102,6 +102,8 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     """Of OUTPUT: counts the lines of one stream of one attempt, from 1."""
     line: str | None = None
     """Of OUTPUT: the line, without the stream and number that `text` begins with."""
+    generation: int | None = None
+    """Of CONVERGED and DIVERGED: that of the shape."""
 
 
 def node_events(

@@ -45,7 +45,6 @@ class ControlHandler:
         self._desired: DesiredShape | None = None
         self._started, self._closed = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
-        self._hosts: dict[str, str] = {}
         self._has_news = True
         self._storing = threading.Lock()
 
@@ -89,10 +88,6 @@ class ControlHandler:
 
     def _record(self, events: Iterator[ClusterEvent]) -> None:
         for event in events:
-            if event.kind is EventKind.READY and event.text.startswith("running at "):
-                self._hosts[str(event.node)] = event.text.split()[2]
-            elif event.kind in {EventKind.RESTARTED, EventKind.REAPED}:
-                self._hosts.pop(str(event.node), None)
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
             if is_news or event.kind is EventKind.OUTPUT:
                 text = event.text.partition(DETAILS_FOLLOW)[0] if is_news else event.text
@@ -158,7 +153,7 @@ class ControlHandler:
         run = replace(folder.info(), pid=os.getpid())
         is_ending = self.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
-        status = run_status(run, desired, self._hosts, details=details)
+        status = run_status(run, desired, details=details)
         faults = filter(None, (self._run.fault, self._journal.fault))
         edits = _edits(desired, folder) if details and desired.file.file else ()
         return replace(

@@ -1,7 +1,6 @@
 """Makes the status that a second terminal gets."""
 
 from collections import Counter
-from collections.abc import Mapping
 
 from msgspec.structs import replace
 
@@ -9,19 +8,15 @@ from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunIn
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, scales
-from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
-def run_status(
-    run: RunInfo, desired: DesiredShape, hosts: Mapping[str, str], *, details: bool
-) -> RunStatus:
-    """`hosts`: where the nodes of other machines run.  Raises what the cluster raises."""
+def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
+    """Raises what the cluster raises."""
     cluster, file = desired.cluster, desired.file.shape
     status, shape = cluster.status(details=details), cluster.shape
     file = file if desired.file.file else shape
-    entries = desired.started.providers.items()
-    local = {name: each.local_address() for name, each in entries}
-    nodes = tuple(_view(n, local.get(n.provider) or hosts.get(n.node)) for n in status.nodes)
+    nodes = tuple(map(_view, status.nodes))
     running = Counter(node.group for node in nodes if node.state == "running")
     stopped = Counter(map(group_of, shape.stopped))
     written = counts_of(file)
@@ -51,12 +46,13 @@ def run_status(
     )
 
 
-def _view(node: NodeStatus, host: str | None) -> NodeView:
+def _view(node: NodeStatus) -> NodeView:
     failure = node.last_failure
     return NodeView(
         node.node, node.group, node.provider, state_word(node), node.attempt, node.restarts,
         node.started_at,
-        host=node.details.get("host", host) if node.lease_id else None,
+        # Scripts connect to it, and a container of this machine has an address of its own.
+        host=node.address if node.host == LOCALHOST else node.host,
         machine=node.lease_id,
         waits_for=waits_for(node) or None,
         until=node.until,

@@ -124,3 +124,18 @@ def test_after_ctrl_c_it_ends_by_the_signal_so_that_a_loop_around_it_ends(exampl
     running.send(signal.SIGINT)
     running.wait()
     assert running.process.returncode == -signal.SIGINT
+
+
+def test_a_script_can_wait_for_each_generation_in_piped_output(tmp_path, up):
+    text = '[groups.w]\ncommand = "echo up; exec sleep 300"\nready.output = "up"\ncount = '
+    (tmp_path / "f.toml").write_text(f"{text}1")
+    running = up("f.toml", "--watch")
+    running.wait_for("is converged")
+
+    (tmp_path / "f.toml").write_text(f"{text}2")
+    running.wait_for("2 is converged")
+    running.send(signal.SIGTERM)
+
+    assert running.wait() == 143
+    lines = [line[9:] for line in running.out.splitlines() if "is converged" in line]
+    assert lines == [f"cluster generation {number} is converged" for number in (1, 2)]

@@ -76,6 +76,10 @@ def test_a_failing_node_ends_the_wait_and_can_be_looked_into(user):
     user.write(count=1, command="echo no such model >&2; exit 3")
     assert "5 times the same way" in user("up -d", 4)
     assert "code 3" in user("status w-0", 0) and "no such model" in user.out
+    assert "exit code:       3" in user.out and user.json("status")["nodes"][0]["exit_code"] == 3
+    assert {(e.exit_code, e.host) for e in connect().events() if e.kind == "failed"} == {
+        (3, "localhost")
+    }
     assert "no such model" in user("logs --previous")
     assert "waiting for w-0" in user("wait --timeout 0", 4)
 

@@ -261,6 +261,10 @@ class UpSession:
         has_failed = False
         for event in cluster.events(past=True):
             self._screen.event(event)
+            if event.kind is EventKind.CONVERGED:
+                is_drain = event.generation == cluster.shape.generation and cluster.is_draining
+                if not is_drain:  # A script would take that for its nodes being ready.
+                    self._screen.converged(event)
             if event.kind is EventKind.FAILED and not has_failed:
                 has_failed = True
                 self._tell_kept_logs(cluster, str(event.node))

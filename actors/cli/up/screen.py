@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted
@@ -77,6 +78,14 @@ class UpScreen:
         else:
             text = fitted(event_line(event, verbose=options.verbose > 0), stream)
         writer.write(text, is_bulk=is_bulk)
+
+    def converged(self, event: ClusterEvent) -> None:
+        """Print the line that scripts wait for.  A terminal has the table instead."""
+        options = self._options
+        writer, stream = (self._prose, sys.stderr) if options.once else (self._data, sys.stdout)
+        if not (options.quiet or (options.json and not options.once) or stream.isatty()):
+            text = f"generation {event.generation} is converged"
+            writer.write(event_line(replace(event, text=text)))
 
     def line(self, said: Struct) -> None:
         """With --json, print a line that is not an event."""
