@@ -66,7 +66,7 @@ def test_every_public_name_can_be_imported():
 
 def test_the_example_runs_and_logs_nothing(tmp_path):
     done = run("-c", EXAMPLE, env={"XDG_STATE_HOME": str(tmp_path), "PATH": "/usr/bin:/bin"})
-    assert (done.stdout[:31], done.stderr) == ("StatusCounts(wanted=3, ready=2,", "")
+    assert (done.stdout[:31], done.stderr) == ("StatusCounts(wanted=3, ready=3,", "")
 
 
 def test_the_embedded_host_example_runs(repository):
