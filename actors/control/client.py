@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.errors import (
     RequestRefused,
 )
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.journal import OutputReader, by_time
+from cluster_reconciler.actors.control.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import (
     DownReport,
@@ -124,9 +124,12 @@ class Run:
             lines += _last([x for x in reader.read(node) if x.attempt not in skipped], tail)
         if previous or not follow:
             return iter(by_time(lines))
-        return self._follow(
-            by_time(lines), lambda: by_time(x for n in nodes() for x in reader.read(n)), idle
-        )
+
+        def read() -> list[LogLine]:
+            reader.folder = self._readable().path
+            return by_time(line for node in {*chosen, *nodes()} for line in reader.read(node))
+
+        return self._follow(by_time(lines), read, idle)
 
     def node_names(self, *names: str) -> list[str]:
         """The nodes of these groups, or all, as stored last.  It never waits for the reconciler."""
@@ -139,11 +142,12 @@ class Run:
         """What has happened, also under earlier reconcilers.  `steps`: also each step of a start or
         stop.  The other arguments are those of `logs`."""
         folder = self._readable()
-        cursor, status = Cursor(folder.path / "events", RunEvent), folder.last_status()
+        reader, status = EventReader(folder.path), folder.last_status()
 
         def read() -> list[RunEvent]:
-            shown = (event for event in cursor.read() if steps or event.kind not in _STEPS)
-            return [event for event in shown if not names or _names_of(event) & {*names}]
+            reader.folder = self._readable().path
+            shown = (event for event in reader.read() if steps or event.kind not in _STEPS)
+            return [x for x in shown if not names or x.kind == "dropped" or _names_of(x) & {*names}]
 
         past = read()
         for name in names:
@@ -160,6 +164,7 @@ class Run:
             idle()
             time.sleep(POLL_S)
             yield from read()
+        yield from read()  # A slow reader finds the rest in the folder of the ended run.
 
     def has_ended(self) -> bool:
         """Whether only its `logs` and `events` are left."""

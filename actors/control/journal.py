@@ -1,39 +1,64 @@
-"""Keeps a run's events and its nodes' output in its folder, and reads the output back."""
+"""Keeps a run's events and its nodes' output in its folder, and reads them back.
+
+Output is stored with its line numbers.  So the reader can say how many lines are missing, wherever
+they were lost: at the node, in memory, on a full disk, or by rotation.
+"""
 
 import re
 import shutil
 import threading
-from collections.abc import Collection, Iterable
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.reports import LogLine, RunEvent
-from cluster_reconciler.actors.control.segments import Cursor, append, parts
+from cluster_reconciler.actors.control.segments import Cursor, append, append_to_part, parts
+from cluster_reconciler.executors.node.recent_output import KEPT_BYTES, PIECE_BYTES, RENUMBERED
 
-EVENTS_PART, OUTPUT_PART = 1024 * 1024, 256 * 1024
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.driver.events import ClusterEvent
+
+EVENTS_PART = 1024 * 1024
+OUTPUT_PART = KEPT_BYTES
+"""Counts the bytes that the node has printed, not those of the file."""
 ATTEMPTS_MAX = 3
 REMOVED_MAX = 100
 """For how many removed nodes the output is kept."""
 PENDING_MAX = 1000
-TEXT_MAX = 16 * 1024
+BLOCKS_MAX = 50_000
+"""How many wait in memory for one attempt."""
+TEXT_MAX, LINE_MAX = 16 * 1024, 64 * 1024
+BLOCK_TIME = timedelta(milliseconds=10)
+"""Lines that come within this time are stored together, with the time of the first."""
 
-_OUTPUT = re.compile(r"(stdout|stderr)\[(-?\d+)\] (.*)", re.DOTALL)
 _STREAMS = ("stdout", "stderr")
+_MISSING = "[lines that were not kept: "
+_PROVIDERS_NOTE = re.compile(r"\[\d+ lines are not shown; see (its log|`docker logs`)\] ")
+"""It is for readers of live events.  Here the line numbers say the same."""
 
 
-class _Line(Struct, frozen=True, array_like=True):
+class _Record(Struct, frozen=True, array_like=True):
+    """Consecutive lines of one stream."""
+
     at: datetime
     attempt: int
     is_error: bool
     numbers: tuple[int, int]
-    """Of both streams, because the last line of the quieter one may be overwritten."""
+    """The latest of both streams, because the last line of the quieter one may be overwritten."""
     text: str
+    count: int | None = None
+    """Of its lines.  0: one without a number.  None: one line or note, stored by version 0.2.0."""
+
+    def size(self) -> int:
+        return len(self.text.encode()) + 1
 
 
 def output_folder(run: Path, node: str) -> Path:
@@ -42,16 +67,84 @@ def output_folder(run: Path, node: str) -> Path:
     return run / "output" / (node if is_plain else sha256(ascii(node).encode()).hexdigest())
 
 
+def _cut(text: str, length: int) -> str:
+    if len(text) <= length:
+        return text
+    return f"{text[:length]} [characters that were not kept: {len(text) - length}]"
+
+
 def _writable(text: str) -> str:
-    return text[:TEXT_MAX].encode(errors="backslashreplace").decode()
+    return text.encode(errors="backslashreplace").decode()
+
+
+class _Block(Struct):
+    """A `_Record` that is not written yet, with the provider's numbers."""
+
+    at: datetime
+    is_error: bool
+    first: int
+    other: int
+    """The latest number of the other stream."""
+    lines: list[str]
+    size: int = 0
+
+
+class _Unwritten:
+    """The new output of one attempt.  If the disk is too slow, the oldest is dropped."""
+
+    def __init__(self) -> None:
+        self.blocks: deque[_Block] = deque()
+        self.is_renumbered = False
+        self._open: _Block | None = None
+        self._numbers, self._size = [0, 0], 0
+
+    def add(self, at: datetime, is_error: bool, number: int, line: str) -> None:
+        block, stands_alone = self._open, number <= 0 or "\n" in line
+        if (
+            block is None
+            or stands_alone
+            or (is_error, number) != (block.is_error, block.first + len(block.lines))
+            or block.size >= PIECE_BYTES
+            or at - block.at > BLOCK_TIME
+        ):
+            while self._size > 4 * OUTPUT_PART or len(self.blocks) >= BLOCKS_MAX:
+                self._size -= self.blocks.popleft().size
+            block = _Block(at, is_error, number, self._numbers[not is_error], [])
+            self.blocks.append(block)
+            self._open = None if stands_alone else block
+            self.is_renumbered |= (number, line) == (0, RENUMBERED)
+        block.lines.append(line)
+        block.size += len(line) + 1
+        self._size += len(line) + 1
+        self._numbers[is_error] = number
 
 
 class _Position(Struct):
     """How far the output of an attempt is kept."""
 
-    earlier: tuple[int, int]
+    earlier: tuple[int, int] = (0, 0)
     """By an earlier process.  A takeover sends these lines again."""
-    numbers: list[int]
+    numbers: tuple[int, int] = (0, 0)
+    part: int = 0
+    filled: int = 0
+    added: tuple[int, int] = (0, 0)
+    """To the provider's numbers, if those have begun anew."""
+
+    def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_Record]:
+        """Those of the lines that are not kept already."""
+        if unwritten.is_renumbered:
+            self.added = self.numbers
+        for block in unwritten.blocks:
+            own, lines, numbers, count = block.is_error, block.lines, [*self.numbers], 0
+            if block.first > 0:
+                first = block.first + self.added[own]
+                numbers[own] = first + len(lines) - 1
+                lines = lines[max(0, self.earlier[own] + 1 - first) :]
+                count = len(lines)
+            if lines:
+                numbers[not own] = max(numbers[not own], block.other + self.added[not own])
+                self.numbers, text = (numbers[0], numbers[1]), _writable("\n".join(lines))
+                yield _Record(block.at, attempt, own, self.numbers, text, count)
 
 
 class Journal:
@@ -60,74 +153,99 @@ class Journal:
     def __init__(self, folder: Path) -> None:
         self.fault: str | None = None
         self._folder = folder
-        self._lock = threading.RLock()
-        self._events: list[bytes] = []
-        self._output: dict[tuple[str, int], list[bytes]] = {}
-        self._pending = 0
+        self._lock = threading.Lock()
+        """For what waits in memory.  It is never held while the disk is used."""
+        self._events: list[RunEvent] = []
+        self._output: dict[tuple[str, int], _Unwritten] = defaultdict(_Unwritten)
+        self._writing = threading.Lock()
+        self._lost_events = 0
         self._positions: dict[str, dict[int, _Position]] = {}
 
     def add(self, event: RunEvent) -> None:
-        """It is written by `flush`, or when many wait."""
-        text = _writable(event.text)
+        """Anything but output.  It is written by `flush`, or when many wait."""
+        text, details = (_writable(_cut(one, TEXT_MAX)) for one in (event.text, event.details))
+        begins = event.kind in {"inserted", "restarted"}
         with self._lock:
-            if event.kind != "output":
-                kept = replace(event, text=text, details=_writable(event.details))
-                self._events.append(msgspec.json.encode(kept))
-            if event.node is not None and event.attempt is not None:
-                if event.kind in {"inserted", "restarted"}:
-                    self._output.setdefault((event.node, event.attempt), [])
-                elif event.kind == "output" and (line := _OUTPUT.match(text)):
-                    self._add_line(event.at, event.node, event.attempt, line)
-            self._pending += 1
-            if self._pending >= PENDING_MAX:
-                self.flush()
+            self._events.append(replace(event, text=text, details=details))
+            if begins and event.node is not None and event.attempt is not None:
+                self._output.setdefault((event.node, event.attempt), _Unwritten())
+        if len(self._events) >= PENDING_MAX:
+            self.flush()
 
-    def _add_line(self, at: datetime, node: str, attempt: int, line: re.Match[str]) -> None:
-        is_error, number = line[1] == "stderr", int(line[2])
-        position = self._position(node, attempt)
-        if 0 < number <= position.earlier[is_error]:
+    def add_output(self, event: "ClusterEvent") -> None:
+        """A line of output.  It is written by `flush`, so this never waits for the disk."""
+        if event.node is None or event.attempt is None or (line := event.line) is None:
             return
-        numbers, texts = position.numbers, {number: line[3]}
-        if (missing := number - numbers[is_error] - 1) > 0:
-            texts = {number - 1: f"[lines that were not kept: {missing}]"} | texts
-        for each, text in texts.items():
-            numbers[is_error] = each if each > 0 else numbers[is_error]
-            kept = _Line(at, attempt, is_error, (numbers[0], numbers[1]), text)
-            self._output.setdefault((node, attempt), []).append(msgspec.json.encode(kept))
-
-    def _position(self, node: str, attempt: int) -> _Position:
-        if node not in self._positions:
-            lines = Cursor(output_folder(self._folder, node), _Line).read()
-            last = {line.attempt: line.numbers for line in lines}
-            self._positions[node] = {one: _Position(last[one], [*last[one]]) for one in last}
-        known = self._positions[node]
-        if attempt not in known:
-            if len(known) >= ATTEMPTS_MAX:
-                del known[min(known)]
-            known[attempt] = _Position((0, 0), [0, 0])
-        return known[attempt]
+        if note := _PROVIDERS_NOTE.match(line):
+            line = line[note.end() :]
+        with self._lock:
+            self._output[event.node, event.attempt].add(
+                event.at, event.stream == "stderr", event.line_number or 0, _cut(line, LINE_MAX)
+            )
 
     def flush(self) -> None:
         """Write what was added."""
-        with self._lock:
-            events, output = self._events, self._output
-            self._events, self._output, self._pending = [], {}, 0
+        with self._writing:
+            with self._lock:
+                events, output = self._events, self._output
+                self._events, self._output = [], defaultdict(_Unwritten)
             if not events and not output:
                 return
+            # All positions advance first, so that lines which a full disk loses are counted.
+            records = {
+                (node, attempt): [*self._position(node, attempt).records(attempt, unwritten)]
+                for (node, attempt), unwritten in output.items()
+            }
             try:
                 if events:
-                    append(self._folder / "events", 0, events, EVENTS_PART)
+                    self._write_events(events)
                 (self._folder / "output").mkdir(0o700, exist_ok=True)
-                for (node, attempt), lines in output.items():
-                    folder = output_folder(self._folder, node)
-                    append(folder, attempt, lines, OUTPUT_PART, ATTEMPTS_MAX)
+                for (node, attempt), new in records.items():
+                    self._write_output(node, attempt, new)
                 self.fault = None
             except OSError as error:
                 self.fault = f"{self._folder}: {error.strerror}; `logs` and `events` miss lines"
 
+    def _write_events(self, events: list[RunEvent]) -> None:
+        text = f"up to {self._lost_events} events could not be written"
+        note = [RunEvent(events[0].at, "dropped", None, None, text)] if self._lost_events else []
+        self._lost_events += len(events)
+        append(self._folder / "events", 0, [*map(msgspec.json.encode, note + events)], EVENTS_PART)
+        self._lost_events = 0
+
+    def _write_output(self, node: str, attempt: int, records: list[_Record]) -> None:
+        folder, position = output_folder(self._folder, node), self._position(node, attempt)
+        lines: list[bytes] = []
+        filled = position.filled
+        for record in records:
+            if filled >= OUTPUT_PART:
+                append_to_part(folder, attempt, position.part, lines, ATTEMPTS_MAX)
+                position.part += 1
+                lines, filled, position.filled = [], 0, 0
+            lines.append(msgspec.json.encode(record))
+            filled += record.size()
+        append_to_part(folder, attempt, position.part, lines, ATTEMPTS_MAX)
+        position.filled = filled
+
+    def _position(self, node: str, attempt: int) -> _Position:
+        if node not in self._positions:
+            self._positions[node] = {
+                kept[-1].attempt: _Position(
+                    kept[-1].numbers, kept[-1].numbers, part, sum(map(_Record.size, kept))
+                )
+                for part, _, kept in Cursor(output_folder(self._folder, node), _Record).read_parts()
+                if kept
+            }
+        known = self._positions[node]
+        if attempt not in known:
+            if len(known) > ATTEMPTS_MAX:
+                del known[min(known)]
+            known[attempt] = _Position()
+        return known[attempt]
+
     def prune(self, nodes: Collection[str]) -> None:
         """Keep the output of these nodes, and of the latest others."""
-        with self._lock, suppress(OSError):
+        with self._writing, suppress(OSError):
             self._positions = {n: known for n, known in self._positions.items() if n in nodes}
             others = {*(self._folder / "output").iterdir()}
             others -= {output_folder(self._folder, node) for node in nodes}
@@ -136,24 +254,63 @@ class Journal:
 
 
 class OutputReader:
-    """Reads the kept output of nodes, each line once."""
+    """Reads the kept output of nodes, each line once.  A note stands where lines are missing."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._cursors: dict[str, Cursor[_Line]] = {}
+        self.folder = folder
+        self._cursors: dict[str, Cursor[_Record]] = {}
+        self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
 
     def attempts(self, node: str) -> list[int]:
         """Those that are kept, oldest first."""
-        return sorted({attempt for attempt, _ in parts(output_folder(self._folder, node))})
+        return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
 
     def read(self, node: str) -> list[LogLine]:
         """The node's lines since the last call, of all attempts."""
+        folder = output_folder(self.folder, node)
         if node not in self._cursors:
-            self._cursors[node] = Cursor(output_folder(self._folder, node), _Line)
-        return [
-            LogLine(x.at, node, x.attempt, _STREAMS[x.is_error], x.numbers[x.is_error], x.text)
-            for x in self._cursors[node].read()
-        ]
+            self._cursors[node] = Cursor(folder, _Record)
+        self._cursors[node].folder = folder
+        return [line for one in self._cursors[node].read() for line in self._lines(node, one)]
+
+    def _lines(self, node: str, record: _Record) -> Iterator[LogLine]:
+        if record.count is None and record.text.startswith(_MISSING):
+            return  # The next record's number gives the same note.
+        at, attempt, own = record.at, record.attempt, record.is_error
+        count, before = 1 if record.count is None else record.count, [*record.numbers]
+        before[own] -= count
+        read_to = self._read_to.get((node, attempt), (0, 0))
+        self._read_to[node, attempt] = record.numbers
+        for stream, number, known in zip(_STREAMS, before, read_to, strict=True):
+            if number > known:
+                yield LogLine(at, node, attempt, stream, number, f"{_MISSING}{number - known}]")
+        texts = record.text.split("\n") if count > 1 else [record.text]
+        for number, text in enumerate(texts, record.numbers[own] - len(texts) + 1):
+            yield LogLine(at, node, attempt, _STREAMS[own], number, text)
+
+
+class EventReader:
+    """Reads the kept events, each once.  A `dropped` event stands where rotation removed some."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._cursor = Cursor(folder / "events", RunEvent)
+        self._read_to = 0
+        """In bytes since the run's first event."""
+
+    def read(self) -> list[RunEvent]:
+        """The events since the last call."""
+        self._cursor.folder, found = self.folder / "events", []
+        for part, size, events in self._cursor.read_parts():
+            if not events:
+                continue
+            if (missing := part * EVENTS_PART - self._read_to) > 0:
+                count, kib = max(1, round(missing * len(events) / size)), -(-missing // 1024)
+                text = f"earlier events that were not kept: about {count} ({kib} KiB)"
+                found.append(RunEvent(events[0].at, "dropped", None, None, text))
+            self._read_to = part * EVENTS_PART + size
+            found += events
+        return found
 
 
 def by_time(lines: Iterable[LogLine]) -> list[LogLine]:

@@ -25,21 +25,30 @@ def parts(folder: Path) -> list[tuple[int, int]]:
     return sorted((int(a), int(b)) for a, _, b in names if a.isdecimal() and b.isdecimal())
 
 
-def append(folder: Path, series: int, lines: list[bytes], size: int, series_max: int = 1) -> None:
-    """Add the lines.  The series exists afterwards, also without any.  Raises OSError."""
-    folder.mkdir(0o700, exist_ok=True)
+def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
+    """Add the lines to parts of this size.  Raises OSError."""
     part = max((part for one, part in parts(folder) if one == series), default=0)
-    left = lines[::-1]
-    while True:
-        with open(folder / f"{series}.{part}", "a+b", opener=private) as file:
-            written = file.tell()
-            if written and os.pread(file.fileno(), 1, written - 1) != b"\n":
-                file.write(b"\n")  # A kill or a full disk has cut the last line.
-            while left and written < size:
-                written += file.write(left.pop() + b"\n")
-        if not left:
-            break
-        part += 1
+    room, left = size, lines[::-1]
+    with suppress(FileNotFoundError):
+        room -= (folder / f"{series}.{part}").stat().st_size
+    while left:
+        taken = []
+        while left and room > 0:
+            taken.append(left.pop())
+            room -= len(taken[-1]) + 1
+        append_to_part(folder, series, part, taken)
+        part, room = part + 1, size
+
+
+def append_to_part(
+    folder: Path, series: int, part: int, lines: list[bytes], series_max: int = 1
+) -> None:
+    """Add the lines.  The part exists afterwards, also without any.  Raises OSError."""
+    folder.mkdir(0o700, exist_ok=True)
+    with open(folder / f"{series}.{part}", "a+b", opener=private) as file:
+        if (written := file.tell()) and os.pread(file.fileno(), 1, written - 1) != b"\n":
+            file.write(b"\n")  # A kill or a full disk has cut the last line.
+        file.write(b"\n".join([*lines, b""]))
     found = parts(folder)
     kept = sorted({one for one, _ in found})[-series_max:]
     for one, old in found:
@@ -48,22 +57,31 @@ def append(folder: Path, series: int, lines: list[bytes], size: int, series_max:
 
 
 class Cursor(Generic[T]):
-    """Reads each line of a folder once.  Damaged lines are skipped."""
+    """Reads each line of a folder once.  Damaged lines are skipped.
+
+    If the folder is renamed, set `folder` to read on.
+    """
 
     def __init__(self, folder: Path, kind: type[T]) -> None:
-        self._folder, self._decoder = folder, msgspec.json.Decoder(kind)
+        self.folder, self._decoder = folder, msgspec.json.Decoder(kind)
         self._read: dict[tuple[int, int], int] = {}
 
     def read(self) -> list[T]:
         """The lines since the last call."""
-        self._read = {key: self._read.get(key, 0) for key in parts(self._folder)}
+        return [line for _, _, lines in self.read_parts() for line in lines]
+
+    def read_parts(self) -> list[tuple[int, int, list[T]]]:
+        """The same for each part: its number, how many bytes of it are read now, and its lines."""
+        self._read = {key: self._read.get(key, 0) for key in parts(self.folder) or self._read}
         found = []
         for (series, part), position in self._read.items():
-            with suppress(OSError), open(self._folder / f"{series}.{part}", "rb") as file:
+            with suppress(OSError), open(self.folder / f"{series}.{part}", "rb") as file:
                 file.seek(position)
                 *lines, unfinished = file.read().split(b"\n")
                 self._read[series, part] = file.tell() - len(unfinished)
+                decoded = []
                 for line in lines:
                     with suppress(ValueError, msgspec.DecodeError):
-                        found.append(self._decoder.decode(line))
+                        decoded.append(self._decoder.decode(line))
+                found.append((part, self._read[series, part], decoded))
         return found

@@ -8,6 +8,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 
@@ -15,6 +16,9 @@ EVENTS_MAX = 10_000
 """How many events are kept for a slow reader, and how many lines of output beside them."""
 PAST_MAX = 1_000
 """The same for later readers."""
+EARLY, EARLY_MAX = timedelta(seconds=3), 50_000
+"""Nodes that are taken over send their output before a tap can be set.  So many lines wait for one,
+if they come so soon after the first event."""
 
 _EVENTS_DROPPED = "events were dropped: this reader is too slow or too late"
 _OUTPUT_DROPPED = "events were dropped, all of them output: this reader is too slow or too late"
@@ -39,6 +43,9 @@ class Subscriptions:
         """`shown` makes of an event what the readers get."""
         self._events_max = events_max
         self._shown = shown
+        self._tap: Callable[[ClusterEvent], None] | None = None
+        self._early: deque[ClusterEvent] | None = deque(maxlen=EARLY_MAX)
+        self._early_until: datetime | None = None
         self._past = _lanes(past_max)
         self._published = 0
         self._lock = threading.Lock()
@@ -46,10 +53,29 @@ class Subscriptions:
         """Weak, so that a reader ends when the program drops its iterator."""
         self._closed = False
 
+    def tap_output(self, tap: Callable[[ClusterEvent], None]) -> None:
+        """Give it the kept lines of output, and each later one in the publisher's thread.  Unlike a
+        reader it cannot fall behind, so it must not block."""
+        with self._lock:
+            for event in self._early or (event for _, event in self._past[True].events):
+                tap(event)
+            self._tap, self._early = tap, None
+
+    def _keep_for_tap(self, event: ClusterEvent, early: deque[ClusterEvent]) -> None:
+        self._early_until = self._early_until or event.at + EARLY
+        if event.at > self._early_until:
+            self._early = None
+        elif event.kind is _OUTPUT:
+            early.append(event)
+
     def publish(self, event: ClusterEvent) -> None:
         """Give the event to every reader.  Never blocks."""
         event, lane = self._shown(event), event.kind is _OUTPUT
         with self._lock:
+            if self._early is not None:
+                self._keep_for_tap(event, self._early)
+            elif lane and self._tap is not None:
+                self._tap(event)
             self._published += 1
             numbered = self._published, event
             self._past[lane].put(numbered)

@@ -59,6 +59,7 @@ class ControlHandler:
     def begin(self, desired: DesiredShape) -> None:
         """The cluster runs.  Raises RuntimeError if no thread can be started."""
         events = desired.cluster.events(past=True)
+        desired.cluster._assembly.subscriptions.tap_output(self._journal.add_output)
         self.note(f"the reconciler has started as process {os.getpid()}", EventKind.GENERATION)
         self._desired = desired
         self._started.set()
@@ -89,8 +90,8 @@ class ControlHandler:
     def _record(self, events: Iterator[ClusterEvent]) -> None:
         for event in events:
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
-            if is_news or event.kind is EventKind.OUTPUT:
-                text = event.text.partition(DETAILS_FOLLOW)[0] if is_news else event.text
+            if is_news:
+                text = event.text.partition(DETAILS_FOLLOW)[0]
                 details = event.text[len(text) :]
                 self._journal.add(
                     RunEvent(
@@ -104,7 +105,6 @@ class ControlHandler:
                         event.host,
                     )
                 )
-            if is_news:
                 self._has_news = True
         self._journal.flush()
 

@@ -16,7 +16,7 @@ from typing import IO, Any, Callable, Dict, NoReturn
 
 from cluster_reconciler.executors.node.connections import Connection
 from cluster_reconciler.executors.node.keeper import STATE_FILE
-from cluster_reconciler.executors.node.logs import MEMORY_BYTES_MAX, encoded
+from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
@@ -24,7 +24,7 @@ from cluster_reconciler.executors.node.places import START_FILE, Places
 
 Message = Dict[str, Any]
 
-LINE_BYTES_MAX = 16 * MEMORY_BYTES_MAX
+LINE_BYTES_MAX = 16 * 1024 * 1024
 UNSENT_BYTES_MAX = 256 * 1024
 """With so much unsent, keepers are not read.  Their output waits with them."""
 OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")

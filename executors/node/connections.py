@@ -12,11 +12,12 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Callable
 
-from cluster_reconciler.executors.node.logs import MEMORY_BYTES_MAX, Logs, encoded
+from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.loop import NEVER, Loop
+from cluster_reconciler.executors.node.recent_output import COST_A_SECOND, Allowance, RecentOutput
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.node.protocol import Gap, Hello, State
+    from cluster_reconciler.executors.node.protocol import Gap, Hello, Output, State
 
 SOCKET = "sock"
 """Relative to the node's folder, because a socket's path has at most 108 bytes."""
@@ -25,8 +26,12 @@ BEAT_MIN_S = 0.01
 LOOK_S = 1.0
 """How often a keeper that is alone looks whether its socket is still there."""
 MESSAGE_BYTES_MAX = 64 * 1024
-BYTES_A_SECOND = 256 * 1024
-"""Output is passed on no faster, after a first MiB: a reconciler reads many nodes."""
+BURST_COST = 12 * 1024 * 1024
+BURST_SPEED = 16
+"""A burst is passed on so many times faster than the steady rate.  Without this limit a flood would
+fill every buffer on the way, ahead of other nodes' reports."""
+FLUSH_S, BUSY_READER_S = 1.0, 10.0
+"""How long the last output waits for its reader: after a stop, and after an end by itself."""
 
 
 def wake_on_input(descriptor: int) -> None:
@@ -144,17 +149,20 @@ class Attachment:
     """Reports to the connection that is attached, and takes its orders."""
 
     def __init__(
-        self, loop: Loop, logs: Logs, state: Callable[[], State], orphan_after: float
+        self, loop: Loop, output: RecentOutput, state: Callable[[], State], orphan_after: float
     ) -> None:
         self.orphan_after = orphan_after
         self.asked_to_stop = False
         self.alone_since = NEVER
         """Since when nobody is attached."""
-        self._loop, self._logs, self._state = loop, logs, state
+        self._loop, self._output, self._state = loop, output, state
         self._attached: Connection | None = None
         self._owner, self._epoch = "", 0
         self._position = 0
-        self._next_output_at = -NEVER
+        self._steady = Allowance(BURST_COST)
+        self._peak = Allowance(COST_A_SECOND, BURST_SPEED * COST_A_SECOND)
+        self._is_flooded = False
+        """Lines were dropped before they were sent, and the reader has not caught up since."""
         loop.ticks.append(self._tick)
 
     def connect(self, reads: int, writes: int) -> Connection:
@@ -188,22 +196,28 @@ class Attachment:
         return False
 
     def send_state(self) -> None:
-        """Report the state, behind the output that came before it."""
-        if self._attached is not None:
-            if not self._attached.unsent:
-                self._send_output(self._attached)
-            self._attached.send(encoded(self._state()))
+        """Report the state, behind the output that came before it.  It overtakes a flood, unless
+        that has ended with the command."""
+        if (attached := self._attached) is not None:
+            state = self._state()
+            has_exited = state["stage"] == "stopping" and state["code"] is not None
+            if has_exited or not self._is_overtaken():
+                self._send_all(attached)
+            elif state["stage"] == "ended":
+                self._output.shorten()
+                self._send_all(attached)
+            attached.send(encoded(state))
 
     def warn(self, text: str) -> None:
         """Tell of a fault that does not end the node, unless the reader is behind."""
         if self._attached is not None and not self._attached.unsent:
             self._attached.send(encoded({"t": "warning", "text": text}))
 
-    def flush(self, seconds: float) -> None:
-        """Send all that is left, if it is taken within this time."""
+    def flush(self) -> None:
+        """Wait a while for the reader to take what was sent."""
         if (attached := self._attached) is not None:
-            self._send_output(attached)
-            self._loop.run_until(lambda: not attached.unsent, seconds)
+            self._loop.run_until(lambda: not attached.unsent or self.asked_to_stop, BUSY_READER_S)
+            self._loop.run_until(lambda: not attached.unsent, FLUSH_S)
 
     def _handle(self, connection: Connection, message: Any) -> None:  # noqa: ANN401 - it is JSON
         if message["t"] == "stop":
@@ -232,25 +246,40 @@ class Attachment:
 
     def _tick(self, now: float) -> float:
         attached = self._attached
-        if attached is not None and attached.is_open and not attached.unsent:
-            if now < self._next_output_at:
-                return self._next_output_at - now
-            earliest = now - MEMORY_BYTES_MAX / BYTES_A_SECOND
-            pause = self._send_output(attached) / BYTES_A_SECOND
-            self._next_output_at = max(self._next_output_at, earliest) + pause
+        while attached is not None and attached.is_open and not attached.unsent:
+            if (pause := max(self._steady.free_at, self._peak.free_at) - now) > 0:
+                return pause
+            if not self._send_piece(attached, now):
+                break
         if attached is None or not attached.is_open:
             self.alone_since = min(self.alone_since, now)
             return LOOK_S
         return NEVER
 
-    def _send_output(self, connection: Connection) -> int:
-        """Send what is new, and return its size."""
-        pieces = self._logs.since(self._position)
-        if not pieces:
-            return 0
-        if pieces[0].begin > self._position:
-            gap: Gap = {"t": "gap", "lines": pieces[0].begin - self._position}
+    def _is_overtaken(self) -> bool:
+        piece = self._output.next_piece(self._position)
+        return piece is not None and (self._is_flooded or piece.begin > self._position)
+
+    def _send_all(self, connection: Connection) -> None:
+        while connection.is_open and self._send_piece(connection, time.monotonic()):
+            pass
+
+    def _send_piece(self, connection: Connection, now: float) -> bool:
+        """False: there is nothing new."""
+        if (piece := self._output.next_piece(self._position)) is None:
+            self._is_flooded = False
+            return False
+        if missing := piece.begin - self._position:
+            gap: Gap = {"t": "gap", "lines": missing}
             connection.send(encoded(gap))
-        self._position = pieces[-1].end
-        connection.send(b"".join(piece.data for piece in pieces))
-        return sum(piece.size for piece in pieces)
+        output: Output = {
+            "t": "output", "position": piece.begin, "stream": piece.stream,
+            "number": piece.number, "text": piece.text,
+        }  # fmt: skip
+        connection.send(data := encoded(output))
+        cost = piece.cost - len(piece.text) + len(data)
+        self._steady.spend(cost, now)
+        # A flood gets only the steady rate, which saves the burst for its last lines.
+        self._peak.spend(cost * (BURST_SPEED if missing and self._is_flooded else 1), now)
+        self._position, self._is_flooded = piece.end, self._is_flooded or missing > 0
+        return True

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 STATE_FILE = "state.json"
 SAVE_AGAIN_S = 5.0
-FLUSH_S = 1.0
 
 
 class Over(Exception):
@@ -47,7 +46,7 @@ class Keeper:
         self._shell = Shell(loop, processes, mask, os.path.join(folder, "work"), env)
         self._logs = Logs(folder, mask, self._warn)
         loop.ticks.append(self._tick)
-        self.attachment = Attachment(loop, self._logs, self._state, spec["orphan_after"])
+        self.attachment = Attachment(loop, self._logs.recent, self._state, spec["orphan_after"])
         ready = spec["ready"]
         self._readiness = Readiness(ready, self._shell, self._wait) if ready else None
         self._stage: Stage = "verifying"
@@ -131,7 +130,7 @@ class Keeper:
         if self._reason is not None:
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
         self._enter("ended")
-        self.attachment.flush(FLUSH_S)
+        self.attachment.flush()
 
     # -- what they share --------------------------------------------------------------------------
 
@@ -209,7 +208,7 @@ class Keeper:
             "t": "state",
             "stage": self._stage,
             "pids": {"keeper": os.getpid(), **({"command": command.pid} if command else {})},
-            "lines": self._logs.counts,
+            "lines": self._logs.recent.counts,
             "code": command.code if command else None,
             "reason": self._reason,
             "clean": self._clean,

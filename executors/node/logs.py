@@ -7,24 +7,18 @@ from __future__ import annotations
 
 import json
 import os
-from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Callable, NamedTuple
+from typing import Callable
 
+from cluster_reconciler.executors.node.recent_output import RecentOutput
 from cluster_reconciler.executors.node.streams import Lines, Mask
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.node.protocol import Output
 
 STREAMS = ("stdout", "stderr")
 KEEPER_LOG = "keeper.log"
 """The keeper's own standard error."""
 LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""
-MEMORY_BYTES_MAX = 1024 * 1024
-BYTES_A_LINE = 80
-"""Each line counts as so much longer than it is, because a reader has work with each one."""
 
 
 def encoded(report: object) -> bytes:
@@ -32,35 +26,19 @@ def encoded(report: object) -> bytes:
     return json.dumps(report).encode() + b"\n"
 
 
-class Piece(NamedTuple):
-    """An encoded `Output`, with the positions before and behind its lines."""
-
-    begin: int
-    end: int
-    data: bytes
-
-    @property
-    def size(self) -> int:
-        """What it counts as."""
-        return len(self.data) + BYTES_A_LINE * (self.end - self.begin)
-
-
 class Logs:
     """The output of one node."""
 
     def __init__(self, folder: str, mask: Mask, warn: Callable[[str], None]) -> None:
-        self.counts = dict.fromkeys(STREAMS, 0)
-        """The lines of each stream until now."""
+        self.recent = RecentOutput()
         self._mask = mask
-        self._pieces: deque[Piece] = deque()
-        self._size = 0
         self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
 
     def source(self, stream: str) -> Lines:
         """A new source of this stream's output."""
         lines = Lines(self._mask)
         lines.masked.append(self._files[stream].write)
-        lines.whole.append(partial(self._add, stream))
+        lines.whole.append(partial(self.recent.add, stream))
         return lines
 
     def note(self, text: str) -> None:
@@ -70,27 +48,6 @@ class Logs:
     def note_in_file(self, text: str) -> None:
         """The same for what readers have been told in another way."""
         self._files["stderr"].write(f"[keeper] {text}\n".encode("utf-8", "replace"))
-
-    def since(self, position: int) -> list[Piece]:
-        """The pieces that are still in memory and end behind this position."""
-        found = []
-        for piece in reversed(self._pieces):
-            if piece.end <= position:
-                break
-            found.append(piece)
-        return found[::-1]
-
-    def _add(self, stream: str, text: str) -> None:
-        position, lines = sum(self.counts.values()), text.count("\n") + 1
-        number = self.counts[stream] + 1
-        self.counts[stream] += lines
-        output: Output = {
-            "t": "output", "position": position, "stream": stream, "number": number, "text": text
-        }  # fmt: skip
-        self._pieces.append(Piece(position, position + lines, encoded(output)))
-        self._size += self._pieces[-1].size
-        while self._size > MEMORY_BYTES_MAX and len(self._pieces) > 1:
-            self._size -= self._pieces.popleft().size
 
 
 class LogFile:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from cluster_reconciler import RequestRefused, Run
+from cluster_reconciler import ClusterEvent, RequestRefused, Run
 from cluster_reconciler.actors.cli import log
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.control import journal, protocol
@@ -62,21 +62,22 @@ def test_a_reconciler_of_another_version_is_named(served, monkeypatch):
 
 def printed(kept, numbers, node="w-0", attempt=1, stream="stdout"):
     for number in numbers:
-        kept.add(
-            RunEvent(datetime.now(UTC), "output", node, attempt, f"{stream}[{number}] {number}")
-        )
+        fields = {"stream": stream, "line_number": number, "line": str(number)}
+        at = datetime.fromtimestamp(number, UTC)
+        kept.add_output(ClusterEvent(at, "output", node, attempt, "", **fields))
     kept.flush()
 
 
 def test_lines_that_come_again_after_a_takeover_are_kept_once(tmp_path, monkeypatch):
     # given a line of stderr that is overwritten, and a last line that a kill has cut
-    monkeypatch.setattr(journal, "OUTPUT_PART", 1000)
+    monkeypatch.setattr(journal, "OUTPUT_PART", 50)
     first, reader = Journal(tmp_path), OutputReader(tmp_path)
     printed(first, [1], stream="stderr")
     printed(first, range(1, 100))
     with max(tmp_path.glob("output/w-0/*")).open("a") as file:
         file.write('["20')
-    assert {line.stream for line in reader.read("w-0")} == {"stdout"}
+    errors = [line.text for line in reader.read("w-0") if line.stream == "stderr"]
+    assert errors == ["[lines that were not kept: 1]"]
 
     second = Journal(tmp_path)
     printed(second, [1], stream="stderr")
@@ -86,7 +87,7 @@ def test_lines_that_come_again_after_a_takeover_are_kept_once(tmp_path, monkeypa
 
 
 def test_the_files_are_bounded(tmp_path, monkeypatch):
-    for name, value in {"OUTPUT_PART": 500, "EVENTS_PART": 500, "REMOVED_MAX": 1}.items():
+    for name, value in {"OUTPUT_PART": 20, "EVENTS_PART": 500, "REMOVED_MAX": 1}.items():
         monkeypatch.setattr(journal, name, value)
     kept = Journal(tmp_path)
     for attempt in range(50):

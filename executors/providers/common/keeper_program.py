@@ -12,8 +12,8 @@ from importlib.resources import files
 
 PACKAGE = "cluster_reconciler.executors.node"
 MODULES = (
-    "loop", "machine", "containment", "streams", "logs", "connections", "command", "readiness",
-    "swarm_client", "keeper", "main",
+    "loop", "machine", "containment", "streams", "recent_output", "logs", "connections",
+    "command", "readiness", "swarm_client", "keeper", "main",
 )  # fmt: skip
 """Each imports only those before it."""
 
