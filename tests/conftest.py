@@ -40,6 +40,13 @@ def pytest_configure(config):
         config.option.hypothesis_seed = SEED
 
 
+def pytest_xdist_auto_num_workers():
+    """Many tests wait for real nodes, so more workers than cores are faster."""
+    return (
+        None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else len(os.sched_getaffinity(0)) + 2
+    )
+
+
 def pytest_report_header():
     return f"TEST_SEED={SEED}"
 

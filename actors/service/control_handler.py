@@ -5,14 +5,13 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from time import monotonic, sleep
+from time import monotonic
 from typing import assert_never
 
 import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import protocol
-from cluster_reconciler.actors.control.client import POLL_S
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.journal import Journal
@@ -27,6 +26,7 @@ from cluster_reconciler.actors.service.run_identity import full_name, is_same, s
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.messages import AttemptIdentity
 
 TICK_S = 0.2
 START_S = 40.0
@@ -56,6 +56,13 @@ class ControlHandler:
         """Add an event of the reconciler's own."""
         self._journal.add(RunEvent(datetime.now(UTC), kind, None, None, text))
 
+    def note_unread(self, identity: AttemptIdentity) -> None:
+        """Say in `logs` that nobody has read this attempt's last lines."""
+        text = "[any output after the reconciler's end is only in the node's own log files]"
+        at, node, attempt = datetime.now(UTC), identity.node, identity.attempt
+        event = ClusterEvent(at, EventKind.OUTPUT, node, attempt, text, stream="stderr", line=text)
+        self._journal.add_output(event)
+
     def begin(self, desired: DesiredShape) -> None:
         """The cluster runs.  Raises RuntimeError if no thread can be started."""
         events = desired.cluster.events(past=True)
@@ -84,8 +91,6 @@ class ControlHandler:
             thread.join(2.0)
         if self._server is not None:
             self._server.close()
-        if self._threads and self._run.folder.is_ending():
-            sleep(1.5 * POLL_S)  # Those who follow get the last lines before the files go.
 
     def _record(self, events: Iterator[ClusterEvent]) -> None:
         for event in events:

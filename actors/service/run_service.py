@@ -94,6 +94,8 @@ class RunService:
         if cluster.found:
             self._say(str(cluster.found))
         for one in cluster.leftovers:
+            if one.state is LeaseState.DEAD or self._finishes:
+                handler.note_unread(one.identity)
             if one.state is LeaseState.DEAD:
                 handler.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
         return DesiredShape(cluster, file)

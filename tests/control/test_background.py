@@ -105,6 +105,8 @@ def test_nodes_stop_after_their_unattended_time(user):
     user.kill()
     user.commands(0)
     assert user.json("ps")["runs"][0]["unattended_left"] == 0
+    user("down")
+    assert "only in the node's own log files" in user("logs w-0")
 
 
 def test_gc_removes_only_the_machines_of_a_lost_run(user):

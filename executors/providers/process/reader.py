@@ -185,5 +185,6 @@ class Reader:
         for session in (*self._fresh, *self._heard):
             self._forget(session)
         self._selector.close()
-        os.close(self._wake_read)
-        os.close(self._wake_write)
+        with self._lock:  # The thread can see `_closing` before `close` has written to the pipe.
+            os.close(self._wake_read)
+            os.close(self._wake_write)
