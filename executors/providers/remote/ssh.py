@@ -8,7 +8,7 @@ import socket
 import tempfile
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
@@ -55,7 +55,7 @@ class Dialer:
             connection = await self._log_in(self._address, None, opened, 0)
             try:
                 async with asyncio.timeout(LOGIN_S):
-                    process = await connection.create_process(
+                    process: asyncssh.SSHClientProcess[bytes] = await connection.create_process(
                         command, encoding=None, request_pty=False, x11_forwarding=False
                     )
             except (OSError, asyncssh.Error) as error:
@@ -117,6 +117,8 @@ class _Login(asyncssh.SSHClient):
         self._connection: asyncssh.SSHClientConnection | None = None
         self._has_begun_login = False
         self._known_types: set[str] = set()
+        self._known_keys: Sequence[asyncssh.SSHKey] = ()
+        self._authorities: Sequence[asyncssh.SSHKey] = ()
         self._offered = self._offered_type = self._agent = self._proxy = ""
         self._keys: list[asyncssh.SSHKeyPair] = []
         self._public: list[bytes] = []
@@ -161,8 +163,12 @@ class _Login(asyncssh.SSHClient):
             keys, authorities = list(self._first_keys), []
         self._known_types = {key_type(key.get_algorithm()) for key in keys}
         self._rules = HostKeyRules(self._settings, [key.public_data for key in revoked])
+        self._known_keys, self._authorities = keys, authorities
         self._options["known_hosts"] = keys, authorities, []
         if self._rules.algorithms:
+            # asyncssh drops the algorithms that fit none of its known keys, and `ssh` does not.
+            # So it gets no keys, and asks our callbacks.
+            self._options["known_hosts"] = [], [], []
             self._options["server_host_key_algs"] = self._algorithms(bool(authorities))
 
     def _entry(self, host: str) -> str:
@@ -246,16 +252,19 @@ class _Login(asyncssh.SSHClient):
 
     def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:
         self._connection = conn
-        # No callback of asyncssh gets a known key or a certificate before the login begins.
+        # No callback of asyncssh gets a known key or a certificate before the login begins.  This
+        # method is not documented, so pyproject.toml allows only releases that we have tested.
         check = partial(self._check_key, conn, conn.validate_server_host_key)
         conn.validate_server_host_key = check  # type: ignore[method-assign]
 
     def _check_key(
         self,
         connection: asyncssh.SSHClientConnection,
-        trusted: Callable[[bytes], asyncssh.SSHKey],
+        validate: Callable[..., asyncssh.SSHKey],
         key_data: bytes,
+        *signature: bytes,
     ) -> asyncssh.SSHKey:
+        """asyncssh passes the signature since 2.25, and `validate` checks its algorithm."""
         try:
             key = HostKey(key_data)
             plain = decode_ssh_public_key(key.plain)
@@ -267,16 +276,24 @@ class _Login(asyncssh.SSHClient):
         if self._objection:
             raise asyncssh.HostKeyNotVerifiable(self._objection)
         self._objection = self._rules.against_certificate(key)
-        if key.authority and self._options["known_hosts"][1] and not self._objection:
+        if key.authority:
             try:
-                return trusted(key_data)
+                certified = validate(key_data, *signature)
+                if not self._objection:
+                    return certified
             except asyncssh.HostKeyNotVerifiable as error:
-                advice = "ask the host's administrator for a new one"
-                self._objection = f"has a certificate that is refused ({error.reason}); {advice}"
+                if self._authorities and not self._objection:
+                    cause = f"has a certificate that is refused ({error.reason})"
+                    self._objection = f"{cause}; ask the host's administrator for a new one"
         if objection := self._against_address(connection, plain):
             self._objection = objection
             raise asyncssh.HostKeyNotVerifiable(objection)
-        return trusted(key.plain)
+        if not key.authority:
+            return validate(key_data, *signature)
+        # Like `ssh`, accept a known key whose certificate does not count.
+        if self._trusts(plain):
+            return plain
+        raise asyncssh.HostKeyNotVerifiable("the key is not known")
 
     def _against_address(
         self, connection: asyncssh.SSHClientConnection, key: asyncssh.SSHKey
@@ -301,11 +318,18 @@ class _Login(asyncssh.SSHClient):
     def validate_host_public_key(
         self, host: str, addr: str, port: int, key: asyncssh.SSHKey  # noqa: ARG002
     ) -> bool:  # fmt: skip
-        """Called for a key that is not known."""
+        return self._trusts(key)
+
+    def validate_host_ca_key(
+        self, host: str, addr: str, port: int, key: asyncssh.SSHKey  # noqa: ARG002
+    ) -> bool:  # fmt: skip
+        return key in self._authorities
+
+    def _trusts(self, key: asyncssh.SSHKey) -> bool:
         if self._address.trust_first_key and not (self._address.host_key or self._first_keys):
             self._first_keys.append(key)
             return True
-        return False
+        return key in self._known_keys
 
     def _fault(self, error: Exception) -> Fault:
         ssh, place = self._typed("ssh"), f"port {self._port} of {self._host}"
