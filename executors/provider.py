@@ -18,8 +18,8 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 `create_lease` or `start_bootstrap` the reconciler assumes that something may exist, and looks for
 it.  An answer of a wrong type counts as such an exception.
 
-More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`
-and `KnowsExitCodes`.
+More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`,
+`KnowsExitCodes`, `RunsLives` and `FetchesOutputs`.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
 `close()` releases the lock, or raise an exception that names the holder.
 """
@@ -41,9 +41,11 @@ from cluster_reconciler.messages import (
     Disposition,
     EffectError,
     EndpointLookup,
+    FetchAnswer,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
+    LifeEnd,
     LogicalNodeSpec,
     RunId,
     SessionObservation,
@@ -281,6 +283,53 @@ class KeepsNodes(Protocol):
 
         Its node may run.  If its machine does not answer, it is not absent for that reason.
         Without a `lease_id` no command was started.  Return at once.
+        """
+
+
+@runtime_checkable
+class RunsLives(Protocol):
+    """Optional: a provider that runs one command after another on the same machine.  Groups with a
+    `Lifecycle` need it, and their sessions have a `life`.
+
+    The machine keeps a record of its latest life: number, `life_digest` and end.  The record must
+    outlast the reconciler, and is written before the command starts and before its end is reported.
+    `start_bootstrap` compares the session with it:
+
+    - A higher number: end what is left of earlier lives, and start the command in the same folder.
+    - Otherwise, with the same digest: attach, or report the recorded end.  If the life has begun,
+      does not run and left no result, its cause is LOST.  No life ever runs twice.
+    - Otherwise: report an end with the cause OUTDATED.
+
+    Report every end of a life as `CommandEnded`, and never as a failed bootstrap or a lost node:
+    those give up the machine.  A ready life joins by a report, not with the ticket.  A lease with a
+    record is listed as live, and nothing but `destroy_lease` removes it.
+    """
+
+    def stop_command(
+        self, identity: AttemptIdentity, lease: LeaseFacts, life: int
+    ) -> LifeEnd | None:
+        """End every process of the node, keep its files, and return once they have ended.
+
+        No life up to this number may start afterwards.  This process may never have had a session
+        there.  Answer how the latest life has ended; None if there was none, or nobody can tell.
+        """
+
+
+@runtime_checkable
+class FetchesOutputs(Protocol):
+    """Optional: a provider that brings a node's files home.  Groups with `outputs` need it."""
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """Copy what `paths` match in the node's working folder into `folder` on this machine.
+
+        Return within a few seconds.  Answer `Fetching` while the work goes on in the background,
+        and you are asked again.  Answer `Fetched` only when the files are synced to the disk.
+        Raise for a fault that may pass, such as a full disk; the next call begins again.
+
+        If `destroy_lease` comes without a complete fetch, keep the working folder where that costs
+        nothing, and say where it is.
         """
 
 

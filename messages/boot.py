@@ -6,13 +6,17 @@ from datetime import timedelta
 from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
+from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
+
 DEFAULT_STOP_TIME = timedelta(seconds=10)
 KILL_TIME = timedelta(seconds=4)
 """What a provider may need after `stop_time`, to kill a node and to see that it is gone."""
 NO_TIME = timedelta(0)
 TIME_MAX = timedelta(days=7)
 """A longer time is probably a mistake in the unit."""
-TIMES = frozenset({"stop_time", "verify_time", "timeout", "every", "check_time"})
+TIMES = frozenset(
+    {"stop_time", "verify_time", "timeout", "every", "check_time", "time_limit", "fetch_timeout"}
+)
 """The fields that are durations."""
 PORT_MAX = 65_535
 
@@ -71,6 +75,10 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     """The time between TERM and KILL."""
     verify_time: timedelta | None = None
     """The limit of each verify command.  None: the provider's own, 60 s for `ProcessProvider`."""
+    shell: str = ""
+    """What runs the command lines, such as "bash" or "bash -l"; it gets `-c`.  Default: /bin/sh."""
+    lifecycle: Lifecycle | None = None
+    """None: whenever the command ends, the node restarts on a new machine."""
 
     def __eq__(self, other: object) -> bool:
         """Compare the values as they are, so that what is stored and summed keeps its order."""
@@ -110,11 +118,13 @@ def expected_time(field: str, value: timedelta) -> str | None:
 
 def faults_of(boot: BootSpec) -> Iterator[str]:
     """Why a spec whose values have the right types cannot be used."""
-    ready = boot.ready
-    for prefix, values in ("", asdict(boot)), ("ready.", asdict(ready) if ready else {}):
-        for field, value in values.items():
+    ready, lifecycle = boot.ready, boot.lifecycle
+    for prefix, table in ("", boot), ("ready.", ready), ("", lifecycle):
+        for field, value in asdict(table).items() if table else ():
             if isinstance(value, timedelta) and (expected := expected_time(field, value)):
                 yield f"{prefix}{field} must be {expected}, found {value.total_seconds():g} s"
+    if lifecycle is not None:
+        yield from faults_of_lifecycle(lifecycle)
     if ready is None:
         return
     if len(signs := signs_of(ready)) != 1:

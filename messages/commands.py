@@ -16,6 +16,7 @@ from cluster_reconciler.messages.ids import (
     RunId,
     SwactorId,
 )
+from cluster_reconciler.messages.lives import LifeSpec
 from cluster_reconciler.messages.shape import BootSpec, LogicalNodeSpec, SwarmJoinSpec
 
 
@@ -30,6 +31,8 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     swarm_join: SwarmJoinSpec
     addresses: Addresses = ()
     """The variables of `boot.env` that were filled in with a node's host.  They are no secrets."""
+    life: LifeSpec | None = None
+    """Set if `boot` has a lifecycle.  Only a provider that `RunsLives` gets such a session."""
 
     @property
     def boot_without_addresses(self) -> BootSpec:
@@ -85,6 +88,24 @@ class DestroyLease(Struct, frozen=True, gc=False, tag=True):
     handle: DestroyHandle
 
 
+@final
+class StopCommand(Struct, frozen=True, gc=False, tag=True):
+    """End whatever runs on the machine, and keep its files.  Needs no session."""
+
+    lease: LeaseFacts
+    life: int
+    """No life up to this number may start afterwards."""
+
+
+@final
+class FetchOutputs(Struct, frozen=True, gc=False, tag=True):
+    """Begin to bring the node's outputs into `folder`, or ask how far that is."""
+
+    lease: LeaseFacts
+    paths: tuple[str, ...]
+    folder: str
+
+
 NodeManagerCommand = (
     CreateLease
     | LookupEndpoint
@@ -92,6 +113,8 @@ NodeManagerCommand = (
     | BootstrapConvergenceObserved
     | CancelBootstrap
     | DestroyLease
+    | StopCommand
+    | FetchOutputs
 )
 
 
@@ -104,6 +127,8 @@ class OperationKind(StrEnum):
     BOOTSTRAP_CONVERGENCE_OBSERVED = auto()
     CANCEL_BOOTSTRAP = auto()
     DESTROY_LEASE = auto()
+    STOP_COMMAND = auto()
+    FETCH_OUTPUTS = auto()
 
 
 _KINDS: dict[type[NodeManagerCommand], OperationKind] = {
@@ -113,6 +138,8 @@ _KINDS: dict[type[NodeManagerCommand], OperationKind] = {
     BootstrapConvergenceObserved: OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED,
     CancelBootstrap: OperationKind.CANCEL_BOOTSTRAP,
     DestroyLease: OperationKind.DESTROY_LEASE,
+    StopCommand: OperationKind.STOP_COMMAND,
+    FetchOutputs: OperationKind.FETCH_OUTPUTS,
 }
 
 

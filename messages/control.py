@@ -7,7 +7,7 @@ from typing import Literal, final
 
 from msgspec import Struct
 
-from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId
+from cluster_reconciler.messages.ids import LogicalNodeId, NodeAttemptId, NodeGroupId
 from cluster_reconciler.messages.observations import NodeObservation
 from cluster_reconciler.messages.outcomes import ExecutorResult
 from cluster_reconciler.messages.shape import ClusterShape
@@ -21,11 +21,17 @@ class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class OrderNodes(Struct, frozen=True, gc=False, tag=True):
-    """Restart, stop or start the nodes or groups with these names."""
+class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """Restart, stop or start the nodes or groups with these names.
 
-    verb: Literal["restart", "stop", "start"]
+    "rerun" restarts only the jobs among them that have failed.  "update" restarts the nodes whose
+    code is not the latest, except jobs that have succeeded.
+    """
+
+    verb: Literal["restart", "stop", "start", "rerun", "update"]
     names: tuple[str, ...]
+    code: dict[NodeGroupId, str] = {}
+    """New entries for `ClusterShape.code`."""
 
 
 @final

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from cluster_reconciler.messages.facts import BootstrapStage
 from cluster_reconciler.messages.ids import BootstrapSessionId, OperationId, SwactorId
+from cluster_reconciler.messages.lives import LifeEnd
 from cluster_reconciler.messages.outcomes import EffectError, OperationOutcome
 
 
@@ -69,6 +70,15 @@ class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
+class CommandEnded(Struct, frozen=True, gc=False, tag=True):
+    """The session's life has ended, and its machine is still usable.  It counts after the hand-over
+    too."""
+
+    session_id: BootstrapSessionId
+    end: LifeEnd
+
+
+@final
 class NodeLost(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The node has ended or left the swarm: the node or its machine says so itself."""
 
@@ -89,6 +99,8 @@ def shell_code(code: int | None) -> int | None:
     return code if code is None or code >= 0 else 128 - code
 
 
-SessionObservation = BootstrapObserved | BootstrapFailed | SwactorJoined | BootstrapClosed
+SessionObservation = (
+    BootstrapObserved | BootstrapFailed | SwactorJoined | BootstrapClosed | CommandEnded
+)
 
 NodeObservation = OperationSucceeded | OperationFailed | SessionObservation | NodeLost | NodeMissing

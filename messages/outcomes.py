@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from cluster_reconciler.messages.facts import Endpoint, LeaseFacts
 from cluster_reconciler.messages.ids import BootstrapSessionId, LogicalNodeId, OperationId
+from cluster_reconciler.messages.lives import CommandStopped, FetchAnswer
 
 
 @final
@@ -74,6 +75,8 @@ OperationOutcome = (
     | BootstrapConvergenceAccepted
     | BootstrapCancelled
     | LeaseDestroyed
+    | CommandStopped
+    | FetchAnswer
 )
 
 

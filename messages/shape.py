@@ -13,10 +13,17 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.messages.addresses import References, circle_in, references_in, why_unknown
+from cluster_reconciler.messages.addresses import (
+    References,
+    circle_in,
+    group_of,
+    references_in,
+    why_unknown,
+)
 from cluster_reconciler.messages.boot import TIMES, faults_of
 from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
+from cluster_reconciler.messages.conflicts import conflicts_in
 from cluster_reconciler.messages.ids import (
     LogicalNodeId,
     NodeAttemptId,
@@ -118,6 +125,10 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     max_unavailable: int | None = None
     """A change takes a running node down only while fewer nodes of the group than this are not
     running.  Default: all are replaced at once.  A change of this replaces nothing."""
+    parallel: int | None = None
+    """Of a job: how many of its nodes may have a machine at the same time.  Default: all."""
+    after: tuple[NodeGroupId, ...] = ()
+    """Jobs that must succeed before this group gets a machine.  It needs a lifecycle for that."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -133,6 +144,8 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             swarm_join: SwarmJoinTemplate = ...,
             repair_share: float = ...,
             max_unavailable: int | None = ...,
+            parallel: int | None = ...,
+            after: Sequence[str] = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -144,7 +157,7 @@ _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)
 
 
 class LogicalNodeSpec(Struct, frozen=True, gc=False):
-    """What one node should be.  A node whose spec changes in any field is replaced."""
+    """What one node should be.  Without a lifecycle, a change of any field replaces the node."""
 
     run_id: RunId
     logical_node_id: LogicalNodeId
@@ -178,6 +191,11 @@ class ClusterShape(Struct, frozen=True, gc=False):
     shape.  From then on `stop_nodes`, `start_nodes` and `restart` change them."""
     restarts: dict[LogicalNodeId, NodeAttemptId] = {}
     """Nodes whose restart was asked for, each with the attempt that must end."""
+    restart_lives: dict[LogicalNodeId, int] = {}
+    """For those of them that have a lifecycle: the life that must end."""
+    code: dict[NodeGroupId, str] = {}
+    """The latest snapshot of each group's `copy`.  A cluster fills it in; a change of it alone
+    restarts nothing and needs no new generation."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -189,6 +207,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
             limits: dict[str, ProviderLimits] | dict[ProviderKind, ProviderLimits] = ...,
             stopped: tuple[str, ...] = ...,
             restarts: dict[str, int] | dict[LogicalNodeId, NodeAttemptId] = ...,
+            restart_lives: dict[str, int] | dict[LogicalNodeId, int] = ...,
+            code: dict[str, str] | dict[NodeGroupId, str] = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -216,8 +236,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return {g.group_id: found for g in used if (found := references_in(g.boot.env))}
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
-        """This shape with the other one's `stopped` and `restarts`."""
-        return replace(self, stopped=other.stopped, restarts=other.restarts)
+        """This shape with the other one's stops and restarts."""
+        return replace(
+            self, stopped=other.stopped, restarts=other.restarts, restart_lives=other.restart_lives
+        )
 
     def canonical(self) -> "ClusterShape":
         """A checked copy with its defaults filled in.  It shares no dict or list with this one.
@@ -233,15 +255,35 @@ class ClusterShape(Struct, frozen=True, gc=False):
             raise ShapeError(f"the shape has a value that cannot be written: {error}") from None
         copy = _with_defaults(copy)
         _check(copy)
-        return _without_old_orders(copy) if copy.stopped or copy.restarts else copy
+        return _without_old_orders(copy) if copy.stopped or copy.restarts or copy.code else copy
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
     """An order ends when its node is removed, and a restart also when its node is stopped."""
     nodes = {f"{g.group_id}-{index}" for g in shape.groups for index in range(g.count)}
-    stopped = {node for node in shape.stopped if node in nodes}
+    stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
     restarts = {n: at for n, at in shape.restarts.items() if n in nodes and n not in stopped}
-    return replace(shape, stopped=tuple(sorted(stopped)), restarts=restarts)
+    return replace(
+        shape,
+        stopped=tuple(sorted(stopped)),
+        restarts=restarts,
+        restart_lives={
+            node: life for node, life in shape.restart_lives.items() if node in restarts
+        },
+        code={g.group_id: shape.code[g.group_id] for g in shape.groups if g.group_id in shape.code},
+    )
+
+
+def with_their_gangs(nodes: set[LogicalNodeId], shape: ClusterShape) -> set[LogicalNodeId]:
+    """These nodes, and all others of their gangs: an order for one member is for all."""
+    named = set(map(group_of, nodes))
+    gangs = (g for g in shape.groups if g.boot.lifecycle and g.boot.lifecycle.together)
+    return nodes | {
+        LogicalNodeId(f"{gang.group_id}-{index}")
+        for gang in gangs
+        if gang.group_id in named
+        for index in range(gang.count)
+    }
 
 
 def _with_defaults(shape: ClusterShape) -> ClusterShape:
@@ -318,6 +360,8 @@ def _check(shape: ClusterShape) -> None:
                 f"found {limits.in_flight}"
             )
     _check_references(shape)
+    if conflict := next(conflicts_in(shape.groups), None):
+        raise ShapeError(f"group {conflict.group!r}: {conflict.cause}; {conflict.remedy}")
 
 
 def _check_references(shape: ClusterShape) -> None:

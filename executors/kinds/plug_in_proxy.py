@@ -18,7 +18,7 @@ T = TypeVar("T")
 _PROTOCOLS = (
     Machines, provider.Provider, provider.LocksRuns, provider.ListsRuns,
     provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
-    provider.KnowsExitCodes,
+    provider.KnowsExitCodes, provider.RunsLives, provider.FetchesOutputs,
 )  # fmt: skip
 
 

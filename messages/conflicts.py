@@ -1,0 +1,109 @@
+"""Combinations of a group's keys that cannot work, each with its remedy."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import Protocol
+
+from msgspec import Struct
+
+from cluster_reconciler.messages.addresses import group_of, references_in
+from cluster_reconciler.messages.boot import BootSpec
+from cluster_reconciler.messages.ids import NodeGroupId
+from cluster_reconciler.messages.lifecycle import GANG_MAX, Lifecycle
+
+_MAKE_A_JOB = 'restart = "on-failure" or "never"'
+
+
+class _Group(Protocol):
+    """What is needed of a `RunNodeGroupSpec`, whose module imports this one."""
+
+    @property
+    def group_id(self) -> NodeGroupId: ...
+    @property
+    def count(self) -> int: ...
+    @property
+    def boot(self) -> BootSpec: ...
+    @property
+    def max_unavailable(self) -> int | None: ...
+    @property
+    def parallel(self) -> int | None: ...
+    @property
+    def after(self) -> tuple[NodeGroupId, ...]: ...
+
+
+class Conflict(Struct, frozen=True, gc=False):
+    """One such combination.  `key` is the one to point at."""
+
+    group: NodeGroupId
+    key: str
+    cause: str
+    remedy: str
+
+
+def conflicts_in(groups: Sequence[_Group]) -> Iterator[Conflict]:
+    """All of them, within groups and between groups."""
+    if not any(g.boot.lifecycle or g.after or g.parallel is not None for g in groups):
+        return
+    named = {group.group_id: group for group in groups}
+    for group in groups:
+        for key, cause, remedy in (*_within(group), *_between(group, named)):
+            yield Conflict(group.group_id, key, cause, remedy)
+    yield from _circle(groups)
+
+
+def _lifecycle(group: _Group) -> Lifecycle:
+    return group.boot.lifecycle or Lifecycle()
+
+
+def _within(group: _Group) -> Iterator[tuple[str, str, str]]:
+    lifecycle = _lifecycle(group)
+    if lifecycle.is_job and not group.boot.start_swactor_command.strip():
+        yield "restart", "a job needs a command", "add one, or remove restart"
+    if group.after and group.boot.lifecycle is None:
+        yield "after", "after needs a lifecycle", "give its boot one, such as Lifecycle()"
+    if group.parallel is not None:
+        if group.parallel < 1:
+            yield "parallel", f"parallel is {group.parallel}", "it must be at least 1"
+        elif lifecycle.together:
+            yield "parallel", "a gang runs all its nodes at once", "remove parallel or together"
+        elif not lifecycle.is_job:
+            yield "parallel", "the nodes of a service never make room", f"add {_MAKE_A_JOB}"
+    if group.max_unavailable is not None and (lifecycle.together or lifecycle.is_job):
+        what = "gang" if lifecycle.together else "job"
+        yield "max_unavailable", f"a {what} has no rolling update", "remove max_unavailable"
+    if lifecycle.together and group.count > GANG_MAX:
+        yield "count", f"a gang has at most {GANG_MAX} nodes", "lower count, or remove together"
+
+
+def _between(group: _Group, named: Mapping[NodeGroupId, _Group]) -> Iterator[tuple[str, str, str]]:
+    for name in group.after:
+        if name not in named:
+            yield "after", f"after names {name}, but there is no such group", "name a job"
+        elif not _lifecycle(named[name]).is_job:
+            yield "after", f"after names {name}, which never ends", f"give {name} {_MAKE_A_JOB}"
+    for variable, node in references_in(group.boot.env):
+        other = named.get(group_of(node))
+        asks = f"env {variable} asks for the address of {node}"
+        if other is group and _lifecycle(group).together:
+            yield "env", f"{asks}, which starts with it", "use MASTER_ADDR, which each member gets"
+        elif other is not None and _lifecycle(other).is_job:
+            remedy = "name a service, or put the nodes into one group with together = true"
+            yield "env", f"{asks}, a job that may have ended", remedy
+
+
+def _circle(groups: Sequence[_Group]) -> Iterator[Conflict]:
+    """A group waits for its `after`, and for the groups whose addresses it needs."""
+    waits = {
+        g.group_id: [
+            *g.after,
+            *(name for _, n in references_in(g.boot.env) if (name := group_of(n)) != g.group_id),
+        ]
+        for g in groups
+    }
+    try:
+        TopologicalSorter(waits).prepare()
+    except CycleError as error:
+        circle: list[NodeGroupId] = error.args[1][::-1]
+        first = next((g.group_id for g in groups if g.group_id in circle and g.after), circle[0])
+        cause = f"groups wait for each other in a circle: {' -> '.join(circle)}"
+        yield Conflict(first, "after", cause, "remove one of these waits")

@@ -1,0 +1,82 @@
+"""What a group says about the end of its command: whether it restarts, where, and what is saved.
+
+A *life* is one numbered start of a command on a node's machine.  Only nodes with a `Lifecycle` have
+lives.  Other nodes run one command on each machine.
+"""
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+SETUP_TIME = timedelta(hours=1)
+"""The time limit of `setup`."""
+FETCH_TIMEOUT = timedelta(hours=1)
+RETRIES = 3
+GANG_MAX = 2_000
+"""Each member gets the addresses of all in one variable, and Linux limits that to 128 KiB."""
+
+RestartPolicy = Literal["always", "on-failure", "never"]
+RestartPlace = Literal["same-machine", "new-machine"]
+
+
+class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
+    """How a node's command ends and starts again.  In a shape, durations may also be seconds."""
+
+    restart: RestartPolicy = "always"
+    """With "on-failure" or "never" the node is a job: it is done when its command succeeds."""
+    restart_on: RestartPlace = "same-machine"
+    retries: int = RETRIES
+    """How often an "on-failure" job is tried again."""
+    setup: str = ""
+    """A shell command line that must succeed once on each machine, before the command."""
+    time_limit: timedelta | None = None
+    """A command that runs for longer is stopped, and has failed."""
+    together: bool = False
+    """The group is a gang: its nodes start, fail and succeed as one."""
+    outputs: tuple[str, ...] = ()
+    """Files, folders and globs in the working folder.  They are fetched before the machine goes."""
+    outputs_to: str = ""
+    """An absolute path on the reconciler's machine.  Each node gets a subfolder with its name."""
+    fetch_timeout: timedelta = FETCH_TIMEOUT
+    """When a fetch makes no progress for so long, the machine is given up without its outputs."""
+
+    @property
+    def is_job(self) -> bool:
+        """Whether the command is meant to end."""
+        return self.restart != "always"
+
+    @property
+    def tries(self) -> int:
+        """After so many failures a job has failed."""
+        return 1 if self.restart == "never" else self.retries + 1
+
+    def of_the_command(self) -> "Lifecycle":
+        """Without the fields that only matter after the command's end, and so restart nothing."""
+        return replace(
+            self, retries=RETRIES, outputs=(), outputs_to="", fetch_timeout=FETCH_TIMEOUT
+        )
+
+
+def why_no_output(path: str) -> str | None:
+    """Why the text cannot name outputs, or None if it can."""
+    if not path.strip() or "\0" in path:
+        return "it is empty or has a NUL character"
+    if path.startswith(("/", "~")) or ".." in path.split("/"):
+        return "it leads out of the node's working folder"
+    return None
+
+
+def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
+    """Why a value whose fields have the right types cannot be used."""
+    if lifecycle.retries < 0:
+        yield f"retries must be at least 0, found {lifecycle.retries}"
+    if "\0" in lifecycle.setup:
+        yield "setup has a NUL character; remove it"
+    for path in lifecycle.outputs:
+        if why := why_no_output(path):
+            yield f"outputs cannot have {path!r}: {why}; give a relative path such as 'model.pt'"
+    if lifecycle.outputs and not lifecycle.outputs_to.startswith("/"):
+        yield f"outputs need an absolute path in outputs_to, found {lifecycle.outputs_to!r}"

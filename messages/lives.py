@@ -1,0 +1,108 @@
+"""What the reconciler and a provider tell each other about lives and outputs."""
+
+from datetime import timedelta
+from enum import StrEnum, auto
+from typing import final
+
+from msgspec import Struct
+
+ANY_LIFE = 0
+"""The number of a life that is never started.  It attaches to whatever the machine has."""
+
+
+class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The life that a session starts, or attaches to."""
+
+    number: int
+    """It grows with each life of the node, but may skip numbers."""
+    is_setup: bool = False
+    """The session's command is the group's `setup`.  Its readiness is ignored."""
+    variables: dict[str, str] = {}
+    """Rank, size and the like.  The group's own `env` overrides them."""
+    copy: str = ""
+    """The folder of `copy`."""
+    code: str = ""
+    """The path of a snapshot of that folder, which is used in its place.  The file's name tells
+    whether the machine has this code already."""
+    inputs: tuple[str, ...] = ()
+    """Folders with the fetched outputs of the jobs in `after`.  Each one that exists is copied to
+    `outputs/ITS_NAME` in the working folder, once for each machine."""
+
+
+class EndCause(StrEnum):
+    """What has ended a life."""
+
+    EXIT = auto()
+    """The command has ended before anything told it to."""
+    CHECK = auto()
+    """A `verify` command or the `ready` check has failed."""
+    TIME_LIMIT = auto()
+    START = auto()
+    """The command could not be started."""
+    LOST = auto()
+    """It has begun and left no result, as when its machine restarts or disappears."""
+    STOPPED = auto()
+    """A reconciler has stopped it."""
+    ORPHANED = auto()
+    """It was stopped because no reconciler was attached for too long."""
+    OUTDATED = auto()
+    """The machine's latest life has another command, or there is none to attach to."""
+
+
+class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
+    """How a life has ended."""
+
+    life: int
+    """The number of the machine's latest life.  If a state file was lost, it is higher than the
+    number that was asked for."""
+    cause: EndCause
+    reason: str = ""
+    """For people, as in `BootstrapFailed`."""
+    exit_code: int | None = None
+    """Only with EXIT.  Signal N is 128 + N."""
+    ran: timedelta | None = None
+    """For how long the command ran."""
+    ago: timedelta = timedelta(0)
+    """The time since the end, by the machine's own clock, which may differ from ours."""
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the command has exited with 0 by itself."""
+        return self.cause is EndCause.EXIT and self.exit_code == 0
+
+
+@final
+class CommandStopped(Struct, frozen=True, gc=False, tag=True):
+    """Nothing runs on the machine any more.  `end`: of its latest life, if that is known."""
+
+    end: LifeEnd | None = None
+
+
+@final
+class Fetching(Struct, frozen=True, gc=False, tag=True):
+    """The fetch goes on.  Sizes are bytes; the total is 0 while it is not known."""
+
+    done: int = 0
+    total: int = 0
+
+
+@final
+class Fetched(Struct, frozen=True, gc=False, tag=True):
+    """All outputs that exist are safe on the reconciler's disk."""
+
+    files: int = 0
+    size: int = 0
+    missing: tuple[str, ...] = ()
+    """The entries of `outputs` that matched nothing."""
+    earlier: str = ""
+    """Where the folder's earlier content was moved to."""
+
+
+@final
+class NotFetched(Struct, frozen=True, gc=False, tag=True):
+    """Waiting will not bring the outputs.  `reason` also says where they still are, if anywhere."""
+
+    reason: str
+
+
+FetchAnswer = Fetching | Fetched | NotFetched

@@ -1,0 +1,52 @@
+"""What it takes to bring a node from one spec to another."""
+
+from enum import StrEnum, auto
+
+from msgspec.structs import replace
+
+from cluster_reconciler.messages.boot import BootSpec
+from cluster_reconciler.messages.lifecycle import Lifecycle
+from cluster_reconciler.messages.shape import LogicalNodeSpec
+
+COPY = "copy"
+"""The key of `shape.options` that names the folder with the node's code."""
+
+
+class SpecChange(StrEnum):
+    """From the smallest to the largest."""
+
+    NONE = auto()
+    IN_PLACE = auto()
+    """The command goes on, and a job that has ended keeps its result."""
+    NEW_LIFE = auto()
+    """The command starts again on the same machine."""
+    NEW_MACHINE = auto()
+
+
+def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
+    """The smallest change that is enough."""
+    if old is new or old == new:
+        return SpecChange.NONE
+    was, now = old.boot.lifecycle, new.boot.lifecycle
+    if was is None or now is None:
+        return SpecChange.NEW_MACHINE
+    if _with(old, was.of_the_command()) == _with(new, now.of_the_command()):
+        return SpecChange.IN_PLACE
+    stays = was.restart_on == "same-machine" and of_the_machine(old) == of_the_machine(new)
+    return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
+
+
+def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    """Only the parts of a spec with a lifecycle that a machine keeps for good."""
+    boot, options = spec.boot, spec.shape.options
+    assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
+    lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on)
+    return replace(
+        spec,
+        shape=replace(spec.shape, options={key: options[key] for key in options if key != COPY}),
+        boot=BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle),
+    )
+
+
+def _with(spec: LogicalNodeSpec, lifecycle: Lifecycle) -> LogicalNodeSpec:
+    return replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
