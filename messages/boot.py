@@ -125,8 +125,11 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
                 yield f"{prefix}{field} must be {expected}, found {value.total_seconds():g} s"
     if lifecycle is not None:
         yield from faults_of_lifecycle(lifecycle)
-    if ready is None:
-        return
+    if ready is not None:
+        yield from _faults_of_ready(ready)
+
+
+def _faults_of_ready(ready: ReadyCheck) -> Iterator[str]:
     if len(signs := signs_of(ready)) != 1:
         found = " and ".join(signs) or "none"
         yield f"ready needs exactly one of port, command and output, found {found}"

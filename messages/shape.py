@@ -199,7 +199,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
-        def __init__(
+        def __init__(  # noqa: PLR0917 - as many as there are fields
             self,
             run_id: int = ...,
             generation: int = ...,

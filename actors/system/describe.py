@@ -15,11 +15,16 @@ from cluster_reconciler.messages import (
     BootstrapObserved,
     BootstrapStage,
     BootstrapStarted,
+    CommandEnded,
+    CommandStopped,
     CreateLease,
     DeadlineDue,
     Disposition,
     EndpointLookup,
     ExecutorResult,
+    FetchAnswer,
+    Fetched,
+    Fetching,
     LeaseAbsent,
     LeaseCreated,
     LeaseDestroyed,
@@ -28,6 +33,7 @@ from cluster_reconciler.messages import (
     NodeObservation,
     NodeObserved,
     NodeStage,
+    NotFetched,
     OperationFailed,
     OperationKind,
     OperationOutcome,
@@ -83,6 +89,8 @@ OPERATIONS: Mapping[OperationKind, str] = {
     OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED: "complete its start",
     OperationKind.CANCEL_BOOTSTRAP: "stop its command",
     OperationKind.DESTROY_LEASE: "end its machine",
+    OperationKind.STOP_COMMAND: "stop its command",
+    OperationKind.FETCH_OUTPUTS: "fetch its outputs",
 }
 """What a provider is asked to do."""
 
@@ -166,6 +174,8 @@ def _observation(observation: NodeObservation) -> str:
             return f"it has connected, as {one_line(swactor_id)}"
         case BootstrapClosed():
             return STAGES[BootstrapStage.CLOSED]
+        case CommandEnded(_, end):
+            return f"life {end.life} has ended: {one_line(end.reason) or end.cause}"
         case NodeLost(reason):
             return f"lost: {one_line(reason)}"
         case NodeMissing(reason):
@@ -189,12 +199,26 @@ def _outcome(outcome: OperationOutcome) -> str:
             return "it was not started" if conclusive else "no start is found yet"
         case BootstrapConvergenceAccepted():
             return STAGES[BootstrapStage.CONVERGED]
-        case BootstrapCancelled():
+        case BootstrapCancelled() | CommandStopped():
             return STAGES[BootstrapStage.CANCELLED]
         case LeaseDestroyed(confirmed):
             return "its machine is gone" if confirmed else "its machine is still there"
+        case Fetching() | Fetched() | NotFetched():
+            return _fetch(outcome)
         case _:
             assert_never(outcome)
+
+
+def _fetch(answer: FetchAnswer) -> str:
+    match answer:
+        case Fetching(done):
+            return f"{done} bytes of its outputs have come"
+        case Fetched(files):
+            return f"its outputs are fetched: {counted(files, 'file')}"
+        case NotFetched(reason):
+            return f"its outputs are not fetched: {one_line(reason)}"
+        case _:
+            assert_never(answer)
 
 
 def _error(error: EffectError) -> str:

@@ -35,12 +35,16 @@ from cluster_reconciler.messages import (
     BootstrapSessionSpec,
     BootstrapStarted,
     CancelBootstrap,
+    CommandStopped,
     CreateLease,
     DestroyHandle,
     DestroyLease,
     Disposition,
     EffectError,
     EndpointLookup,
+    FetchAnswer,
+    Fetched,
+    FetchOutputs,
     LeaseAbsent,
     LeaseCreated,
     LeaseDestroyed,
@@ -48,8 +52,10 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     LookupEndpoint,
     NodeManagerCommand,
+    NotFetched,
     OperationOutcome,
     StartBootstrap,
+    StopCommand,
 )
 
 T = TypeVar("T")
@@ -81,6 +87,8 @@ class Carrier:
         self.session: Holding[BootstrapSessionId] = Holding()
         self._done: dict[type[_Ending], tuple[_Ending, OperationOutcome]] = {}
         """The latest success of each kind of command."""
+        self._stopped: tuple[StopCommand, CommandStopped] | None = None
+        self._fetched: tuple[FetchOutputs, Fetched] | None = None
         self._destroy_requested_at: datetime | None = None
         """When the end of the lease was requested for the first time."""
 
@@ -111,6 +119,10 @@ class Carrier:
                 return self._start(session, adopt_only=adopt_only)
             case BootstrapConvergenceObserved() | CancelBootstrap() | DestroyLease():
                 return self._once(command)
+            case StopCommand():
+                return self._stop(command)
+            case FetchOutputs():
+                return self._fetch(command)
             case _:
                 assert_never(command)
 
@@ -273,6 +285,36 @@ class Carrier:
                     raise
         self.session = self.session.ended()
         return BootstrapCancelled()
+
+    # -- lives and outputs ------------------------------------------------------------------------
+
+    def _stop(self, command: StopCommand) -> CommandStopped | LeaseAbsent:
+        if self._stopped is not None and self._stopped[0] == command:
+            return self._stopped[1]  # As in `_once`.
+        try:
+            end = _as_meant(lambda: self._provider.stop_command(command.lease, command.life))
+        except CallFailed:
+            if not self._lease_is_gone():
+                raise
+            self.session = self.session.ended()
+            return LeaseAbsent()
+        stopped = CommandStopped(end and replace(end, reason=mask(end.reason, self.secrets)))
+        self.session, self._stopped = self.session.ended(), (command, stopped)
+        return stopped
+
+    def _fetch(self, command: FetchOutputs) -> FetchAnswer:
+        if self._fetched is not None and self._fetched[0] == command:
+            return self._fetched[1]
+        lease, paths, folder = command.lease, command.paths, command.folder
+        try:
+            answer = _as_meant(lambda: self._provider.fetch_outputs(lease, paths, folder))
+        except CallFailed:
+            if not self._lease_is_gone():
+                raise
+            return NotFetched("its machine is gone")
+        if type(answer) is Fetched:
+            self._fetched = command, answer
+        return answer
 
 
 def _as_meant(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:

@@ -15,9 +15,11 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
+    FetchesOutputs,
     ListedLease,
     Provider,
     ProviderError,
+    RunsLives,
 )
 from cluster_reconciler.executors.wrong_values import field_fault, kind_of, named, unwritable
 from cluster_reconciler.messages import (
@@ -28,9 +30,11 @@ from cluster_reconciler.messages import (
     Disposition,
     EffectError,
     EndpointLookup,
+    FetchAnswer,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
+    LifeEnd,
     LogicalNodeSpec,
     ProviderKind,
     RunId,
@@ -129,6 +133,26 @@ class CheckedProvider:
             "destroy_lease", bool, lambda: self._provider.destroy_lease(self._identity, handle)
         )
         return cast("bool", destroyed)
+
+    def stop_command(self, lease: LeaseFacts, life: int) -> LifeEnd | None:
+        """See `RunsLives`."""
+        provider = cast("RunsLives", self._provider)
+        end = self._call(
+            "stop_command",
+            LifeEnd | None,
+            lambda: provider.stop_command(self._identity, lease, life),
+        )
+        return cast("LifeEnd | None", end)
+
+    def fetch_outputs(self, lease: LeaseFacts, paths: Sequence[str], folder: str) -> FetchAnswer:
+        """See `FetchesOutputs`."""
+        provider = cast("FetchesOutputs", self._provider)
+        answer = self._call(
+            "fetch_outputs",
+            FetchAnswer,
+            lambda: provider.fetch_outputs(self._identity, lease, paths, folder),
+        )
+        return cast("FetchAnswer", answer)
 
     def _call(
         self,

@@ -16,12 +16,14 @@ from cluster_reconciler.messages import (
     CancelBootstrap,
     CreateLease,
     DestroyLease,
+    FetchOutputs,
     LookupEndpoint,
     NodeManagerCommand,
     PlannedEffect,
     ProviderKind,
     RunId,
     StartBootstrap,
+    StopCommand,
     kind_of,
 )
 
@@ -94,7 +96,7 @@ def _named_in(command: NodeManagerCommand) -> ProviderKind | None:
     match command:
         case CreateLease(spec):
             return spec.provider
-        case LookupEndpoint(lease):
+        case LookupEndpoint(lease) | StopCommand(lease) | FetchOutputs(lease):
             return lease.provider
         case DestroyLease(handle):
             return handle.provider

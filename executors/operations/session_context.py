@@ -35,6 +35,7 @@ from cluster_reconciler.messages import (
     BootstrapObserved,
     BootstrapSessionId,
     BootstrapSessionSpec,
+    CommandEnded,
     EffectError,
     NodeAttemptId,
     NodeLost,
@@ -208,6 +209,8 @@ class _Voice:
         match found:
             case BootstrapFailed(_, reason):
                 found = replace(found, reason=mask(reason, self._secrets))
+            case CommandEnded(_, end):
+                found = replace(found, end=replace(end, reason=mask(end.reason, self._secrets)))
             case BootstrapObserved(marker=str() as marker):
                 found = replace(found, marker=mask(marker, self._secrets))
         session_id = getattr(found, "session_id", None)
