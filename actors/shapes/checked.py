@@ -69,6 +69,8 @@ class Checked:
         if value is None and type(None) in key.types:
             return None
         form, inner = _form(key, value)
+        if form is tuple and str in key.types and isinstance(value, str):
+            value = [value]
         try:
             plain = _plain(form, value, key)
         except ValueError as error:

@@ -1,9 +1,9 @@
 """The keys that every group has, in a file and in `Group(...)`.  Kinds add their own."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Annotated, TypedDict
+from typing import Annotated, TypedDict, get_args
 
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.kinds.key import (
@@ -22,9 +22,13 @@ from cluster_reconciler.messages import (
     SwarmJoinTemplate,
 )
 from cluster_reconciler.messages.boot import expected_time
+from cluster_reconciler.messages.lifecycle import RestartPlace, RestartPolicy
 
 VERIFY_TIME = timedelta(minutes=30)
 """The default of `verify_time`: enough to download a model."""
+
+OUTPUTS_TO = "outputs"
+"""The default of `outputs_to`."""
 
 READY_HINT = 'such as ready = { port = 8000 }, { command = "..." } or { output = "listening" }'
 
@@ -57,6 +61,18 @@ class GroupKeys(TypedDict, total=False):
             bounds=FROM_ONE,
             replaces=False,
         ),
+    ]
+    parallel: Annotated[
+        int | None,
+        Key(
+            "How many nodes of a job may have a machine at the same time.  Default: all.",
+            bounds=FROM_ONE,
+            replaces=False,
+        ),
+    ]
+    after: Annotated[
+        tuple[str, ...] | str | Sequence[str],
+        Key("Jobs that must succeed before this group gets machines.", replaces=False),
     ]
     command: Annotated[
         PathText,
@@ -92,8 +108,87 @@ class GroupKeys(TypedDict, total=False):
             expected=partial(expected_time, "verify_time"),
         ),
     ]
+    shell: Annotated[
+        str,
+        Key(
+            'What runs the command lines, such as "bash" or "bash -l".  Default: /bin/sh.',
+            to="boot.shell",
+        ),
+    ]
+    restart: Annotated[
+        str,
+        Key(
+            'With "on-failure" or "never" the group is a job, which ends.  Default: "always".',
+            choices=get_args(RestartPolicy),
+            to="boot.lifecycle.restart",
+        ),
+    ]
+    restart_on: Annotated[
+        str,
+        Key(
+            'Where the command starts again.  Default: "same-machine" for a job and with setup, '
+            'time_limit, together, outputs or after; else "new-machine".',
+            choices=get_args(RestartPlace),
+            to="boot.lifecycle.restart_on",
+        ),
+    ]
+    retries: Annotated[
+        int,
+        Key(
+            'How often a job with restart = "on-failure" is tried again.  Default: 3.',
+            bounds=(0, 1_000_000),
+            to="boot.lifecycle.retries",
+        ),
+    ]
+    setup: Annotated[
+        PathText,
+        Key(
+            "A shell command line that must succeed once on each machine, within 1h.",
+            to="boot.lifecycle.setup",
+        ),
+    ]
+    time_limit: Annotated[
+        Duration | None,
+        Key(
+            "A command that runs for longer is stopped, and has failed.  Default: none.",
+            to="boot.lifecycle.time_limit",
+            expected=partial(expected_time, "time_limit"),
+        ),
+    ]
+    together: Annotated[
+        bool,
+        Key(
+            "The nodes start, fail and restart as one, and get RANK, WORLD_SIZE and MASTER_ADDR.",
+            to="boot.lifecycle.together",
+        ),
+    ]
+    outputs: Annotated[
+        Texts | str | PathText,
+        Key(
+            "Files, folders and globs in the working folder, fetched before the machine goes.",
+            to="boot.lifecycle.outputs",
+        ),
+    ]
+    outputs_to: Annotated[
+        PathText,
+        Key(
+            f"The folder that gets each node's outputs in a subfolder.  Default: {OUTPUTS_TO}.",
+            to="boot.lifecycle.outputs_to",
+            is_path=True,
+        ),
+    ]
+    fetch_timeout: Annotated[
+        Duration | None,
+        Key(
+            "After so long without progress, a machine goes without its outputs.  Default: 1h.",
+            to="boot.lifecycle.fetch_timeout",
+            expected=partial(expected_time, "fetch_timeout"),
+        ),
+    ]
 
 
 GROUP_KEYS = declared(GroupKeys)
 SHORT_FORMS = {name: key for name, key in GROUP_KEYS.items() if key.to}
 """The keys that are short for a part of `boot` or `shape`."""
+LIFECYCLE_KEYS = {name: key for name, key in SHORT_FORMS.items() if "lifecycle" in key.destination}
+"""Those of them that make up `boot.lifecycle`.  Its fields have the same names."""

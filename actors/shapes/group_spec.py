@@ -9,27 +9,33 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.shapes.group_keys import SHORT_FORMS, VERIFY_TIME
+from cluster_reconciler.actors.shapes.group_keys import (
+    LIFECYCLE_KEYS,
+    OUTPUTS_TO,
+    SHORT_FORMS,
+    VERIFY_TIME,
+)
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, as_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_mount, full_path, full_reference
-from cluster_reconciler.messages import ProviderMount, RunNodeGroupSpec
+from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
 
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
 EMPTY: tuple[object, ...] = (None, "", (), {})
 """Values that say nothing.  A time of 0 and `false` do."""
+_OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
 def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
     """The group as the cluster gets it.  Digests of running nodes depend on every detail."""
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
     keys = kinds.kind_of(provider.kind).group_keys
-    if keys and (group.shape.options or group.boot.mounts):
-        keys = {**kinds.all_group_keys(), **keys}  # Long forms are read alike for all of them.
-    for name, key in {**SHORT_FORMS, **keys}.items():
+    if not provider.local_address() and (group.shape.options or group.boot.mounts):
+        keys = {**kinds.remote_group_keys(), **keys}  # Long forms are read alike for all of them.
+    for name, key in {**_OUTSIDE_LIFECYCLE, **keys}.items():
         long = long_form(group, key)
         value = _merged(file, key, group.short.get(name), long, provider.settings.get(name))
         if value is not long:
@@ -41,15 +47,32 @@ def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGro
     return replace(
         spec,
         role=spec.role or spec.group_id,
-        boot=replace(boot, verify_time=verify_time, env=env),
+        boot=replace(boot, verify_time=verify_time, env=env, lifecycle=lifecycle_of(file, group)),
+        after=tuple(dict.fromkeys(spec.after)),
         swarm_join=replace(join, join_token_ref=full_reference(file, join.join_token_ref)),
     )
+
+
+def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
+    """None unless a key needs one, so that writing out a default replaces no node."""
+    given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
+    long = group.boot.lifecycle
+    if not (given or long or group.after):
+        return None
+    made = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
+    stays = given.get("restart_on") == "same-machine"
+    has_steps = made.setup or made.time_limit or made.together or made.outputs or group.after
+    if not (long or stays or made.is_job or has_steps):
+        return None
+    folder = os.path.normpath(full_path(file, made.outputs_to or OUTPUTS_TO))
+    return replace(made, outputs_to=folder if made.outputs else "")
 
 
 def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
     """What the group has at the key's destination."""
     value: Any = group
     for part in key.destination:
+        value = Lifecycle() if value is None else value  # No other table can be missing.
         value = value.get(part) if isinstance(value, dict) else getattr(value, part)
     return value
 

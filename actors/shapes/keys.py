@@ -8,7 +8,7 @@ from typing import Annotated
 from msgspec import Struct
 
 from cluster_reconciler import messages
-from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS
+from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, LIFECYCLE_KEYS
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import FROM_ONE, Key, Keys, above_zero, declared
 from cluster_reconciler.messages import RunNodeGroupSpec
@@ -54,9 +54,7 @@ class ShapeFile(Struct, frozen=True):
 
 
 _IN_MESSAGES: dict[type, Keys] = {
-    messages.BootSpec: {
-        key.destination[1]: key for key in GROUP_KEYS.values() if key.to.startswith("boot.")
-    },
+    messages.BootSpec: {key.to.removeprefix("boot."): key for key in GROUP_KEYS.values()},
     messages.ReadyCheck: {
         "port": Key(
             "Ready when this port of localhost accepts connections.",
@@ -96,6 +94,8 @@ _IN_MESSAGES: dict[type, Keys] = {
 @cache
 def keys_of(table: type) -> Keys:
     """The keys of a table.  For a group, those that it has with every kind."""
+    if table is messages.Lifecycle:
+        return LIFECYCLE_KEYS
     return (
         GROUP_KEYS if table is RunNodeGroupSpec else declared(table, **_IN_MESSAGES.get(table, {}))
     )

@@ -10,6 +10,7 @@ from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS
 from cluster_reconciler.actors.shapes.group_spec import MOUNTS, OPTIONS, long_form
 from cluster_reconciler.executors import kinds
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, Path
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Usage
 from cluster_reconciler.executors.text import nearest, quoted
@@ -80,13 +81,17 @@ def _judge_value(document: Document, place: Path, key: Key, value: object) -> No
         key.check(document, place, value)
 
 
-def judge_kind_keys(document: Document, path: Path, group: GroupTable, kind_name: str) -> None:
+def judge_kind_keys(
+    document: Document, path: Path, group: GroupTable, provider: ProviderEntry
+) -> None:
     """Check the short and the long form of each key that a kind adds to a group."""
-    kind = kinds.kind_of(kind_name)
+    kind = kinds.kind_of(provider.kind)
     for name in group.short:
         if name not in GROUP_KEYS and name not in kind.group_keys:
             hint = f"{kinds.for_kind(name)}: give the group such a provider, or remove the key"
-            document.fault((*path, name), f"a key for kind {kind_name}", quoted(name), hint=hint)
+            document.fault(
+                (*path, name), f"a key for kind {provider.kind}", quoted(name), hint=hint
+            )
     for name, key in kind.group_keys.items():
         long, place = long_form(group, key), (*path, *key.destination)
         if name in group.short and long:
@@ -99,6 +104,7 @@ def judge_kind_keys(document: Document, path: Path, group: GroupTable, kind_name
             elif key.to.startswith(OPTIONS) and get_origin(key.types[0]) is tuple:
                 long = tuple(long.split())
             _judge_value(document, place, key, long)
+    kind.check_group(document, path, group, provider.settings)
     _judge_unread(document, path, group, kind)
 
 

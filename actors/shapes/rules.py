@@ -51,7 +51,7 @@ def judge(document: Document, checked: Checked) -> None:
 def judge_groups(document: Document, checked: Checked) -> None:
     """Add the faults and warnings that do not depend on the rest of a file."""
     for path, group in checked.groups.items():
-        judge_kind_keys(document, path, group, checked.providers[group.provider].kind)
+        judge_kind_keys(document, path, group, checked.providers[group.provider])
         _judge_short_forms(document, path, group)
         if isinstance(path[-1], int) and {*group.short.get("env", ())} & {"command", "count"}:
             document.caution((*path, "env"), _ENV)
@@ -106,7 +106,7 @@ def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
             at = document.places.get(path, 0)
             document.places[path] = max(at, document.text.find(odd[0], at))
             document.caution(path, f"there is a {name_of(odd[0])} in it")
-        elif name not in {"command", "output"} and HOME.match(text):
+        elif name not in {"command", "output", "setup", "outputs_to"} and HOME.match(text):
             document.caution(path, "~ and $HOME stay as they are here; write the full path")
 
 

@@ -23,9 +23,9 @@ EXAMPLE = "ssh"
 """The kind that messages suggest."""
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import docker, login
+    from cluster_reconciler.executors.kinds import docker, process
 
-    class KindKeys(docker.GroupKeys, login.GroupKeys):
+    class KindKeys(docker.GroupKeys, process.GroupKeys):
         """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
 
 
@@ -44,6 +44,12 @@ def all_group_keys() -> dict[str, Key]:
     """The group keys of all built-in kinds.  Of two with the same name, the first kind's."""
     kinds = reversed(built_in().values())
     return {name: key for kind in kinds for name, key in kind.group_keys.items()}
+
+
+def remote_group_keys() -> dict[str, Key]:
+    """Those of `all_group_keys` that make sense for nodes that are no processes of this machine."""
+    remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
+    return {name: key for kind in remote for name, key in kind.group_keys.items()}
 
 
 def for_kind(key: str) -> str | None:

@@ -1,8 +1,9 @@
 """The kind `docker`: nodes are containers of a Docker or Podman engine."""
 
 from datetime import timedelta
-from typing import Annotated, TypedDict
+from typing import Annotated
 
+from cluster_reconciler.executors.kinds import folders
 from cluster_reconciler.executors.kinds.key import (
     Findings,
     Key,
@@ -51,7 +52,7 @@ def _check_mounts(findings: Findings, place: Path, mounts: tuple[str, ...]) -> N
             findings.fault(path, "one mount for each path inside", quoted(text))
 
 
-class GroupKeys(TypedDict, total=False):
+class GroupKeys(folders.GroupKeys, total=False):
     """The keys that this kind adds to a group."""
 
     image: Annotated[

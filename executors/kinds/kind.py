@@ -82,6 +82,11 @@ class Kind(ABC):
     def check(self, findings: Findings, usage: Usage) -> None:  # noqa: B027  # optional
         """Check how keys go together.  It must not connect anywhere."""
 
+    def check_group(  # noqa: B027  # optional
+        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+    ) -> None:
+        """Check how the keys of one group go together.  `Group(...)` asks this too."""
+
     def unread(self, part: str) -> str | None:
         """The warning for a part of a group's spec that it is not declared to read."""
         return "this kind of provider does not read this; remove it"

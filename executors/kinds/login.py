@@ -2,46 +2,19 @@
 
 import os
 from datetime import timedelta
-from typing import Annotated, TypedDict
+from typing import Annotated
 
-from cluster_reconciler.executors.kinds.key import (
-    Findings,
-    Key,
-    Path,
-    PathText,
-    above_zero,
-    declared,
-)
+from cluster_reconciler.executors.kinds import folders
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, above_zero, declared
 from cluster_reconciler.executors.kinds.kind import Kind, Request
-from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.text import quoted
 
 
-def _check_folder(findings: Findings, place: Path, path: str) -> None:
-    if not os.path.isdir(full_path(findings.file, path)):
-        hint = f"a relative path begins at {findings.folder_name}"
-        findings.fault(place, "a folder that exists", quoted(path), hint=hint)
-
-
 def _check_file(findings: Findings, place: Path, path: str) -> None:
     if os.path.isdir(path) or not os.path.exists(path):
         findings.fault(place, "a file that exists", quoted(path))
-
-
-class GroupKeys(TypedDict, total=False):
-    """The keys that these kinds add to a group."""
-
-    copy: Annotated[
-        PathText | None,
-        Key(
-            "A folder that is copied to the machine before the node starts.",
-            to="shape.options.copy",
-            is_path=True,
-            check=_check_folder,
-        ),
-    ]
 
 
 class _Settings:
@@ -62,7 +35,7 @@ class _Settings:
 
 
 SETTINGS = declared(_Settings)
-GROUP_KEYS = declared(GroupKeys)
+GROUP_KEYS = declared(folders.GroupKeys)
 
 
 class MachinesKind(Kind):

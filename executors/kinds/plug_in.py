@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.kinds import all_group_keys, login
+from cluster_reconciler.executors.kinds import login, remote_group_keys
 from cluster_reconciler.executors.kinds.key import Findings, Keys
 from cluster_reconciler.executors.kinds.kind import Request, Usage
 from cluster_reconciler.executors.kinds.paths import full_path
@@ -29,7 +29,7 @@ class _PlugIn(login.MachinesKind):
     # A plug-in has its own names of images and sizes, so only what we read ourselves is checked.
     group_keys = {
         name: key if name in {"mounts", *login.GROUP_KEYS} else replace(key, check=None)
-        for name, key in all_group_keys().items()
+        for name, key in remote_group_keys().items()
     }
 
     def make(self, request: Request) -> Provider:

@@ -4,11 +4,26 @@ import os
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
-from cluster_reconciler.executors.kinds.key import Key, declared
-from cluster_reconciler.executors.kinds.kind import Kind, Request, Values, check_address
+from cluster_reconciler.executors.kinds import folders
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
+from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Values, check_address
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
+
+
+class GroupKeys(folders.GroupKeys, total=False):
+    """The keys that this kind adds to a group."""
+
+    workdir: Annotated[
+        PathText | None,
+        Key(
+            "An existing folder in which the command starts.  It is never deleted.  Not with copy.",
+            to="shape.options.workdir",
+            is_path=True,
+            check=folders.check_folder,
+        ),
+    ]
 
 
 class _Settings:
@@ -30,6 +45,7 @@ class _Settings:
 
 class _Process(Kind):
     settings = declared(_Settings)
+    group_keys = declared(GroupKeys)
 
     def make(self, request: Request) -> "Provider":
         from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
@@ -42,10 +58,19 @@ class _Process(Kind):
             **request.common(),
         )
 
+    def check_group(
+        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+    ) -> None:
+        given = {**settings, **group.shape.options, **group.short}
+        if given.get("copy") and given.get("workdir"):
+            hint = "workdir runs in the folder itself, and copy gives each node its own; keep one"
+            if inherited := {"copy", "workdir"} - {*group.short, *group.shape.options}:
+                hint += f', or undo that of the provider with {min(inherited)} = ""'
+            key = "workdir" if "workdir" in group.short else "copy"
+            findings.fault((*place, key), "workdir or copy", "both", hint=hint)
+
     def unread(self, part: str) -> str:
-        return (
-            "a process provider reads only options.join_after: its nodes are this machine as it is"
-        )
+        return "a process provider does not read this: its nodes are this machine as it is"
 
     def local_address(self, settings: Values) -> str:
         return str(settings.get("address", "127.0.0.1"))
