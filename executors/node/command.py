@@ -29,6 +29,9 @@ QUOTED_MAX = 120
 SOON_S = 10.0
 """A command that ends with exit code 0 before this was probably started in the background."""
 
+MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
+EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
+
 
 class Shell:
     """What all commands of a node share."""
@@ -38,6 +41,20 @@ class Shell:
     ) -> None:
         self.loop, self.processes, self.mask = loop, processes, mask
         self.directory, self.env = directory, env
+        self.program = ["/bin/sh"]
+        """With the arguments that come before `-c`."""
+        self.is_empty = False
+        """Whether the node was given no files."""
+
+    def choose(self, program: list[str]) -> bool:
+        """Use this shell; False: the node's PATH has none of that name."""
+        name = program[0]
+        for folder in [""] if "/" in name else os.get_exec_path(self.env):
+            path = os.path.join(self.directory, folder, os.path.expanduser(name))
+            if os.path.isfile(path) and os.access(path, os.X_OK):
+                self.program = [path, *program[1:]]
+                return True
+        return False
 
 
 class Command:
@@ -49,7 +66,8 @@ class Command:
         """Once it has ended; negative: the signal that ended it."""
         self._line = shell.mask.text(line)
         self._directory = shell.directory
-        self._begun = time.monotonic()
+        self._lacks_files = shell.is_empty and line.lstrip("( \t\n").split()[:1] != ["cd"]
+        self.begun = time.monotonic()
         self._last: deque[str] = deque(maxlen=LAST_LINES)
         self._last_error = ""
         stdout.whole.append(self._note)
@@ -101,8 +119,10 @@ class Command:
         """How it ended.  Programs say in their last line why they exit."""
         assert self.code is not None, "it has not ended"
         how = how_it_ended(self.code)
-        if self.code == 0 and time.monotonic() - self._begun < SOON_S:
-            return f"{how}: the command must stay in the foreground"
+        if self.code == 0 and time.monotonic() - self.begun < SOON_S:
+            return f"{how}: the command must stay in the foreground; {MAKE_A_JOB}"
+        if self.code == 0:
+            return f"{how}: {self.last_words()}; {MAKE_A_JOB}"
         return how if self.code < 0 else f"{how}: {self.last_words()}"
 
     def last_words(self) -> str:
@@ -112,9 +132,8 @@ class Command:
         lines = (as_terminal_shows(text) for text in (self._last_error, *reversed(self._last)))
         line = next(filter(None, map(str.strip, lines)), f"`{self._line}` printed nothing")
         words = _cut(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
-        if "No such file" in line or ("./" in line and "not found" in line):
-            return f"{words}; a node starts in an empty folder"
-        return words
+        misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
+        return f"{words}; {EMPTY_FOLDER}" if misses_a_file and self._lacks_files else words
 
     def with_details(self, cause: str) -> str:
         """The cause, then the command and its last output."""
@@ -137,7 +156,8 @@ def _become(shell: Shell, line: str, out: int, err: int) -> NoReturn:
         with suppress(OSError):  # An earlier command may have removed it.
             os.mkdir(shell.directory, 0o700)
         os.chdir(shell.directory)
-        os.execve("/bin/sh", ["/bin/sh", "-c", line], shell.env)  # noqa: S606 - the user's command
+        program = shell.program
+        os.execve(program[0], [*program, "-c", line], shell.env)  # noqa: S606 - the user's command
     except BaseException as error:  # noqa: BLE001 - printed as an error of the node
         # No repr: that of an encoding error shows the secret that could not be encoded.
         text = f"the command cannot be started: {type(error).__name__}: {error}\n"

@@ -9,20 +9,23 @@ from __future__ import annotations
 import os
 import signal
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Callable, NoReturn
 
 from cluster_reconciler.executors.node.command import DETAILS, Command, Shell
 from cluster_reconciler.executors.node.connections import Attachment
 from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.life import aged, fenced_up_to, finish, new_end
 from cluster_reconciler.executors.node.logs import STREAMS, Logs, encoded, replace_file
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, how_it_ended
+from cluster_reconciler.executors.node.network import interface_of
 from cluster_reconciler.executors.node.readiness import Readiness
 from cluster_reconciler.executors.node.streams import Lines, Mask, Tail
 from cluster_reconciler.executors.node.swarm_client import SwarmClient
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.node.protocol import Spec, Stage, State
+    from cluster_reconciler.executors.node.protocol import Cause, End, Spec, Stage, State
 
 STATE_FILE = "state.json"
 SAVE_AGAIN_S = 5.0
@@ -31,19 +34,22 @@ SAVE_AGAIN_S = 5.0
 class Over(Exception):
     """The node ends.  `reason` is None if it was asked to."""
 
-    def __init__(self, reason: str | None) -> None:
+    def __init__(self, cause: Cause, reason: str | None) -> None:
         super().__init__(reason)
-        self.reason = reason
+        self.cause, self.reason = cause, reason
 
 
 class Keeper:
     """Keeps one node.  The current directory is the node's folder."""
 
-    def __init__(self, spec: Spec, loop: Loop, processes: Processes) -> None:
+    def __init__(self, spec: Spec, loop: Loop, processes: Processes, *, is_first: bool) -> None:
+        """`is_first`: no earlier life has run in the folder."""
         self._spec, self._loop, self._processes = spec, loop, processes
+        self._life, self._is_first = spec.get("life"), is_first
         folder, mask = spec["folder"], Mask(spec["secrets"])
         env = {**spec["env"], LEASE_VARIABLE: folder}
-        self._shell = Shell(loop, processes, mask, os.path.join(folder, "work"), env)
+        directory = spec.get("workdir") or os.path.join(folder, "work")
+        self._shell = Shell(loop, processes, mask, directory, env)
         self._logs = Logs(folder, mask, self._warn)
         loop.ticks.append(self._tick)
         self.attachment = Attachment(loop, self._logs.recent, self._state, spec["orphan_after"])
@@ -51,6 +57,8 @@ class Keeper:
         self._readiness = Readiness(ready, self._shell, self._wait) if ready else None
         self._stage: Stage = "verifying"
         self._reason: str | None = None
+        self._end: End | None = None
+        self._overdue_at = NEVER
         self._clean = False
         self._save_at = 0.0
         self._command: Command | None = None
@@ -60,15 +68,33 @@ class Keeper:
     def live(self) -> None:
         """Run the node until it ends, and end all its processes."""
         try:
+            self._prepare()
             self._verify()
             self._start()
             self._await_readiness()
             self._watch()
         except Over as over:
-            self._reason = over.reason and self._shell.mask.text(over.reason)
-        self._stop()
+            self._stop(over)
 
     # -- the stages -------------------------------------------------------------------------------
+
+    def _prepare(self) -> None:
+        spec, shell, life = self._spec, self._shell, self._life
+        if life is not None and fenced_up_to(spec["folder"]) >= life["number"]:
+            raise Over("stopped", None)
+        if "workdir" not in spec:
+            with suppress(OSError):
+                shell.is_empty = not os.listdir(shell.directory)
+        elif not os.path.isdir(shell.directory):
+            raise Over("start", f"its workdir {shell.directory} is no folder; create it")
+        if "shell" in spec and not shell.choose(spec["shell"]):
+            cause = f"its shell `{spec['shell'][0]}` is not found"
+            raise Over("start", f"{cause}; install it on the node's machine, or change `shell`")
+        # Otherwise gloo binds to what the host name resolves to, often 127.0.1.1.
+        needs_interface = life and life["in_gang"] and "GLOO_SOCKET_IFNAME" not in shell.env
+        address = shell.env.get("CLUSTER_RECONCILER_ADDRESS")
+        if needs_interface and address and (interface := interface_of(address)):
+            shell.env["GLOO_SOCKET_IFNAME"] = interface
 
     def _verify(self) -> None:
         limit = self._spec["verify_time"]
@@ -76,21 +102,24 @@ class Keeper:
             check = self._run(line, self._logs.source)
             if not self._wait(check.has_ended, limit):
                 late = f"`verify` did not end within {limit:g} s: {check.last_words()}"
-                raise Over(check.with_details(f"{late}; if it needs longer, raise verify_time"))
+                late += "; if it needs longer, raise verify_time"
+                raise Over("check", check.with_details(late))
             if check.code != 0:
-                raise Over(check.with_details(f"`verify` {check.cause()}"))
+                raise Over("check", check.with_details(f"`verify` {check.cause()}"))
             check.drain()
 
     def _start(self) -> None:
         if self._readiness is not None and (obstacle := self._readiness.obstacle()):
-            raise Over(obstacle)
+            raise Over("check", obstacle)
         for stream, names in self._spec["sources"].items():
             for name in names:
-                path = os.path.join(self._shell.directory, name)
-                self._outputs.append(Tail(self._loop, path, lines := self._logs.source(stream)))
+                path = os.path.join(self._shell.directory, self._at_home(name))
+                lines = self._logs.source(stream)
+                self._outputs.append(Tail(self._loop, path, lines, from_end=not self._is_first))
                 self._awaited(lines)  # Only now: an earlier life's text makes no node ready.
         if line := self._spec["command"]:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
+        self._overdue_at = time.monotonic() + self._spec.get("time_limit", NEVER)
         self._enter("running")
 
     def _await_readiness(self) -> None:
@@ -109,15 +138,18 @@ class Keeper:
             self._fail(self._readiness.until_failed(ready["every"], self._logs.note))
         self._wait(lambda: False, NEVER)
 
-    def _stop(self) -> None:
+    def _stop(self, over: Over) -> None:
         """TERM to every process, and KILL after the stop time.  The reason is reported first, so
         that a node that has failed does not show as running meanwhile."""
         processes, seconds = self._processes, self._spec["stop_time"]
+        self._reason = over.reason and self._shell.mask.text(over.reason)
+        if self._life is not None:
+            self._end_life(self._life["number"], over)
         self._enter("stopping")
         if self._swarm is not None:
             self._swarm.leave(self._reason or "the node was asked to end")
-        processes.send(signal.SIGTERM)
-        processes.send(signal.SIGCONT)  # A stopped process cannot act on TERM.
+        if self._life is None:
+            self._terminate()
         if not processes.adopts:
             self._loop.ticks.append(lambda _now: 0.1)  # No signal tells of the end of an orphan.
         if not self._loop.run_until(lambda: processes.have_ended() or self._must_hurry(), seconds):
@@ -129,8 +161,37 @@ class Keeper:
             output.drain()
         if self._reason is not None:
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
+        if self._end is not None:
+            finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
         self._enter("ended")
         self.attachment.flush()
+
+    def _end_life(self, number: int, over: Over) -> None:
+        """Send TERM and record the end.  An exit counts if it comes before TERM, so nothing slow
+        stands between the last look at the command and the signal."""
+        self._processes.collect()
+        command = self._command
+        code = command.code if command else None
+        self._terminate()
+        # Whoever signals the keeper, as at a shutdown, may have signalled the command too.
+        if command is None or code is None or self._loop.stop_signal is not None:
+            cause, code = ("lost" if over.cause == "exit" else over.cause), None
+        else:
+            cause, self._reason = "exit", self._shell.mask.text(self._exit_reason(command))
+        ran = time.monotonic() - command.begun if command else None
+        self._end = new_end(number, cause, self._reason or "it was stopped", code, ran)
+        finish(self._spec["folder"], self._end)
+
+    def _exit_reason(self, command: Command) -> str:
+        for output in self._outputs:
+            output.drain()
+        if command.code == 0 and self._life is not None and self._life["may_end"]:
+            return how_it_ended(0)
+        return command.with_details(command.cause())
+
+    def _terminate(self) -> None:
+        self._processes.send(signal.SIGTERM)
+        self._processes.send(signal.SIGCONT)  # A stopped process cannot act on TERM.
 
     # -- what they share --------------------------------------------------------------------------
 
@@ -140,10 +201,14 @@ class Keeper:
             command = Command(self._shell, line, *map(source, STREAMS))
         except OSError as error:
             raise Over(
-                f"its command cannot be started: {error.strerror}; see `ulimit -a`"
+                "start", f"its command cannot be started: {error.strerror}; see `ulimit -a`"
             ) from None
         self._outputs.append(command)
         return command
+
+    def _at_home(self, name: str) -> str:
+        home = self._shell.env.get("HOME")
+        return home + name[1:] if home and name.startswith("~/") else os.path.expanduser(name)
 
     def _awaited(self, lines: Lines) -> Lines:
         if self._readiness is not None:
@@ -153,10 +218,10 @@ class Keeper:
     def _warn(self, text: str) -> None:
         self.attachment.warn(text)
 
-    def _fail(self, cause: str) -> NoReturn:
+    def _fail(self, why: str, cause: Cause = "check") -> NoReturn:
         for output in self._outputs:
             output.drain()
-        raise Over(self._command.with_details(cause) if self._command else cause)
+        raise Over(cause, self._command.with_details(why) if self._command else why)
 
     def _wait(self, holds: Callable[[], bool], seconds: float) -> bool:
         """Wait until `holds()`; False: the time is over.  Raises Over."""
@@ -169,15 +234,21 @@ class Keeper:
 
     def _raise_if_over(self) -> None:
         if self.attachment.asked_to_stop:
-            raise Over(None)
+            raise Over("stopped", None)
         if self._loop.stop_signal is not None:
-            raise Over(f"its keeper {how_it_ended(-self._loop.stop_signal)}")
+            raise Over("lost", f"its keeper {how_it_ended(-self._loop.stop_signal)}")
         if time.monotonic() >= self._orphaned_at():
-            raise Over(f"no reconciler was attached for {self.attachment.orphan_after:g} s")
+            seconds = self.attachment.orphan_after
+            raise Over("orphaned", f"no reconciler was attached for {seconds:g} s")
         if self.attachment.is_out_of_reach():  # The next reconciler would start it a second time.
-            raise Over("its keeper's socket was removed while no reconciler was attached")
+            raise Over(
+                "orphaned", "its keeper's socket was removed while no reconciler was attached"
+            )
         if self._command is not None and self._command.has_ended():
-            self._fail(self._command.cause())
+            raise Over("exit", self._exit_reason(self._command))
+        if time.monotonic() >= self._overdue_at:
+            late = f"did not end within its time_limit of {self._spec['time_limit']:g} s"
+            self._fail(late, "time_limit")
 
     def _orphaned_at(self) -> float:
         return self.attachment.alone_since + self.attachment.orphan_after
@@ -199,12 +270,12 @@ class Keeper:
         self._processes.collect()
         if now >= self._save_at:
             self._save(now)
-        orphaned_at = self._orphaned_at()
-        return min(self._save_at, orphaned_at if orphaned_at > now else NEVER) - now
+        ahead = [at for at in (self._orphaned_at(), self._overdue_at) if at > now]
+        return min([self._save_at, *ahead]) - now
 
     def _state(self) -> State:
         command = self._command
-        return {
+        state: State = {
             "t": "state",
             "stage": self._stage,
             "pids": {"keeper": os.getpid(), **({"command": command.pid} if command else {})},
@@ -213,3 +284,6 @@ class Keeper:
             "reason": self._reason,
             "clean": self._clean,
         }
+        if self._end is not None:
+            state["end"] = aged(self._end)
+        return state

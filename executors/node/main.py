@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NoReturn
 from cluster_reconciler.executors.node.connections import wake_on_input
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.keeper import Keeper
+from cluster_reconciler.executors.node.life import LIFE_FILE, begin
 from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded
 from cluster_reconciler.executors.node.loop import STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import exit_code
@@ -89,7 +90,11 @@ def _claim(folder: str) -> None:
 
 def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> None:
     loop = Loop()
-    keeper = Keeper(spec, loop, processes)
+    is_first = not os.path.exists(LIFE_FILE)
+    if "life" in spec and (end := begin(spec["folder"], spec["life"])):
+        os.write(1, b"\n" + encoded({"t": "ended", "end": end}))
+        return
+    keeper = Keeper(spec, loop, processes, is_first=is_first)
     if spec["orphan_after"] > 0:  # Otherwise the node ends with its first connection.
         keeper.attachment.listen()
     wake_on_input(0)

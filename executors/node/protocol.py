@@ -9,7 +9,8 @@ can be made to the socket `sock` in the node's folder:
                       {"t": "stop"}, which needs no hello
     from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
                       {"t": "warning", "text": ...};
-                      or {"t": "refused", "reason": ...}, and the connection ends
+                      or {"t": "refused", "reason": ...}, and the connection ends;
+                      or {"t": "ended", "end": ...}, the `End` of a life that it must not begin
 
 On another machine the agent stands between the reconciler and all keepers:
 
@@ -29,6 +30,8 @@ VERSION = 1
 hello, unknown messages.  Any other change needs a new version; hello and stop must stay."""
 
 Stage = Literal["verifying", "running", "ready", "stopping", "ended"]
+Cause = Literal["exit", "check", "time_limit", "start", "lost", "stopped", "orphaned", "outdated"]
+"""See `messages.EndCause`."""
 
 
 class Ready(TypedDict):
@@ -43,7 +46,55 @@ class Ready(TypedDict):
     check_time: float
 
 
-class Spec(TypedDict):
+class Life(TypedDict):
+    """One numbered start of a command on its machine; see `life.py`."""
+
+    number: int
+    digest: str
+    may_end: bool
+    """It is a job or a setup, so its exit with 0 needs no advice."""
+    in_gang: bool
+    outputs: list[str]
+    """What must be fetched before the working folder is removed."""
+
+
+class End(TypedDict):
+    """How a life has ended; see `messages.LifeEnd`."""
+
+    life: int
+    cause: Cause
+    reason: str
+    code: int | None
+    """Only with the cause "exit"; negative: the signal that ended the command."""
+    ran: float | None
+    at: float
+    """By the machine's clock."""
+    ago: float
+    """When it was reported."""
+
+
+class Record(TypedDict):
+    """What `life.json` holds."""
+
+    number: int
+    digest: str
+    begun: float
+    boot: str
+    outputs: list[str]
+    end: End | None
+
+
+class _SpecOptions(TypedDict, total=False):
+    life: Life
+    time_limit: float
+    """From the command's start."""
+    shell: list[str]
+    """The program that gets `-c` and a command line, with its own arguments."""
+    workdir: str
+    """Commands start here instead of in `work`."""
+
+
+class Spec(_SpecOptions):
     """What to run."""
 
     folder: str
@@ -84,7 +135,12 @@ class Hello(TypedDict):
     """When it says nothing for so long, its connection counts as broken.  None: never."""
 
 
-class State(TypedDict):
+class _StateOptions(TypedDict, total=False):
+    end: End
+    """Of a life, from the stage "stopping" on."""
+
+
+class State(_StateOptions):
     """How the node is.  The same stands in `state.json`, which outlasts the keeper."""
 
     t: Literal["state"]

@@ -186,8 +186,8 @@ class Pipe:
 class Tail:
     """Reads a file that grows.  The file may be missing at first, cut or replaced."""
 
-    def __init__(self, loop: Loop, path: str, lines: Lines) -> None:
-        """Reads what the file has already."""
+    def __init__(self, loop: Loop, path: str, lines: Lines, *, from_end: bool = False) -> None:
+        """Reads what the file has already, unless `from_end`."""
         self._path = path
         self._lines = lines
         self._descriptor: int | None = None
@@ -195,6 +195,11 @@ class Tail:
         self._older_ns: int | None = None
         """When the file was changed, as long as it has only what it had at the start."""
         loop.ticks += [lines.tick, self._tick]
+        if from_end:
+            with suppress(OSError):
+                descriptor = self._follow()
+                self._position = end = os.lseek(descriptor, 0, os.SEEK_END)
+                self._mark = os.pread(descriptor, min(end, MARK_BYTES), max(0, end - MARK_BYTES))
         self.drain()
         with suppress(OSError):
             self._older_ns = os.stat(path).st_mtime_ns

@@ -1,13 +1,16 @@
 """Reads what a keeper reports, and the state that it leaves behind.  Nothing here blocks."""
 
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any, cast
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.protocol import End as KeepersEnd
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
 from cluster_reconciler.executors.providers.common.reporter import End, Reporter
+from cluster_reconciler.messages import EndCause, LifeEnd
 from cluster_reconciler.messages.observations import shell_code
 
 STOPPED_EARLIER = "an earlier reconciler has stopped it"
@@ -16,8 +19,8 @@ STOPPED_EARLIER = "an earlier reconciler has stopped it"
 class KeeperReports(Reporter):
     """What has been heard of one started node."""
 
-    def __init__(self, context: BootstrapContext, host: str = "") -> None:
-        super().__init__(context, host)
+    def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
+        super().__init__(context, host, life)
         self.was_heard = False
         self.position = 0
         """How many lines of output have come."""
@@ -38,16 +41,30 @@ class KeeperReports(Reporter):
                 self.take_state(cast("State", report))
             case "warning":
                 logger.warning("{}: {}", self.context.identity.node, report["text"])
+            case "ended":
+                self.was_heard = True
+                self.end_life(life_end(report["end"]))
             case "refused":
                 self.fail(report["reason"])
 
     def take_state(self, state: State) -> None:
         """Report its stage, or why it ends."""
         self.was_heard = True
-        if (end := end_in(state)) is None:
+        if self.life is not None and "end" in state:
+            self.end_life(life_end(state["end"]))
+        elif (end := end_in(state)) is None:
             self.reach(state["stage"], state["lines"]["stdout"], state["lines"]["stderr"])
         elif state["reason"] is not None or not self.asked_to_end:
             self.fail(end.reason, end.exit_code)
+
+
+def life_end(end: KeepersEnd) -> LifeEnd:
+    """As a message.  Raises KeyError, TypeError or ValueError for what is not the protocol."""
+    ran = None if end["ran"] is None else timedelta(seconds=end["ran"])
+    return LifeEnd(
+        int(end["life"]), EndCause(end["cause"]), str(end["reason"]), shell_code(end["code"]), ran,
+        timedelta(seconds=end["ago"]),
+    )  # fmt: skip
 
 
 def end_in(state: Mapping[str, Any]) -> End | None:

@@ -3,20 +3,31 @@
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 
 from cluster_reconciler.executors.durations import parse_text
-from cluster_reconciler.executors.node.protocol import Ready, Spec
+from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
+from cluster_reconciler.executors.providers.digest import life_digest
 from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
-from cluster_reconciler.messages import AttemptIdentity, BootSpec, BootstrapSessionSpec, ReadyCheck
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootSpec,
+    BootstrapSessionSpec,
+    Lifecycle,
+    LifeSpec,
+    ReadyCheck,
+)
 
 JOIN_AFTER = timedelta(seconds=1)
 VERIFY_TIMEOUT = timedelta(seconds=60)
+PARSING_SHELLS = ("bash", "ksh", "zsh")
+"""Besides /bin/sh, these are known to run nothing with `-n`."""
 
 
 def node_spec(
@@ -32,8 +43,10 @@ def node_spec(
     Raises OSError, or ProviderError for text that no environment or command line can contain.
     """
     boot, identity, ticket = session.boot_without_addresses, context.identity, context.ticket
+    life, shell = session.life, shell_of(boot)
+    variables = {**_own_variables(identity, run_name), **(life.variables if life else {})}
     # Into a pipe Python prints in blocks: logs would be late, and lost at a KILL.
-    env = {"PYTHONUNBUFFERED": "1", **_own_variables(identity, run_name), **context.env}
+    env = {"PYTHONUNBUFFERED": "1", **variables, **context.env}
     for text in (
         boot.start_swactor_command,
         *boot.args,
@@ -49,11 +62,11 @@ def node_spec(
             ) from None
     # A token that our swarm has made is known to no command.
     token = (ticket.token,) if session.swarm_join.join_token_ref else ()
-    return {
+    spec: Spec = {
         "folder": "",
         "verify": list(boot.verify_commands),
         "verify_time": (boot.verify_time or verify_timeout).total_seconds(),
-        "command": _command_line(boot),
+        "command": _command_line(boot, shell),
         "env": env,
         "secrets": sorted(parts_to_hide((*secrets_of(boot, context.env), *token))),
         "sources": {"stdout": list(boot.stdout_sources), "stderr": list(boot.stderr_sources)},
@@ -64,6 +77,34 @@ def node_spec(
         "open_files": None,
         "owner_pidfd": None,
         "swarm": None,
+    }
+    if shell:
+        spec["shell"] = shell
+    if life is not None:
+        lifecycle = boot.lifecycle or Lifecycle()
+        spec["life"] = _life(life, lifecycle, life_digest(session))
+        if lifecycle.time_limit is not None:
+            spec["time_limit"] = lifecycle.time_limit.total_seconds()
+    return spec
+
+
+def shell_of(boot: BootSpec) -> list[str]:
+    """The words of its shell; empty for the default.  Raises ProviderError."""
+    try:
+        return shlex.split(boot.shell)
+    except ValueError:
+        raise ProviderError(
+            f'shell has an open quote: {boot.shell!r}; give a program, such as "bash -l"'
+        ) from None
+
+
+def _life(life: LifeSpec, lifecycle: Lifecycle, digest: str) -> Life:
+    return {
+        "number": life.number,
+        "digest": digest,
+        "may_end": life.is_setup or lifecycle.is_job,
+        "in_gang": "MASTER_ADDR" in life.variables,
+        "outputs": list(lifecycle.outputs),
     }
 
 
@@ -91,27 +132,27 @@ def _ready(check: ReadyCheck) -> Ready:
     }
 
 
-def _command_line(boot: BootSpec) -> str:
+def _command_line(boot: BootSpec, shell: list[str]) -> str:
     """The command with its arguments.  Comments at its end are cut off: they would hide those."""
     command = boot.start_swactor_command.strip()
     if not command or not boot.args:
         return command
-    while _ends_in_comment(command):
+    name = os.path.basename(shell[0]) if shell else ""
+    parser = (name in PARSING_SHELLS and shutil.which(name)) or "/bin/sh"
+    while _ends_in_comment(command, parser):
         # Behind a semicolon the arguments would be a command of their own.
         command = re.sub(r"(?<!\\);$", "", command.rpartition("#")[0].rstrip())
     return f"{command or ':'} {shlex.join(boot.args)}"
 
 
 @lru_cache(maxsize=256)
-def _ends_in_comment(command: str) -> bool:
+def _ends_in_comment(command: str, parser: str) -> bool:
     """Only the shell knows all its ways to quote.  It is given the command with a stray bracket to
     parse, not to run: it complains unless the bracket is in a comment."""
     if "#" not in command.rpartition("\n")[2]:
         return False
     text = os.fsencode(f"{command} )")
-    return not subprocess.run(
-        ["/bin/sh", "-n"], input=text, capture_output=True, check=False
-    ).stderr
+    return not subprocess.run([parser, "-n"], input=text, capture_output=True, check=False).stderr
 
 
 def join_after_of(options: dict[str, str], default: timedelta = JOIN_AFTER) -> timedelta:

@@ -4,6 +4,7 @@ Nothing here blocks.
 """
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.node.command import DETAILS
 from cluster_reconciler.executors.provider import BootstrapContext
@@ -12,6 +13,9 @@ from cluster_reconciler.messages import (
     BootstrapFailed,
     BootstrapObserved,
     BootstrapStage,
+    CommandEnded,
+    EndCause,
+    LifeEnd,
     SwactorJoined,
 )
 
@@ -40,12 +44,15 @@ class Reporter:
     joins_when_ready = True
     """Being attached to the ready node is its membership.  False: it joins with its ticket."""
 
-    def __init__(self, context: BootstrapContext, host: str = "") -> None:
-        """`host` is named in the reason for its end."""
+    def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
+        """`host` is named in the reason for its end.  `life`: the number of the session's life."""
         self.context = context
+        self.life = life
         self.end: End | None = None
+        self.life_end: LifeEnd | None = None
+        """Set with `end` if only the life has ended, and its machine is still usable."""
         self.asked_to_end = False
-        """Neither a join nor the end is reported then."""
+        """Neither a join nor the end is reported then, except a life's end by its own exit."""
         self.has_joined = False
         self._host = host
         self._stage: BootstrapObserved | None = None
@@ -56,17 +63,35 @@ class Reporter:
         self._stage = BootstrapObserved(context.session_id, STAGES[stage], stdout, stderr)
         context.report(self._stage)
         goes_on = self.end is None and not self.asked_to_end
-        if stage == "ready" and goes_on and self.joins_when_ready and not self.has_joined:
+        joins = self.joins_when_ready or self.life is not None
+        if stage == "ready" and goes_on and joins and not self.has_joined:
             self.has_joined = True
             context.report(SwactorJoined(context.session_id, member_name(context.identity)))
 
     def fail(self, reason: str, exit_code: int | None = None) -> None:
-        """The node has ended.  The first reason counts."""
+        """The node has ended, and its machine is given up.  The first reason counts."""
         if self.end is None:
-            cause, follows, details = reason.partition(DETAILS)
-            where = "" if cause.startswith(self._host) else f" (on {self._host})"
-            self.end = End(cause + where + follows + details, exit_code)
+            self.end = End(self._located(reason), exit_code)
             self._tell_end()
+
+    def end_life(self, end: LifeEnd) -> None:
+        """The life has ended, and its machine stays.  The first end counts."""
+        if self.end is None:
+            self.life_end = replace(end, reason=self._located(end.reason))
+            self.end = End(self.life_end.reason, end.exit_code)
+            self._tell_end()
+
+    def vanish(self, reason: str) -> None:
+        """What kept the command has ended without a result, on a machine that still answers."""
+        if self.life is None:
+            self.fail(reason)
+        else:
+            self.end_life(LifeEnd(self.life, EndCause.LOST, reason))
+
+    def _located(self, reason: str) -> str:
+        cause, follows, details = reason.partition(DETAILS)
+        where = "" if cause.startswith(self._host) else f" (on {self._host})"
+        return cause + where + follows + details
 
     def repeat(self) -> None:
         """Repeat the latest stage and the end, since the first reports may have been lost."""
@@ -77,7 +102,10 @@ class Reporter:
     def _tell_end(self) -> None:
         """Reports both a failed bootstrap and a lost node.  The driver uses the first until the
         hand-over, and the second after it."""
-        if (end := self.end) is not None and not self.asked_to_end:
+        if self.life_end is not None:
+            if not self.asked_to_end or self.life_end.cause is EndCause.EXIT:
+                self.context.report(CommandEnded(self.context.session_id, self.life_end))
+        elif (end := self.end) is not None and not self.asked_to_end:
             self.context.report(BootstrapFailed(self.context.session_id, end.reason, end.exit_code))
             self.context.lost(end.reason)
 
