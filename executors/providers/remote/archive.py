@@ -13,8 +13,8 @@ from time import monotonic
 from types import SimpleNamespace
 from typing import Any
 
+from cluster_reconciler.executors import gitignore
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.remote import gitignore
 from cluster_reconciler.executors.providers.remote.link import Link
 
 LEFT_OUT = frozenset({".git", "__pycache__"})

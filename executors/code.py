@@ -1,0 +1,235 @@
+"""Reads the folder of `copy`: which files belong to it, their fingerprint, and their archive.
+
+Left out are `.git`, `__pycache__`, virtual environments, what git ignores, and `left_out`: globs
+relative to the folder, as in `outputs`, or absolute paths.  A glob that matches every name, such as
+"." or "*", leaves nothing out.  `executors.node.files.unpack` unpacks the archives.
+
+Functions are safe for threads.  They raise ProviderError, also soon after `stop` is set.
+"""
+
+import hashlib
+import os
+import stat
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from threading import Event
+from types import SimpleNamespace
+from typing import IO, Any
+
+from cluster_reconciler.executors import gitignore
+from cluster_reconciler.executors.node.files import PIECE_BYTES, covers, is_generated, parts_of
+from cluster_reconciler.executors.provider import ProviderError
+
+SUFFIX = ".tar.gz"
+SETTLED_NS = 50_000_000
+"""A file that has changed so recently may change again without getting another time."""
+
+Folder = str | os.PathLike[str]
+
+
+def fingerprint(folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None) -> str:
+    """A hash of names, contents and execute bits.  Only changed files are read a second time."""
+    with _explained():
+        folder, total = os.path.abspath(folder), hashlib.sha256()
+        known = _known_hashes(folder)
+        for path in paths_in(folder, left_out, stop=stop):
+            full = os.path.join(folder, path)
+            about, content = os.lstat(full), b""
+            if stat.S_ISLNK(about.st_mode):
+                content = os.fsencode(os.readlink(full))
+            elif stat.S_ISREG(about.st_mode):
+                version = about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
+                seen, content = known.get(path, (None, b""))
+                if seen != version:
+                    is_settled = time.time_ns() - about.st_ctime_ns > SETTLED_NS
+                    content = _hash_of(full, stop)
+                    known[path] = version if is_settled else None, content
+            total.update(_line(path, about.st_mode, content))
+        return total.hexdigest()[:16]
+
+
+def snapshot(folder: Folder, into: Folder, left_out: Sequence[str] = ()) -> str:
+    """Save the folder as `into/FINGERPRINT.tar.gz` unless that exists, and return this path.  The
+    file is synced, and appears in one step."""
+    into = os.path.abspath(into)
+    left_out = (*left_out, into)
+    if os.path.exists(path := os.path.join(into, fingerprint(folder, left_out) + SUFFIX)):
+        return path
+    try:
+        os.makedirs(into, 0o700, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=into, prefix=".new-", delete=False) as file:
+            try:
+                path = os.path.join(into, pack(folder, file, left_out) + SUFFIX)
+                os.fsync(file.fileno())
+                os.replace(file.name, path)
+            finally:
+                with suppress(FileNotFoundError):
+                    os.unlink(file.name)
+        descriptor = os.open(into, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        cause = f"the copy of {folder} cannot be saved in {into}: {error.strerror or error}"
+        raise ProviderError(f"{cause}; check that disk") from error
+    return path
+
+
+def fingerprint_in(name: str) -> str:
+    """The fingerprint in the path or name of a snapshot."""
+    return os.path.basename(name).removesuffix(SUFFIX)
+
+
+def pack(
+    folder: Folder, file: IO[bytes], left_out: Sequence[str] = (), *, stop: Event | None = None
+) -> str:
+    """Write the folder as tar.gz.  Returns the fingerprint of what was written, which is right also
+    if the folder changes meanwhile."""
+    with _explained():
+        paths = paths_in(folder, left_out, stop=stop)
+        return _pack(((os.path.join(folder, path), path) for path in paths), file, stop)
+
+
+def pack_inputs(folders: Sequence[str], file: IO[bytes], *, stop: Event | None = None) -> None:
+    """Write those of `LifeSpec.inputs` that exist as tar.gz, each whole, as `outputs/ITS_NAME`."""
+
+    def members() -> Iterator[tuple[str, str]]:
+        for folder in filter(os.path.isdir, folders):
+            top, real = f"outputs/{os.path.basename(folder)}", os.path.realpath(folder)
+            yield real, top
+            for path in _walk(real, "", None, lambda _entry, _path: False, stop):
+                yield os.path.join(real, path), f"{top}/{path}"
+
+    try:
+        _pack(members(), file, stop)
+    except OSError as error:
+        cause = f"the outputs of the jobs in `after` cannot be copied: {error}"
+        raise ProviderError(f"{cause}; check that they can be read") from error
+
+
+def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
+    """The relative paths of the links that will not lead to the same file in a copy."""
+    with _explained():
+        real, found = os.path.realpath(folder), []
+        for path in paths_in(folder, left_out):
+            if os.path.islink(full := os.path.join(real, path)):
+                target = os.path.normpath(os.path.join(os.path.dirname(path), os.readlink(full)))
+                is_inside = os.path.commonpath([real, os.path.realpath(full)]) == real
+                if not is_inside or target.partition("/")[0] in {"", ".."}:
+                    found.append(path)
+        return found
+
+
+def paths_in(
+    folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
+) -> list[str]:
+    """The relative paths of all that is copied, sorted, each folder before its content."""
+    folder = os.path.abspath(folder)
+    real = os.path.realpath(folder)
+    exact = {os.path.relpath(os.path.realpath(one), real) for one in left_out if one[:1] == "/"}
+    globs = [one for one in left_out if one[:1] != "/" and "".join(parts_of(one)).strip("*")]
+
+    def is_left_out(entry: os.DirEntry[str], path: str) -> bool:
+        return path in exact or is_generated(entry.path) or any(covers(one, path) for one in globs)
+
+    with _explained():
+        paths = list(_walk(folder, "", gitignore.rules_above(folder), is_left_out, stop))
+        if not paths and any(_walk(folder, "", [], is_left_out, stop)):
+            advice = "to copy them, give it a .gitignore with the line `!*`"
+            raise ProviderError(f"git ignores all files of {folder}; {advice}")
+        return paths
+
+
+def _walk(
+    folder: str,
+    above: str,
+    rules: list[gitignore.Rule] | None,
+    is_left_out: Callable[[os.DirEntry[str], str], bool],
+    stop: Event | None,
+) -> Iterator[str]:
+    """With `rules` None, no .gitignore counts."""
+    rules = None if rules is None else rules + gitignore.rules_in(folder)
+    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+        _raise_if_set(stop)
+        path = above + entry.name
+        if is_left_out(entry, path) or gitignore.is_ignored(entry, rules or []):
+            continue
+        if entry.is_dir(follow_symlinks=False):
+            yield path
+            yield from _walk(entry.path, f"{path}/", rules, is_left_out, stop)
+        elif entry.is_symlink() or entry.is_file():
+            yield path
+
+
+def _pack(members: Iterable[tuple[str, str]], file: IO[bytes], stop: Event | None) -> str:
+    total = hashlib.sha256()
+    target: Any = SimpleNamespace(write=file.write)  # gzip would record the file's name.
+    with tarfile.open(fileobj=target, mode="w:gz", compresslevel=1) as archive:
+        for full, path in members:
+            # It has no owner: root would give the file to whoever has our user's number there.
+            about, member = os.lstat(full), tarfile.TarInfo(path)
+            member.mode, member.mtime = about.st_mode & 0o777, about.st_mtime
+            if stat.S_ISREG(about.st_mode):
+                member.size = about.st_size
+                content = _add_file(archive, member, full, stop)
+            else:
+                member.linkname = os.readlink(full) if stat.S_ISLNK(about.st_mode) else ""
+                member.type = tarfile.SYMTYPE if member.linkname else tarfile.DIRTYPE
+                content = os.fsencode(member.linkname)
+                archive.addfile(member)
+            total.update(_line(path, about.st_mode, content))
+    file.flush()
+    return total.hexdigest()[:16]
+
+
+def _add_file(
+    archive: tarfile.TarFile, member: tarfile.TarInfo, full: str, stop: Event | None
+) -> bytes:
+    content = hashlib.sha256()
+    with open(full, "rb") as file:
+
+        def read(size: int) -> bytes:
+            _raise_if_set(stop)
+            content.update(data := file.read(size))
+            return data
+
+        archive.addfile(member, SimpleNamespace(read=read))
+    return content.digest()
+
+
+def _hash_of(full: str, stop: Event | None) -> bytes:
+    content = hashlib.sha256()
+    with open(full, "rb", buffering=0) as file:
+        while data := file.read(PIECE_BYTES):
+            _raise_if_set(stop)
+            content.update(data)
+    return content.digest()
+
+
+def _line(path: str, mode: int, content: bytes) -> bytes:
+    kind = stat.S_IFMT(mode) | (mode & stat.S_IXUSR)
+    return b"%s\0%o\0%s\0" % (os.fsencode(path), kind, content)
+
+
+@lru_cache(maxsize=32)
+def _known_hashes(_folder: str) -> dict[str, tuple[object, bytes]]:
+    """By path: what shows a change of the file, and the hash of its content."""
+    return {}
+
+
+def _raise_if_set(stop: Event | None) -> None:
+    if stop is not None and stop.is_set():
+        raise InterruptedError("it was stopped")
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ProviderError(f"the folder cannot be copied: {error}; check `copy`") from error

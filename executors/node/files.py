@@ -1,0 +1,324 @@
+"""The files of a node: the code that it is given, the outputs that it makes, and what is left.
+
+`folder` is the node's own folder, which has the records below.  `work` is where its command starts.
+
+    code.name, inputs.name   which archive was unpacked completely
+    code.list, inputs.list   the paths that archives have brought, each ended by a NUL
+    begun                    its age is that of the first command; older files are not the command's
+    outputs.json             the declared outputs, and whether they were fetched since the start
+
+Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
+in it.  Functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import os
+import stat
+from contextlib import suppress
+from typing import IO, Any, Iterator, NamedTuple, Sequence
+
+PIECE_BYTES = 256 * 1024
+BLOCK = 512
+NAMED_MAX = 5
+BEGUN, OUTPUTS_FILE = "begun", "outputs.json"
+
+
+# -- globs ----------------------------------------------------------------------------------------
+
+
+def parts_of(pattern: str) -> list[str]:
+    """The names in a relative path or glob."""
+    return [part for part in pattern.split("/") if part not in {"", "."}]
+
+
+def covers(pattern: str, path: str) -> bool:
+    """Whether the glob matches this relative path, or a folder above it."""
+    return _covers(parts_of(pattern), parts_of(path))
+
+
+def _covers(globs: list[str], names: list[str]) -> bool:
+    if not globs or not names:
+        return not globs
+    if globs[0] != "**":
+        return _fits(globs[0], names[0]) and _covers(globs[1:], names[1:])
+    return _covers(globs[1:], names) or (_fits("*", names[0]) and _covers(globs, names[1:]))
+
+
+def _fits(glob: str, name: str) -> bool:
+    is_hidden = name.startswith(".") and not glob.startswith(".")
+    return glob == name or (not is_hidden and fnmatch.fnmatchcase(name, glob))
+
+
+def _expand(work: str, path: str, globs: list[str]) -> Iterator[str]:
+    full = os.path.join(work, path)
+    if not globs:
+        if os.path.isfile(full) or os.path.isdir(full):
+            yield path
+    elif os.path.isdir(full):
+        if globs[0] == "**":
+            yield from _expand(work, path, globs[1:])
+        is_plain = not set(globs[0]) & set("*?[")
+        for name in globs[:1] if is_plain else sorted(os.listdir(full)):
+            inner = os.path.join(path, name)
+            if globs[0] != "**" and _fits(globs[0], name):
+                yield from _expand(work, inner, globs[1:])
+            elif globs[0] == "**" and _fits("*", name) and _is_folder(os.path.join(work, inner)):
+                yield from _expand(work, inner, globs)
+
+
+def _is_folder(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+# -- outputs --------------------------------------------------------------------------------------
+
+
+class Entry(NamedTuple):
+    """A file, folder or link to send."""
+
+    path: str
+    mode: int
+    size: int
+    mtime: float
+    link: str = ""
+
+
+class Outputs(NamedTuple):
+    """What the globs match in `work`, in the order in which it is sent."""
+
+    work: str
+    entries: list[Entry]
+    missing: list[str]
+    """The globs that match nothing."""
+
+    @property
+    def size(self) -> int:
+        """The bytes of all files."""
+        return sum(entry.size for entry in self.entries)
+
+
+def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
+    """A link stays one if it is relative and its target is sent too.  Any other link is replaced by
+    what it points to, which would be lost otherwise.  Sockets, pipes and devices are left out."""
+    work = os.path.realpath(work)
+    found = {one: list(_expand(work, "", parts_of(one))) for one in patterns}
+    tops = {path for paths in found.values() for path in paths}
+    entries: dict[str, Entry] = {}
+
+    def is_sent(path: str) -> bool:
+        return path in tops or (bool(path) and is_sent(os.path.dirname(path)))
+
+    def add(path: str, above: tuple[str, ...]) -> None:
+        full = os.path.join(work, path)
+        if path in entries or not os.path.exists(full):
+            return
+        about, real = os.stat(full), os.path.realpath(full)
+        if os.path.islink(full):
+            link = os.readlink(full)
+            target = os.path.normpath(os.path.join(os.path.dirname(path), link))
+            is_direct = not os.path.isabs(link) and real == os.path.join(work, target)
+            if is_direct and is_sent(target):
+                entries[path] = Entry(path, stat.S_IFLNK | 0o777, 0, about.st_mtime, link)
+                return
+            if any(f"{one}/".startswith(os.path.join(real, "")) for one in above):
+                return  # It leads in a circle.
+        if stat.S_ISREG(about.st_mode):
+            entries[path] = Entry(path, about.st_mode, about.st_size, about.st_mtime)
+        elif stat.S_ISDIR(about.st_mode):
+            entries[path] = Entry(path, about.st_mode, 0, about.st_mtime)
+            for name in sorted(os.listdir(full)):
+                add(os.path.join(path, name), (*above, real))
+
+    for top in sorted(tops):
+        if not top or not is_sent(os.path.dirname(top)):
+            add(top, (work,))
+    entries.pop("", None)
+    return Outputs(work, list(entries.values()), [one for one in found if not found[one]])
+
+
+def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
+    """The outputs as a tar stream, in small pieces.  Equal `Outputs` give the same stream, so a
+    broken transfer goes on by skipping the bytes that have arrived."""
+    for entry in outputs.entries:
+        header = _header(entry)
+        yield header[skip:]
+        skip = max(0, skip - len(header))
+        if skip < entry.size:
+            yield from _content(os.path.join(outputs.work, entry.path), skip, entry.size)
+        skip, padding = max(0, skip - entry.size), -entry.size % BLOCK
+        yield bytes(padding)[skip:]
+        skip = max(0, skip - padding)
+    yield bytes(2 * BLOCK)[skip:]
+
+
+def _header(entry: Entry) -> bytes:
+    import tarfile  # noqa: PLC0415 - each keeper would carry it
+
+    member = tarfile.TarInfo(entry.path)
+    member.mode, member.size, member.mtime = entry.mode & 0o777, entry.size, int(entry.mtime)
+    if entry.link:
+        member.type, member.linkname = tarfile.SYMTYPE, entry.link
+    elif stat.S_ISDIR(entry.mode):
+        member.type = tarfile.DIRTYPE
+    return member.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape")
+
+
+def _content(path: str, start: int, end: int) -> Iterator[bytes]:
+    with open(path, "rb", buffering=0) as file:
+        file.seek(start)
+        while start < end:
+            piece = file.read(min(PIECE_BYTES, end - start))
+            if not piece:
+                raise OSError(f"{path} has shrunk while it was read")
+            start += len(piece)
+            yield piece
+
+
+def note_start(folder: str, outputs: Sequence[str], *, is_setup: bool = False) -> None:
+    """Call it before each start of a command, after its code is unpacked."""
+    record = json.dumps({"paths": list(outputs), "fetched": False}).encode()
+    if record != _read(folder, OUTPUTS_FILE):
+        _replace(folder, OUTPUTS_FILE, record, sync=bool(outputs))
+    if not is_setup and not os.path.exists(os.path.join(folder, BEGUN)):
+        _replace(folder, BEGUN, b"")
+
+
+def note_fetched(folder: str, outputs: Sequence[str]) -> None:
+    """Call it when the outputs are safe.  It needs no room on the disk."""
+    path = os.path.join(folder, OUTPUTS_FILE)
+    try:
+        record = {"paths": list(outputs), "fetched": True}
+        _replace(folder, OUTPUTS_FILE, json.dumps(record).encode())
+    except OSError:
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+
+
+def has_unfetched(folder: str, work: str) -> bool:
+    """Whether removing `work` would lose declared outputs.  True also if nobody can tell."""
+    record = _declared(folder)
+    try:
+        paths = () if record["fetched"] else record["paths"]
+        return any(True for one in paths for _ in _expand(work, "", parts_of(one)))
+    except OSError:
+        return True
+
+
+def left_behind(folder: str, work: str) -> list[str]:
+    """Up to `NAMED_MAX` files that the command has made and no declared output covers.  It never
+    raises, and looks at no more than 100 000 files."""
+    found: list[str] = []
+    with suppress(OSError):
+        begun, patterns = os.stat(os.path.join(folder, BEGUN)).st_mtime, _declared(folder)["paths"]
+        brought = {*_listed(folder, "code"), *_listed(folder, "inputs")}
+        for _, entry in zip(range(100_000), _own_files(work)):
+            path = os.path.relpath(entry.path, work)
+            is_new = path not in brought and entry.stat().st_mtime >= begun
+            if is_new and not any(covers(one, path) for one in patterns):
+                found.append(path)
+                if len(found) == NAMED_MAX:
+                    break
+    return found
+
+
+def _own_files(path: str) -> Iterator[os.DirEntry[str]]:
+    entries = sorted(os.scandir(path), key=lambda entry: entry.name)
+    yield from (entry for entry in entries if entry.is_file(follow_symlinks=False))
+    for entry in entries:
+        if entry.is_dir(follow_symlinks=False) and not is_generated(entry.path):
+            with suppress(OSError):
+                yield from _own_files(entry.path)
+
+
+def is_generated(path: str) -> bool:
+    """Whether it is git's folder, Python's cache or a virtual environment."""
+    is_named = os.path.basename(path) in {".git", "__pycache__"}
+    return is_named or os.path.exists(os.path.join(path, "pyvenv.cfg"))
+
+
+def _declared(folder: str) -> dict[str, Any]:
+    with suppress(ValueError):
+        return dict(json.loads(_read(folder, OUTPUTS_FILE)))
+    return {"paths": [], "fetched": True}
+
+
+# -- code and inputs ------------------------------------------------------------------------------
+
+
+def unpacked(folder: str, kind: str = "code") -> str:
+    """The `name` of the latest complete `unpack`; empty if there is none."""
+    return os.fsdecode(_read(folder, f"{kind}.name"))
+
+
+def unpack(file: IO[bytes], folder: str, work: str, name: str, kind: str = "code") -> None:
+    """Unpack a tar.gz of `executors.code` into `work`, and remove the files that only an earlier
+    archive of this `kind` ("code" or "inputs") has brought.  After a kill, call it again.
+
+    The archive is the user's own, so its links may lead anywhere.
+    """
+    import tarfile  # noqa: PLC0415 - as above
+    import zlib  # noqa: PLC0415 - as above
+
+    os.makedirs(work, 0o700, exist_ok=True)
+    work, earlier, brought = os.path.realpath(work), set(_listed(folder, kind)), []
+    _replace(folder, f"{kind}.name", b"")
+    journal = os.path.join(folder, f"{kind}.list")
+    try:
+        with open(journal, "ab", buffering=0) as noted, tarfile.open(
+            fileobj=file, mode="r|gz"
+        ) as archive:
+            archive.extraction_filter = lambda member, _path: member
+            for member in archive:
+                noted.write(os.fsencode(member.name) + b"\0")
+                brought.append(member.name)
+                _make_room(work, member.name, earlier, is_folder=member.isdir())
+                member.mode |= 0o700 * member.isdir()  # Its files are still to come.
+                archive.extract(member, work)
+    except (tarfile.TarError, zlib.error, EOFError) as error:
+        raise OSError(f"the archive is damaged: {error}") from error
+    _take_back(work, earlier.difference(brought))
+    _replace(folder, f"{kind}.list", b"".join(os.fsencode(path) + b"\0" for path in brought))
+    _replace(folder, f"{kind}.name", os.fsencode(name))
+
+
+def _make_room(work: str, path: str, earlier: set[str], *, is_folder: bool) -> None:
+    """A file is replaced and not written to: it may be read-only, or a link."""
+    full = os.path.join(work, path)
+    if _is_folder(full):
+        if not is_folder:
+            _take_back(work, {one for one in earlier if one.startswith(f"{path}/")})
+            os.rmdir(full)
+    elif os.path.lexists(full) and not (is_folder and os.path.isdir(full) and path not in earlier):
+        os.unlink(full)
+
+
+def _take_back(work: str, paths: set[str]) -> None:
+    """A folder stays while it has other files.  Nothing is removed through a link."""
+    for path in sorted(paths, reverse=True):
+        full = os.path.join(work, path)
+        if os.path.realpath(os.path.dirname(full)) == os.path.dirname(full):
+            with suppress(OSError):
+                (os.rmdir if _is_folder(full) else os.unlink)(full)
+
+
+def _listed(folder: str, kind: str) -> list[str]:
+    return os.fsdecode(_read(folder, f"{kind}.list")).split("\0")[:-1]
+
+
+def _read(folder: str, name: str) -> bytes:
+    with suppress(OSError), open(os.path.join(folder, name), "rb") as file:
+        return file.read()
+    return b""
+
+
+def _replace(folder: str, name: str, data: bytes, *, sync: bool = False) -> None:
+    path = os.path.join(folder, name)
+    with open(f"{path}.new", "wb") as file:
+        file.write(data)
+        file.flush()
+        if sync:
+            os.fsync(file.fileno())
+    os.replace(f"{path}.new", path)

@@ -1,0 +1,196 @@
+"""Code goes to a node and outputs come back: snapshots, globs, and the receiver of tar streams."""
+
+import io
+import os
+import subprocess
+import sys
+import tarfile
+import threading
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import ProviderError
+from cluster_reconciler.executors import code
+from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.providers.common import outputs
+from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
+from cluster_reconciler.messages import Fetched, Fetching
+
+
+def write(folder, tree):
+    """A text that begins with `->` makes a link."""
+    for name, text in tree.items():
+        (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+        path.symlink_to(text[2:]) if text.startswith("->") else path.write_text(text)
+    return folder
+
+
+def read(folder):
+    return {
+        str(path.relative_to(folder)): f"->{path.readlink()}"
+        if path.is_symlink()
+        else path.read_text()
+        for path in folder.rglob("*")
+        if path.is_symlink() or path.is_file()
+    }
+
+
+def bringing(work, *globs):
+    def bring(transfer):
+        found = files.match_outputs(str(work), globs)
+        transfer.receive(files.tar_of(found))
+        return found.missing
+
+    return bring
+
+
+def give(snapshot, node):
+    with open(snapshot, "rb") as file:
+        files.unpack(file, str(node), str(node / "work"), os.path.basename(snapshot))
+
+
+def test_a_fingerprint_follows_the_content_and_names_the_snapshot(tmp_path):
+    app = write(tmp_path / "app", {"a.py": "1", "in": "->a.py", "out": "->../x"})
+    left_out = ["**/*.pt", ".", str(app / "outputs")]
+    first = code.fingerprint(app, left_out)
+
+    write(app, {"a.py": "1", "m.pt": "", "outputs/n-0/x": "", "env/pyvenv.cfg": ""})
+    assert code.snapshot(app, app / "saved", left_out) == f"{app}/saved/{first}.tar.gz"
+    write(app, {"a.py": "2"})
+    assert code.fingerprint(app, [*left_out, "saved"]) != first
+    assert code.links_outside(app) == ["out"]
+    with pytest.raises(ProviderError, match="check `copy`"):
+        code.fingerprint(app / "none")
+
+
+def test_new_code_removes_only_what_old_code_has_brought(tmp_path):
+    node, data = (
+        write(tmp_path / "node", {"work/setup": ""}),
+        write(tmp_path / "data", {"x": "mine"}),
+    )
+    old = write(tmp_path / "old", {"a": "1", "gone/b": "", "d/x": "", "f": "", "l": f"->{data}/x"})
+    new = {"a": "2", "d": f"->{data}", "f/g": "", "l": "plain"}
+    os.utime(node / "work/setup", (1, 1))
+    give(code.snapshot(old, tmp_path), node)
+    files.note_start(str(node), ["*.pt"])
+    made = {"gone/made": "", "m.pt": "", "__pycache__/a.pyc": ""}
+    write(node / "work", made)
+
+    give(saved := code.snapshot(write(tmp_path / "new", new), tmp_path), node)
+
+    assert read(node / "work") == new | made | {"setup": ""}
+    assert read(data) == {"x": "mine"}
+    assert files.unpacked(str(node)) == os.path.basename(saved)
+    assert files.left_behind(str(node), str(node / "work")) == ["gone/made"]
+    assert files.has_unfetched(str(node), str(node / "work"))
+    files.note_fetched(str(node), ["*.pt"])
+    assert not files.has_unfetched(str(node), str(node / "work"))
+
+
+def test_outputs_arrive_with_what_their_links_point_to_and_overwrite_nothing(tmp_path):
+    plain = {"c/1": "one", "c/last": "->1", "d/e/" + "n" * 150 + ".log": "deep"}
+    links = {"best": "->store/7", "store/7": "seven", "c/up": "->..", "c/dead": "->none"}
+    work, folder = write(tmp_path / "work", plain | links | {".h.log": ""}), tmp_path / "out/n-0"
+    bring = bringing(work, "best", "./c/", "c/1", "**/*.log", "none*")
+    write(tmp_path / "out", {".fetching-n-1-killed/part": ""})
+
+    assert Transfer(str(folder)).run(bring) == Fetched(4, 12, ("none*",))
+    assert read(folder) == plain | {"best": "seven"}
+    assert Transfer(str(folder)).run(bring).earlier == ""
+    assert Transfer(str(folder)).run(bringing(work, "none")) == Fetched(missing=("none",))
+    assert os.listdir(tmp_path / "out") == ["n-0"]
+
+    write(work, {"c/1": "two"})
+    assert read(Path(Transfer(str(folder)).run(bring).earlier)) == plain | {"best": "seven"}
+    assert (folder / "c/last").read_text() == "two"
+
+
+def test_a_stream_goes_on_at_any_byte_and_a_cut_one_leaves_nothing(tmp_path):
+    found = files.match_outputs(str(write(tmp_path / "work", {"a": "x" * 700, "b/c": "y"})), ["."])
+    whole = b"".join(files.tar_of(found))
+
+    for cut in range(0, len(whole) - 512, 64):
+        assert whole[:cut] + b"".join(files.tar_of(found, cut)) == whole
+        with pytest.raises(ProviderError, match="ended early"):
+            Transfer(str(tmp_path / "out/n-0")).run(lambda one: one.receive([whole[:cut]]))
+    assert os.listdir(tmp_path / "out") == []
+
+
+def test_nothing_in_an_archive_leads_out_of_the_folder(tmp_path):
+    secret, link = write(tmp_path, {"secret": "s"}) / "secret", tarfile.SYMTYPE
+    members = [
+        ("../escaped", tarfile.REGTYPE, ""), (f"{tmp_path}/absolute", tarfile.REGTYPE, ""),
+        ("through", link, str(tmp_path)), ("through/é", tarfile.REGTYPE, ""),
+        ("here", link, "."), ("chain", link, "here/.."), ("up", link, "../../secret"),
+        ("hard", tarfile.LNKTYPE, str(secret)), ("same", tarfile.LNKTYPE, "through/é"),
+        ("device", tarfile.CHRTYPE, ""), ("pipe", tarfile.FIFOTYPE, ""),
+    ]  # fmt: skip
+    with tarfile.open(fileobj=(data := io.BytesIO()), mode="w") as archive:
+        for name, kind, target in members:
+            member = tarfile.TarInfo(name)
+            member.type, member.linkname, member.mode = kind, target, 0o4777
+            archive.addfile(member)
+
+    Transfer(str(tmp_path / "out/n-0")).run(lambda one: one.receive([data.getvalue()]) or ())
+
+    assert read(tmp_path) == {
+        "secret": "s", "out/n-0/through/é": "", "out/n-0/same": "", "out/n-0/here": "->.",
+    }  # fmt: skip
+    assert sorted(os.listdir(tmp_path / "out/n-0")) == ["here", "same", "through"]
+    assert not (tmp_path / "out/n-0/same").stat().st_mode & 0o7022
+
+
+def test_a_slow_fetch_shows_its_progress(tmp_path, monkeypatch):
+    monkeypatch.setattr(outputs, "POLL_S", 0.01)
+    found = files.match_outputs(str(write(tmp_path / "work", {"a": "12345"})), ["a"])
+    fetches, goes_on = Fetches(), threading.Event()
+
+    def bring(transfer):
+        transfer.total = 10
+        transfer.receive(files.tar_of(found))
+        goes_on.wait()
+        return ()
+
+    answers = iter(lambda: fetches.poll("n", str(tmp_path / "n"), bring), None)
+    assert Fetching(5, 10) in answers
+    goes_on.set()
+    assert Fetched(1, 5) in answers
+
+
+FULL_DISK = """
+import os, sys
+from cluster_reconciler import ProviderError
+from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.providers.common.outputs import Transfer
+def fetch():
+    found = files.match_outputs("work", ["a"])
+    return Transfer("disk/n-0").run(lambda one: one.receive(files.tar_of(found)) or ())
+with open("disk/other", "wb") as file:
+    file.write(bytes(700_000))
+try:
+    fetch()
+except ProviderError as error:
+    print(error, os.listdir("disk"))
+os.unlink("disk/other")
+print(fetch().size)
+"""
+
+
+def test_a_full_disk_is_named_and_the_fetch_succeeds_when_there_is_room(tmp_path):
+    write(tmp_path, {"work/a": "x" * 600_000, "disk/hidden": ""})
+    if subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
+        pytest.skip("this user cannot have a mount namespace")
+    line = 'mount -t tmpfs -o size=1m none disk && exec "$0" -c "$1"'
+
+    said = subprocess.check_output(
+        ["unshare", "-rm", "sh", "-c", line, sys.executable, FULL_DISK], cwd=tmp_path, text=True
+    )
+
+    assert said.splitlines() == [
+        (
+            f"the outputs cannot be written to {tmp_path}/disk/n-0: No space left on device; "
+            f"make room on that disk ['other']"
+        ),
+        "600000",
+    ]
