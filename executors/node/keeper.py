@@ -51,6 +51,8 @@ class Keeper:
         directory = spec.get("workdir") or os.path.join(folder, "work")
         self._shell = Shell(loop, processes, mask, directory, env)
         self._logs = Logs(folder, mask, self._warn)
+        if self._life is not None:
+            self._logs.continue_numbers()
         loop.ticks.append(self._tick)
         self.attachment = Attachment(loop, self._logs.recent, self._state, spec["orphan_after"])
         ready = spec["ready"]

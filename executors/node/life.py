@@ -119,7 +119,7 @@ def begin(folder: str, life: Life) -> End | None:
             return verdict
         record: Record = {
             "number": number, "digest": life["digest"], "begun": time.time(), "boot": _boot_id(),
-            "outputs": life["outputs"], "end": None,
+            "end": None,
         }  # fmt: skip
         _write(folder, record)
     except OSError as error:

@@ -17,6 +17,8 @@ from cluster_reconciler.executors.node.streams import Lines, Mask
 STREAMS = ("stdout", "stderr")
 KEEPER_LOG = "keeper.log"
 """The keeper's own standard error."""
+COUNTS_FILE = "lines"
+"""How many lines each stream has had in all lives so far."""
 LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""
 
@@ -32,13 +34,33 @@ class Logs:
     def __init__(self, folder: str, mask: Mask, warn: Callable[[str], None]) -> None:
         self.recent = RecentOutput()
         self._mask = mask
+        self._counts: int | None = None
         self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
+
+    def continue_numbers(self) -> None:
+        """Number the lines on from those of earlier lives: a reader drops numbers that it knows."""
+        with suppress(OSError, ValueError):
+            flags = os.O_RDWR | os.O_CREAT | os.O_NONBLOCK | os.O_NOFOLLOW
+            self._counts = os.open(COUNTS_FILE, flags, 0o600)
+            self.recent.counts.update(zip(STREAMS, map(int, os.read(self._counts, 64).split())))
+        self._save_counts()
+
+    def _add(self, stream: str, text: str) -> None:
+        self.recent.add(stream, text)
+        self._save_counts()
+
+    def _save_counts(self) -> None:
+        """Before anybody reads the lines, since this process may be killed.  It writes in place,
+        which works on a full disk."""
+        if self._counts is not None:
+            with suppress(OSError):
+                os.pwrite(self._counts, b"%20d %20d\n" % tuple(self.recent.counts.values()), 0)
 
     def source(self, stream: str) -> Lines:
         """A new source of this stream's output."""
         lines = Lines(self._mask)
         lines.masked.append(self._files[stream].write)
-        lines.whole.append(partial(self.recent.add, stream))
+        lines.whole.append(partial(self._add, stream))
         return lines
 
     def note(self, text: str) -> None:

@@ -54,8 +54,6 @@ class Life(TypedDict):
     may_end: bool
     """It is a job or a setup, so its exit with 0 needs no advice."""
     in_gang: bool
-    outputs: list[str]
-    """What must be fetched before the working folder is removed."""
 
 
 class End(TypedDict):
@@ -80,7 +78,7 @@ class Record(TypedDict):
     digest: str
     begun: float
     boot: str
-    outputs: list[str]
+    """The id of the machine's boot."""
     end: End | None
 
 

@@ -22,6 +22,8 @@ from cluster_reconciler.messages import (
     BootstrapFailed,
     BootstrapObserved,
     BootstrapSessionSpec,
+    CommandEnded,
+    DesiredNodeShape,
     DestroyHandle,
     LocalEndpoint,
     LogicalNodeSpec,
@@ -91,6 +93,13 @@ class Node:
     def wait_joined(self):
         assert self.joined.wait(DEADLINE_S), f"no join: {self.losses} {self.observed} {self.lines}"
 
+    def wait_end(self):
+        """The first end of a life that was reported."""
+        ends = lambda: [seen.end for seen in self.observed if isinstance(seen, CommandEnded)]
+        wait_until(ends, f"an end; observed {self.observed}")
+        assert (self.losses, self.failures) == ([], [])
+        return ends()[0]
+
     def wait_gone(self):
         wait_until(lambda: not self.processes(), "the end of its processes")
 
@@ -139,21 +148,23 @@ class Ground:
         self.nodes[node.identity] = node
         return node
 
-    def create(self, name="n-0", attempt=1):
+    def create(self, name="n-0", attempt=1, **options):
         """A node with a lease."""
         node = self.node(name, attempt)
-        spec = LogicalNodeSpec(7, name, "n", "worker", KIND)
+        spec = LogicalNodeSpec(7, name, "n", "worker", KIND, DesiredNodeShape(options=options))
         node.lease_id = self.provider.create_lease(node.identity, spec).lease.lease_id
         node.directory = self.state_dir / node.lease_id
         return node
 
-    def bootstrap(self, node, command=SLEEP, resolved=None, **boot):
+    def bootstrap(self, node, command=SLEEP, resolved=None, life=None, **boot):
         """`resolved`: the environment that the command gets, with its secrets."""
         boot.setdefault("stop_time", timedelta(seconds=0.3))
         spec = BootSpec(start_swactor_command=command, **boot)
         name, endpoint = node.identity.node, LocalEndpoint(str(node.directory))
         self.provider.start_bootstrap(
-            BootstrapSessionSpec(7, name, node.lease_id, endpoint, spec, SwarmJoinSpec()),
+            BootstrapSessionSpec(
+                7, name, node.lease_id, endpoint, spec, SwarmJoinSpec(), life=life
+            ),
             BootstrapContext(
                 node.identity,
                 node.session_id,

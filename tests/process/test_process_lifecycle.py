@@ -109,6 +109,8 @@ def settled(ground, node):
     return reason
 
 
+JOB = 'if it is meant to end, set restart = "on-failure"'
+EMPTY = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
 LONG = f"for i in 1 2 3 4 5 6; do printf '%s\\n' {'y' * 50_000}; done; exit 9"
 
 
@@ -132,18 +134,19 @@ LONG = f"for i in 1 2 3 4 5 6; do printf '%s\\n' {'y' * 50_000}; done; exit 9"
         (
             'echo "$0: cannot open $PWD/worker.py: No such file" >&2; exit 2',
             {},
-            "cannot open worker.py: No such file; a node starts in an empty folder; its command: ",
+            f"cannot open worker.py: No such file; {EMPTY}; its command: ",
         ),
         (r"printf ' 10%%\r 90%%\rout of memory' >&2; exit 1", {}, "code 1: out of memory; "),
         (r"printf 'a long bar\r\033[K\033[31mno\033[0m\r\n'; exit 1", {}, "code 1: no; "),
         ("seq 30000 | tr '\n' '\r'; exit 1", {}, "code 1: 30000; "),
         ("kill -40 $$", {}, "was ended by signal 40; "),
-        ("./worker.sh", {}, "; a node starts in an empty folder; its command: "),
+        ("./worker.sh", {}, f"; {EMPTY}; its command: "),
+        ("cd /; ./worker.sh", {}, "not found; its command: "),
         (f"echo {'so ' * 99} that is why; exit 1", {}, "so so that is why; its command: "),
         (
             "sleep 1000 &",
             {},
-            "exited with code 0: the command must stay in the foreground; its command: 'sleep 1000 &'",
+            f"code 0: the command must stay in the foreground; {JOB}; its command: 'sleep 1000 &'",
         ),
     ],
 )

@@ -104,7 +104,6 @@ def _life(life: LifeSpec, lifecycle: Lifecycle, digest: str) -> Life:
         "digest": digest,
         "may_end": life.is_setup or lifecycle.is_job,
         "in_gang": "MASTER_ADDR" in life.variables,
-        "outputs": list(lifecycle.outputs),
     }
 
 

@@ -93,6 +93,14 @@ class Reporter:
         where = "" if cause.startswith(self._host) else f" (on {self._host})"
         return cause + where + follows + details
 
+    def report_to(self, context: BootstrapContext) -> None:
+        """Another session follows the same life from now on, and hears how far it is."""
+        self.context, self.has_joined, self.asked_to_end = context, False, False
+        if (seen := self._stage) is not None:
+            stage = next(name for name, one in STAGES.items() if one is seen.stage)
+            self.reach(stage, seen.last_stdout_seq or 0, seen.last_stderr_seq or 0)
+        self._tell_end()
+
     def repeat(self) -> None:
         """Repeat the latest stage and the end, since the first reports may have been lost."""
         if self._stage is not None:

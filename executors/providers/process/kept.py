@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.node.command import DETAILS
 from cluster_reconciler.executors.node.connections import SOCKET
@@ -45,10 +46,13 @@ class Order(Struct, frozen=True):
     boot_digest: str
     address: str
     stop_time: float
+    life: int | None = None
 
     @classmethod
     def of(cls, spec: Spec, boot_digest: str, address: str) -> "Order":
         """Takes what a later process needs to stop the node.  The whole spec has secrets."""
+        if (life := spec.get("life")) is not None:
+            return cls(life["digest"], address, spec["stop_time"], life["number"])
         return cls(boot_digest, address, spec["stop_time"])
 
 
@@ -77,7 +81,7 @@ class Start(Struct, frozen=True):
             return "it was started by a later release"
         if self.order.address != wanted.address:
             return f"it was started with the address {self.order.address}"
-        if self.order != wanted:
+        if self.order != replace(wanted, life=self.order.life):
             return ANOTHER_BOOT
         return None
 

@@ -8,6 +8,7 @@ import contextlib
 import hashlib
 import os
 import re
+import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.containment import KILL_S
+from cluster_reconciler.executors.node.files import has_unfetched
 from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.providers.process.ended import EndedLogs
 from cluster_reconciler.executors.providers.process.files import (
@@ -37,6 +39,8 @@ from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 SLUG_MAX = 60
+UNFETCHED = "unfetched"
+"""Working folders whose outputs were not fetched.  Only the user removes them."""
 
 
 class LeaseRecord(Struct, frozen=True):
@@ -154,6 +158,7 @@ class LeaseDirectories:
             regain(directory)
         refuse_mounts(path)
         if path.is_dir() and not path.is_symlink():
+            self._spare_outputs(path)
             try:
                 self.ended.keep(path)
             except OSError as error:
@@ -164,6 +169,22 @@ class LeaseDirectories:
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)
         with contextlib.suppress(OSError):
             path.parent.rmdir()  # The run's directory, if this was its last lease.
+
+    def _spare_outputs(self, path: Path) -> None:
+        """Move the working folder away if its outputs were not fetched.  Raises OSError."""
+        work = path / "work"
+        regain(work)
+        if not path.is_symlink() and has_unfetched(str(path), str(work)):
+            (folder := self.state_dir / UNFETCHED).mkdir(exist_ok=True, mode=0o700)
+            aside = tempfile.mkdtemp(prefix=f"{path.parent.name}-{path.name}-", dir=folder)
+            if work.is_symlink():
+                os.rmdir(aside)
+            work.rename(aside)
+            logger.warning(
+                "{}: its outputs were not fetched, so its working folder is kept as {}; "
+                "remove that when you have what you need",
+                path.name.rsplit("-", 2)[0], aside,
+            )  # fmt: skip
 
     def lock(self, run_id: RunId) -> RunLock:
         """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""
@@ -197,6 +218,7 @@ class LeaseDirectories:
         if self.read(path) is not None:
             return
         kill_lease(str(path), KILL_S)
+        self._spare_outputs(path)
         if path.is_dir() and not os.path.lexists(path / "identity.json"):
             remove_tree(path)
         else:

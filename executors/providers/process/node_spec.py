@@ -11,7 +11,17 @@ from cluster_reconciler.executors.providers.common.reporter import member_name
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import BootstrapSessionSpec
 
-INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TMPDIR", "TZ")
+DEVICE_LIMITS = (
+    "CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "NVIDIA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK", "ONEAPI_DEVICE_SELECTOR",
+    "HABANA_VISIBLE_DEVICES", "HABANA_VISIBLE_MODULES", "TPU_VISIBLE_CHIPS", "TPU_VISIBLE_DEVICES",
+    "NEURON_RT_VISIBLE_CORES", "ASCEND_RT_VISIBLE_DEVICES",
+)  # fmt: skip
+"""Without them a node would use accelerators that belong to somebody else."""
+
+INHERITED = (
+    "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TMPDIR", "TZ", *DEVICE_LIMITS,
+)  # fmt: skip
 """A command inherits only these variables, because others may contain secrets."""
 
 HELLO: Hello = {"t": "hello", "owner": "its parent", "epoch": 1, "position": 0, "silence": None}
@@ -34,6 +44,10 @@ def local_spec(
         session, context, run_name=run_name, join_after=join_after, verify_timeout=verify_timeout
     )
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
+    if os.path.basename(spec.get("shell", [""])[0]) == "bash":  # What `export -f` has exported.
+        inherited |= {
+            name: os.environ[name] for name in os.environ if name.startswith("BASH_FUNC_")
+        }
     return {
         **spec,
         "folder": str(path),

@@ -12,9 +12,12 @@ import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.node.files import has_unfetched, left_behind
+from cluster_reconciler.executors.node.life import LIFE_FILE
 from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -23,19 +26,20 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
 )
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
+from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
     LeaseRecord,
 )
+from cluster_reconciler.executors.providers.process.lives import Lives, do_not_end
 from cluster_reconciler.executors.providers.process.node_spec import local_spec
 from cluster_reconciler.executors.providers.process.open_files import FILES_A_KEPT_NODE, OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import (
     boot_id,
     is_alive,
     kill_lease,
-    processes_of_lease,
 )
 from cluster_reconciler.executors.providers.process.sessions import Sessions
 from cluster_reconciler.executors.providers.process.spawning import (
@@ -43,6 +47,7 @@ from cluster_reconciler.executors.providers.process.spawning import (
     Launcher,
 )
 from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS
+from cluster_reconciler.executors.providers.process.working_folder import WorkingFolder
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, expanded
 from cluster_reconciler.messages import (
@@ -52,11 +57,15 @@ from cluster_reconciler.messages import (
     DestroyHandle,
     Disposition,
     EndpointLookup,
+    FetchAnswer,
+    Fetched,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
+    LifeEnd,
     LocalEndpoint,
     LogicalNodeSpec,
+    NotFetched,
     ProviderKind,
     ProviderLeaseId,
     RunId,
@@ -69,7 +78,8 @@ _open_instances: set[str] = set()
 
 
 class ProcessProvider:
-    """See `executors.provider.Provider` and `KeepsNodes`.  Safe for threads."""
+    """See `executors.provider.Provider`, `KeepsNodes`, `RunsLives` and `FetchesOutputs`.  Safe for
+    threads."""
 
     def __init__(
         self,
@@ -117,6 +127,8 @@ class ProcessProvider:
         self._verify_timeout = verify_timeout
         self._run_name = run_name
         self._sessions = Sessions(kind, launcher, self._unattended)
+        self._lives = Lives(self._sessions)
+        self._fetches, self._lost_files = Fetches(), LostFiles()
 
     @property
     def kind(self) -> ProviderKind:
@@ -149,6 +161,7 @@ class ProcessProvider:
         """Make the attempt's directory."""
         self._sessions.refuse_if_closed()
         join_after_of(spec.shape.options, self._join_after)
+        WorkingFolder(self._leases.path(identity), spec.shape.options).check()
         self._refuse_if_elsewhere(identity, Disposition.ATTEMPT_ENDING)
         try:
             OPEN_FILES.reserve(self._instance, identity)
@@ -181,22 +194,29 @@ class ProcessProvider:
         identity: AttemptIdentity,
         handle: DestroyHandle,  # noqa: ARG002 - the identity is enough
     ) -> bool:
-        """End all processes of the node, then remove its directory."""
+        """End all processes of the node, then remove its directory.  Outputs that were not fetched
+        are kept."""
         self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
         path = self._leases.path(identity)
         session = self._sessions.get(identity)
         if session is not None and not self._sessions.stops.end(session):
             return False
+        self._fetches.cancel(identity)
         if self._leases.has(path):
             record = self._leases.read(path)
+            is_known = session is not None or self._lives.is_stopped(identity)
             try:
                 # A lease from another process may still have processes.
-                if session is None and record and not self._sessions.end_leftover(identity, path):
+                if not is_known and record and not self._sessions.end_leftover(identity, path):
                     return False
+                folders = str(path), str(path / "work")
+                lost = () if has_unfetched(*folders) else left_behind(*folders)
                 self._leases.remove(path)
+                self._lost_files.warn(identity, lost)
             except (OSError, RuntimeError) as error:
                 raise ProviderError(f"the node's folder cannot be removed: {error}") from error
         self._sessions.forget(identity)
+        self._lives.forget(identity)
         OPEN_FILES.release(self._instance, identity)
         return True
 
@@ -209,8 +229,8 @@ class ProcessProvider:
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """Every directory of the run.
 
-        A lease is dead if the provider that made it has ended or was closed, and no keeper has
-        outlived that.
+        A lease is dead if the provider that made it has ended or was closed, no keeper has
+        outlived that, and no life has begun there: its result and its files are still needed.
         """
         return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
 
@@ -219,6 +239,7 @@ class ProcessProvider:
         detail += f" on {record.machine}" * record.is_elsewhere
         session = self._sessions.get(record.identity)
         is_live = (session is not None and not session.ended.is_set()) or _is_held(record)
+        is_live = is_live or os.path.lexists(path / LIFE_FILE)
         if not is_live and (start := kept.read_start(path)) and not (is_live := start.runs()):
             detail = f"{kept.why_ended(path, start)}; {detail}"
         state = LeaseState.LIVE if is_live else LeaseState.DEAD
@@ -243,7 +264,7 @@ class ProcessProvider:
             ) from error
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Its directory, the place of its logs after its end, and its processes.
+        """Its directory, the place of its logs after its end, its code, and its processes.
 
         Each process is shown with boot and start time, because its pid may be used again.
         """
@@ -251,6 +272,8 @@ class ProcessProvider:
         found = {"logs_when_ended": str(self.ended_dir)}
         if path.is_dir():
             found["directory"] = str(path)
+        if fingerprint := WorkingFolder(path, {}).fingerprint():
+            found["code"] = fingerprint
         boot = boot_id()
         for name, (pid, started) in self._leases.processes(path).items():
             found[name] = f"boot {boot}, pid {pid}, started {started}"
@@ -272,16 +295,23 @@ class ProcessProvider:
         if record is None:
             raise ProviderError(f"the node's folder is gone: there is no {path}")
         self._refuse_if_elsewhere(context.identity, Disposition.ATTEMPT_ENDING)
-        self._refuse_a_second(context.identity)
-        address = self._address or LOOPBACK
+        if session.life is None:
+            self._refuse_a_second(context.identity)
+        address, folder = self._address or LOOPBACK, WorkingFolder(path, record.options)
         try:
             spec = local_spec(
                 session, context, path, run_name=self._run_name,
                 join_after=join_after_of(record.options, self._join_after),
                 verify_timeout=self._verify_timeout, address=address,
             )  # fmt: skip
+            if folder.workdir:
+                spec["workdir"] = folder.workdir
             order = kept.Order.of(spec, digest_of(session.boot), address)
-            if not self._take_over(record, context, order):
+            if session.life is not None:
+                OPEN_FILES.reserve(self._instance, context.identity, FILES_A_KEPT_NODE)
+                self._lives.start(path, context, spec, order, partial(folder.prepare, session))
+            elif not self._take_over(record, context, order):
+                folder.prepare(session)
                 self._sessions.start(path, context, spec, order)
         except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
@@ -296,7 +326,7 @@ class ProcessProvider:
         if start and self._sessions.attach(path, context, start, start.misfit(order)):
             return True
         if not _is_held(record) and not kill_lease(str(path), KILL_SECONDS):
-            raise _do_not_end(str(path))
+            raise do_not_end(str(path))
         return False
 
     def _refuse_a_second(self, identity: AttemptIdentity) -> None:
@@ -307,7 +337,7 @@ class ProcessProvider:
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
         """See `Provider`.  An earlier process's node has no session until it is attached."""
-        session = self._sessions.get(identity)
+        session = self._lives.answered(identity) or self._sessions.get(identity)
         if session is None:
             return None
         session.repeat()
@@ -333,9 +363,41 @@ class ProcessProvider:
         if session is None or session.context.session_id != session_id:
             return
         if not self._sessions.stops.end(session):
-            raise _do_not_end(session.directory)
+            raise do_not_end(session.directory)
         with suppress(OSError):
             kept.forget_start(Path(session.directory))
+
+    def stop_command(
+        self,
+        identity: AttemptIdentity,
+        lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
+        life: int,
+    ) -> LifeEnd | None:
+        """See `RunsLives`."""
+        self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
+        try:
+            return self._lives.stop(identity, self._leases.path(identity), life)
+        except (OSError, RuntimeError) as error:
+            raise ProviderError(f"the node's command cannot be stopped: {error}") from error
+
+    def fetch_outputs(
+        self,
+        identity: AttemptIdentity,
+        lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
+        paths: Sequence[str],
+        folder: str,
+    ) -> FetchAnswer:
+        """See `FetchesOutputs`."""
+        self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
+        path = self._leases.path(identity)
+        if (record := self._leases.read(path)) is None and not os.path.isdir(path / "work"):
+            return NotFetched(f"the node's folder is gone: there is no {path}")
+        working = WorkingFolder(path, record.options if record else {})
+        answer = self._fetches.poll(identity, folder, partial(working.bring, paths))
+        if isinstance(answer, Fetched):
+            with suppress(OSError):  # Then the working folder is kept as well.
+                working.note_fetched(paths)
+        return answer
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
         """See `LimitsStopTime`.  A node still gets 1.5 s after TERM."""
@@ -344,12 +406,9 @@ class ProcessProvider:
     def close(self) -> None:
         """Release threads and files.  Nodes that still run are killed, or go on `unattended`."""
         _open_instances.discard(self._instance)
+        self._fetches.close()
         self._sessions.close()
         OPEN_FILES.release_all(self._instance)
-
-
-def _do_not_end(directory: str) -> ProviderError:
-    return ProviderError(f"some processes of the node do not end: {processes_of_lease(directory)}")
 
 
 def _is_held(record: LeaseRecord) -> bool:

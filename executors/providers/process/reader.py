@@ -107,7 +107,7 @@ class Reader:
             is_busy = most_are_silent or not session.has_joined
             limit = MISSED_BEATS_MAX_IF_BUSY if is_busy else MISSED_BEATS_MAX
             if session.missed_beats > limit:
-                session.fail(f"its keeper has not answered for {limit * BEAT_SECONDS:g} s")
+                session.vanish(f"its keeper has not answered for {limit * BEAT_SECONDS:g} s")
 
     def _contained(self, handle: Callable[[], object]) -> None:
         try:

@@ -12,11 +12,16 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.life import aged, read_life
 from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded, replace_file
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.provider import BootstrapContext
-from cluster_reconciler.executors.providers.common.keeper_reports import KeeperReports, end_in
+from cluster_reconciler.executors.providers.common.keeper_reports import (
+    KeeperReports,
+    end_in,
+    life_end,
+)
 from cluster_reconciler.executors.providers.common.reporter import STAGES
 from cluster_reconciler.executors.providers.process.files import read_regular_file
 from cluster_reconciler.executors.providers.process.kept import Order, read_state
@@ -40,7 +45,7 @@ class Session(KeeperReports):
     def __init__(
         self, keeper: KeeperProcess, context: BootstrapContext, directory: str, order: Order
     ) -> None:
-        super().__init__(context)
+        super().__init__(context, life=order.life)
         self.keeper = keeper
         self.directory = directory
         self.order = order
@@ -113,13 +118,22 @@ class Session(KeeperReports):
     def closed(self, code: int, *, clean: bool) -> None:
         """The keeper has ended.  `clean`: no process of the node is left."""
         self.clean = clean
+        self._take_recorded_end()
         self.ended.set()
         if self.end is None and not self.asked_to_end:
             words = self._last_words()
             if KILLED_BELOW_UNSHARE in words:
                 code, words = -signal.SIGKILL, ""
             # A program that ignores SIGCHLD learns no exit codes.
-            self.fail(f"its keeper {how_it_ended(code) if code else 'has ended'}{words}")
+            self.vanish(f"its keeper {how_it_ended(code) if code else 'has ended'}{words}")
+
+    def _take_recorded_end(self) -> None:
+        """The keeper may have been killed between its record and its report."""
+        if self.life is not None and self.end is None:
+            with suppress(OSError, KeyError, TypeError, ValueError):
+                record = read_life(self.directory)
+                if record and record["number"] == self.life and record["end"]:
+                    self.end_life(life_end(aged(record["end"])))
 
     def _last_words(self) -> str:
         """The last line that the keeper wrote to its log."""
@@ -132,7 +146,8 @@ class Session(KeeperReports):
 
 
 class KeptSession(Session):
-    """A node that can outlive this process and its swarm.  Being attached is its membership."""
+    """A life, or a node that can outlive this process and its swarm.  Being attached is its
+    membership."""
 
     joins_when_ready = True
     missed_beats = 0

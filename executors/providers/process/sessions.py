@@ -34,7 +34,7 @@ class Sessions:
             return self._latest.get(identity)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Its lease is gone."""
+        """Its lease is gone, or its life was stopped."""
         with self._lock:
             self._latest.pop(identity, None)
 
@@ -44,11 +44,11 @@ class Sessions:
         keeper = self._launcher.start(str(path))
         spec, hello = {**spec, "owner_pidfd": keeper.owner_pidfd}, encoded(HELLO)
         try:
-            if self._unattended:
+            if is_kept := bool(self._unattended) or "life" in spec:
                 kept.write_start(path, keeper, order)
                 spec = {**spec, "orphan_after": self._unattended, "swarm": None}
                 hello = KeptSession.hello(self._unattended)
-            kind = KeptSession if self._unattended else Session
+            kind = KeptSession if is_kept else Session
             self._add(kind(keeper, context, str(path), order))
         except BaseException:
             keeper.discard()

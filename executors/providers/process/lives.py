@@ -1,0 +1,133 @@
+"""Starts, attaches to and stops the lives of local nodes, by the rules of `node/life.py`."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life
+from cluster_reconciler.executors.node.protocol import Spec
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
+from cluster_reconciler.executors.providers.common.keeper_reports import life_end
+from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, Reporter
+from cluster_reconciler.executors.providers.process import kept
+from cluster_reconciler.executors.providers.process.processes import processes_of_lease
+from cluster_reconciler.executors.providers.process.sessions import Sessions
+from cluster_reconciler.messages import AttemptIdentity, EndCause, LifeEnd
+
+
+class Lives:
+    """The calls for one attempt come one at a time.  Methods raise what those of `Sessions` do."""
+
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
+        self._answered: dict[AttemptIdentity, Reporter] = {}
+        """Sessions that were told an end, and so have no keeper."""
+        self._stopped: dict[AttemptIdentity, LifeEnd | None] = {}
+        """Leases on which certainly nothing runs, with the end that their last keeper reported."""
+
+    def start(
+        self,
+        path: Path,
+        context: BootstrapContext,
+        spec: Spec,
+        order: kept.Order,
+        prepare: Callable[[], None],
+    ) -> None:
+        """Start the spec's life, attach to it, or report its end.  `prepare` brings its files."""
+        identity, number = context.identity, spec["life"]["number"]
+        self._answered.pop(identity, None)
+        own = self._sessions.get(identity)
+        if own and own.life is not None and number <= own.life and not own.ended.is_set():
+            if own.order.boot_digest == order.boot_digest:
+                own.report_to(context)
+            else:
+                self._answer(context, LifeEnd(own.life, EndCause.OUTDATED, ANOTHER_BOOT))
+            return
+        start = None if own or self.is_stopped(identity) else _running(path)
+        verdict = decide(str(path), number, order.boot_digest, runs=start is not None)
+        if verdict == "start":
+            if own or start or read_life(str(path)):
+                self._halt(identity, path)
+            try:
+                prepare()
+                self._sessions.start(path, context, spec, order)
+            except (OSError, ProviderError) as error:  # The folder may have checkpoints.
+                reason = f"its command cannot be started: {error}"
+                self._answer(context, LifeEnd(number, EndCause.START, reason))
+            else:
+                self._stopped.pop(identity, None)
+        elif not isinstance(verdict, str):
+            self._answer(context, self._best(identity, life_end(verdict)))
+        else:
+            assert start is not None, "only a keeper that runs is attached to"
+            if misfit := start.misfit(order):
+                self._answer(context, LifeEnd(start.order.life or 0, EndCause.OUTDATED, misfit))
+            elif not self._sessions.attach(path, context, start):
+                lost = LifeEnd(number, EndCause.LOST, kept.why_ended(path, start))
+                self._answer(context, self._end(identity, path) or lost)
+
+    def stop(self, identity: AttemptIdentity, path: Path, number: int) -> LifeEnd | None:
+        """See `RunsLives.stop_command`."""
+        try:
+            fence(str(path), number)
+        finally:  # A folder that cannot be written is no reason to let the command run on.
+            self._answered.pop(identity, None)
+            self._halt(identity, path)
+        return self._end(identity, path)
+
+    def is_stopped(self, identity: AttemptIdentity) -> bool:
+        """Whether this provider has seen the end of all its processes, and started none since."""
+        return identity in self._stopped
+
+    def answered(self, identity: AttemptIdentity) -> Reporter | None:
+        """Its latest session, if that has no keeper."""
+        return self._answered.get(identity)
+
+    def forget(self, identity: AttemptIdentity) -> None:
+        """Its lease is gone."""
+        self._answered.pop(identity, None)
+        self._stopped.pop(identity, None)
+
+    def _halt(self, identity: AttemptIdentity, path: Path) -> None:
+        if self.is_stopped(identity):
+            return
+        sessions = self._sessions
+        own = sessions.get(identity)
+        if not (sessions.stops.end(own) if own else sessions.end_leftover(identity, path)):
+            raise do_not_end(str(path))
+        last = sessions.get(identity)
+        self._stopped[identity] = last.life_end if last else None
+        sessions.forget(identity)
+
+    def _answer(self, context: BootstrapContext, end: LifeEnd) -> None:
+        reporter = self._answered[context.identity] = Reporter(context, life=end.life)
+        reporter.end_life(end)
+
+    def _end(self, identity: AttemptIdentity, path: Path) -> LifeEnd | None:
+        with suppress(KeyError, TypeError, ValueError):  # The node may have changed the record.
+            if (recorded := end_of(str(path))) is not None:
+                return self._best(identity, life_end(recorded))
+        return self._stopped.get(identity)
+
+    def _best(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
+        """On a full disk a keeper may have reported an end that it could not record."""
+        own = self._sessions.get(identity)
+        heard = own.life_end if own else self._stopped.get(identity)
+        is_missing = recorded.cause is EndCause.LOST
+        return heard if heard and is_missing and heard.life == recorded.life else recorded
+
+
+def _running(path: Path) -> kept.Start | None:
+    """The keeper of an earlier provider.  One that is just starting is waited for, because its life
+    is not on record yet."""
+    start = kept.read_start(path)
+    if start is None or not start.runs():
+        return None
+    if (keeper := kept.reach(path, start)) is not None:
+        keeper.release()
+    return start if start.runs() else None
+
+
+def do_not_end(directory: str) -> ProviderError:
+    """For a node that has outlasted KILL."""
+    return ProviderError(f"some processes of the node do not end: {processes_of_lease(directory)}")

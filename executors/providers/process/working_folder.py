@@ -1,0 +1,152 @@
+"""The folder in which a local node's command starts: what is put there, and what is fetched."""
+
+import os
+import shutil
+import stat
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+from cluster_reconciler.executors import code
+from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle
+
+LINK_BYTES_MIN = 1024 * 1024
+"""A smaller output is copied."""
+LINKED_FILE = "linked.list"
+"""The outputs that share their content with a fetched file, each ended by a NUL."""
+
+_SHARED = threading.Lock()
+"""For writing into a `workdir`, which several nodes may have."""
+
+
+class WorkingFolder:
+    """Of one lease.  Methods raise OSError or ProviderError."""
+
+    def __init__(self, lease: Path, options: Mapping[str, str]) -> None:
+        self._lease, self._copy = str(lease), options.get("copy", "")
+        self.workdir = os.path.expanduser(options.get("workdir", ""))
+        """The user's own folder, or empty."""
+        self._path = self.workdir or str(lease / "work")
+
+    def check(self) -> None:
+        """Refuse options that cannot work."""
+        if self.workdir and self._copy:
+            raise ProviderError("shape.options has both workdir and copy; keep one")
+        if self.workdir and not os.path.isabs(self.workdir):
+            raise ProviderError(f"workdir must be an absolute path, found {self.workdir!r}")
+        if self.workdir and not os.path.isdir(self.workdir):
+            raise ProviderError(f"workdir {self.workdir} is no folder; create it")
+
+    def prepare(self, session: BootstrapSessionSpec) -> None:
+        """Bring the files of the session's command.  Nothing of the node may run."""
+        life, lifecycle = session.life, session.boot.lifecycle or Lifecycle()
+        if life is None:
+            self._copy_as_it_is(self._copy, ())
+            with suppress(OSError):  # It serves only a warning.
+                files.note_start(self._lease, ())
+            return
+        self.check()
+        self._unshare()
+        if life.code and not self.workdir:
+            if files.unpacked(self._lease) != (name := os.path.basename(life.code)):
+                with open(life.code, "rb") as archive:
+                    files.unpack(archive, self._lease, self._path, name)
+        elif not files.unpacked(self._lease):
+            left_out = (*lifecycle.outputs, *filter(None, [lifecycle.outputs_to]))
+            self._copy_as_it_is(life.copy or self._copy, left_out)
+        if life.inputs and not files.unpacked(self._lease, "inputs"):
+            self._bring_inputs(life.inputs)
+        files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
+
+    def fingerprint(self) -> str:
+        """Of the code that it was given; empty if there is none."""
+        return code.fingerprint_in(files.unpacked(self._lease))
+
+    def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
+        """See `Fetches.poll`.  A large file that goes with the lease is linked, not copied."""
+        with suppress(OSError):  # The outputs may have changed since the start.
+            files.note_start(self._lease, paths, is_setup=True)
+        outputs = files.match_outputs(self._path, paths)
+        transfer.total = outputs.size
+        large = self._to_link(outputs)
+        empty = [one._replace(size=0) if one in large else one for one in outputs.entries]
+        transfer.receive(files.tar_of(outputs._replace(entries=empty)))
+        unlinked = [one for one in sorted(large) if not _link(outputs.work, one, transfer)]
+        transfer.receive(files.tar_of(outputs._replace(entries=unlinked)))
+        return outputs.missing
+
+    def note_fetched(self, paths: Sequence[str]) -> None:
+        """From now on it may be removed."""
+        files.note_fetched(self._lease, paths)
+
+    def _copy_as_it_is(self, folder: str, left_out: Sequence[str]) -> None:
+        if folder and not self.workdir:
+            state_dir = os.path.dirname(os.path.dirname(self._lease))  # It may lie in the folder.
+            with tempfile.TemporaryFile(dir=self._lease) as archive:
+                name = code.pack(os.path.expanduser(folder), archive, (*left_out, state_dir))
+                archive.seek(0)
+                files.unpack(archive, self._lease, self._path, name + code.SUFFIX)
+
+    def _bring_inputs(self, folders: Sequence[str]) -> None:
+        """A `workdir` beside the shape file has the fetched outputs already."""
+        here = os.path.join(self._path, "outputs")
+        absent = [
+            one
+            for one in folders
+            if os.path.realpath(one) != os.path.realpath(os.path.join(here, os.path.basename(one)))
+        ]
+        with tempfile.TemporaryFile(dir=self._lease) as archive:
+            code.pack_inputs(absent, archive)
+            archive.seek(0)
+            with _SHARED if self.workdir else nullcontext():
+                files.unpack(archive, self._lease, self._path, "all", "inputs")
+
+    def _to_link(self, outputs: files.Outputs) -> set[files.Entry]:
+        """Only files that nobody else can change later."""
+        if self.workdir or outputs.work != self._path:
+            return set()
+        large = {
+            one
+            for one in outputs.entries
+            if one.size >= LINK_BYTES_MIN and _is_own(os.path.join(outputs.work, one.path))
+        }
+        try:
+            if large:
+                with open(os.path.join(self._lease, LINKED_FILE), "ab") as noted:
+                    noted.writelines(os.fsencode(one.path) + b"\0" for one in large)
+        except OSError:
+            return set()
+        return large
+
+    def _unshare(self) -> None:
+        """A life after a fetch, as after the loss of the state file, must not change its result."""
+        noted, new = Path(self._lease, LINKED_FILE), os.path.join(self._lease, "unshared.new")
+        if noted.exists():
+            for name in os.fsdecode(noted.read_bytes()).split("\0")[:-1]:
+                path = os.path.join(self._path, name)
+                if os.path.isfile(path) and os.lstat(path).st_nlink > 1:
+                    os.replace(shutil.copy2(path, new), path)
+            noted.unlink()
+
+
+def _is_own(path: str) -> bool:
+    about = os.lstat(path)
+    return stat.S_ISREG(about.st_mode) and about.st_nlink == 1 and os.path.realpath(path) == path
+
+
+def _link(work: str, entry: files.Entry, transfer: Transfer) -> bool:
+    """Replace the empty file that was staged for it.  False: it has to be copied, as to another
+    file system."""
+    staged = os.path.join(transfer._staged, entry.path)
+    os.unlink(staged)
+    try:
+        os.link(os.path.join(work, entry.path), staged)
+    except OSError:
+        return False
+    transfer.done += entry.size
+    return True
