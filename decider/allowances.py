@@ -16,6 +16,7 @@ from cluster_reconciler.messages.boot import (
     time_to_get_ready,
     time_to_verify,
 )
+from cluster_reconciler.messages.lifecycle import SETUP_TIME
 
 _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_FOR_SWACTOR_JOIN})
 
@@ -24,6 +25,8 @@ def start_allowance(node: ManagedNode) -> timedelta:
     """The time for all steps that are not known to be done: a provider need not report stages."""
     record = node.record
     boot = record.desired.boot
+    if node.life is not None and node.life.is_setup:
+        return SETUP_TIME
     if (boot.ready is None and boot.verify_time is None) or record.swactor is not None:
         return NO_TIME
     if record.bootstrap is not None and record.bootstrap.furthest_stage in _VERIFIED:

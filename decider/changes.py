@@ -23,6 +23,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
     ManagedNode,
+    is_asked_to_restart,
     is_lost,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
@@ -58,8 +59,7 @@ def decide_paced(
 
 def is_outdated(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Whether the attempt has an old spec or address, or its restart was asked for."""
-    asked = desired.shape.restarts.get(node.record.logical_node_id) == node.attempt
-    return asked or _differs(node, observed, desired)
+    return is_asked_to_restart(node, desired.shape) or _differs(node, observed, desired)
 
 
 def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
@@ -74,7 +74,7 @@ def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape)
         return False
     if _differs(node, observed, desired):
         return node.record.group_id in desired.max_unavailable and not _lacks_addresses(node)
-    return desired.shape.restarts.get(node.record.logical_node_id) == node.attempt
+    return is_asked_to_restart(node, desired.shape)
 
 
 def _lacks_addresses(node: ManagedNode) -> bool:

@@ -11,6 +11,7 @@ again when
 - a moment has come at which the table may decide otherwise (a heap holds these moments),
 - a node that it names has become ready, is not ready any more, or has another address,
 - it is replaced a few at a time, and the shape is new or its trial has ended,
+- its gang takes another step, or the jobs in its `after` have succeeded,
 - its action was in the last plan: the action may have been refused as stale,
 - it waits because of a limit, and a place is free.  These nodes are in one queue per gate.
 
@@ -29,6 +30,8 @@ from cluster_reconciler.decider.addresses import address_of, decide_with_address
 from cluster_reconciler.decider.changes import decide_paced, is_unavailable, trial_end
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.folding.observe import is_overdue
+from cluster_reconciler.decider.lives.groups import GangStep, Groups, Standing
+from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.places import (
     CHANGE,
@@ -46,6 +49,7 @@ from cluster_reconciler.decider.plan import (
     ReconcilePlan,
 )
 from cluster_reconciler.decider.reconcile import number
+from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.steps import NOTHING, Desired, insert, next_moment
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
@@ -119,6 +123,13 @@ class IncrementalReconciler:
         self._on_trial: dict[LogicalNodeId, NodeDecision] = {}
         """Apart from `_kept`, because these nodes are steady."""
         self._trials: _Heap[datetime] = _Heap(self._on_trial)
+        self._groups = Groups()
+        self._views: dict[NodeGroupId, tuple[GangStep, bool]] = {}
+        """What the kept decisions have seen of each group with lives."""
+        self._kept_lives: set[LogicalNodeId] = set()
+        """The keys of `_kept` whose decision is of `LifeRules`."""
+        self._now = END_OF_TIME
+        """The time of the latest pass."""
 
     def touch(self, node_id: LogicalNodeId) -> None:
         """Report that the node was added, changed or removed."""
@@ -131,21 +142,23 @@ class IncrementalReconciler:
         each pass would be slow.  The method `held_back` lists them."""
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
-        while (moment := self._moments.first()) is not None and moment <= now:
-            self._open[self._moments.take()] = None
-        while self._on_trial and (moment := self._trials.first()) is not None and moment <= now:
-            self._open[self._trials.take()] = None
+        self._open_what_is_due(now)
         if desired.named_by:
             self._open_who_names(observed, desired)
+        rules = None
+        if desired.lives or self._groups:
+            self._now = now
+            self._open_groups(observed, desired)
+            rules = LifeRules(observed, desired, self._groups, now)
         opened, self._open = self._open, {}
         actions: list[NodeAction] = []
         asking: dict[Gate, list[LogicalNodeId]] = {}
         for node_id in opened:
             node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
-            action = self._decide(node_id, node, spec, observed, desired, now)
+            action = self._decide(node_id, node, spec, observed, desired, now, rules=rules)
             if action is None:
                 continue
-            if node is None or (gate := gate_of(action, node, spec)) is None:
+            if (gate := gate_of(action, node, spec)) is None:
                 actions.append(action)
                 self._open[node_id] = None
             else:
@@ -195,22 +208,38 @@ class IncrementalReconciler:
         nodes, specs = observed.nodes, desired.nodes
         if nodes is not self._nodes:
             return is_converged(observed, desired)
-        if len(nodes) != len(specs) or len(self._kept) > len(self._open):
+        opened, kept, surplus = [*self._open], len(self._kept), len(nodes) - len(specs)
+        groups = self._groups
+        if desired.lives or groups:
+            groups.update(opened, observed, desired, self._now)
+            if not groups.are_settled(desired):
+                return False
+            opened, kept = [n for n in opened if n not in groups], kept - len(self._kept_lives)
+            surplus -= groups.total[Standing.EXISTS] - groups.total[Standing.WANTED]
+        if surplus or kept > len(opened):
             return False
-        for node_id in self._open:
+        for node_id in opened:
             node, spec = nodes.get(node_id), specs.get(node_id)
             if spec is not None and (node is None or not is_steady(node, spec)):
                 return False
             if node is not None and node.addresses and why_replaced(node, observed, desired):
                 return False
         # Not by a walk over `_kept`: that also passes the places of all entries that were removed.
-        return sum(node_id in self._kept for node_id in self._open) == len(self._kept)
+        return sum(n in self._kept and n not in self._kept_lives for n in opened) == kept
+
+    def have_finished(self, desired: ExpandedShape) -> bool:
+        """See `Groups.have_finished`.  Call it after `is_converged`."""
+        return self._groups.have_finished(desired)
 
     def _open_what_is_new(self, observed: ClusterState, desired: ExpandedShape) -> None:
         if observed.nodes is not self._nodes:
             self.forget()
             self._nodes = observed.nodes
             self._open |= dict.fromkeys(observed.nodes)
+            self._groups = Groups.of(observed, desired, self._now)
+        for members in self._groups.members.values():
+            self._open |= dict.fromkeys(members)
+        self._views.clear()
         if self._desired is not None:
             self._open |= dict.fromkeys(self._desired.paced)
         self._open |= dict.fromkeys(desired.paced)
@@ -221,12 +250,31 @@ class IncrementalReconciler:
         self._open |= dict.fromkeys(n for n in new | old if old.get(n) is not new.get(n))
         self._addresses = {n: host for n, host in self._addresses.items() if n in desired.named_by}
 
+    def _open_what_is_due(self, now: datetime) -> None:
+        while (moment := self._moments.first()) is not None and moment <= now:
+            self._open[self._moments.take()] = None
+        while self._on_trial and (moment := self._trials.first()) is not None and moment <= now:
+            self._open[self._trials.take()] = None
+
     def _open_who_names(self, observed: ClusterState, desired: ExpandedShape) -> None:
         for named in [node_id for node_id in self._open if node_id in desired.named_by]:
             address = address_of(named, observed, desired)
             if named not in self._addresses or self._addresses[named] != address:
                 self._addresses[named] = address
                 self._open |= dict.fromkeys(desired.named_by[named])
+
+    def _open_groups(self, observed: ClusterState, desired: ExpandedShape) -> None:
+        groups = self._groups
+        groups.update(self._open, observed, desired, self._now)
+        if not groups.changed and self._views:
+            return
+        for name, group in desired.lives.items():
+            if name in groups.changed or group.after or name not in self._views:
+                view = groups.step(name, desired), not groups.awaited_jobs(name, desired)
+                if self._views.get(name) != view:
+                    self._views[name] = view
+                    self._open |= dict.fromkeys(groups.members[name])
+        groups.changed.clear()
 
     def _decide(
         self,
@@ -236,13 +284,20 @@ class IncrementalReconciler:
         observed: ClusterState,
         desired: ExpandedShape,
         now: datetime,
+        *,
+        rules: LifeRules | None,
     ) -> NodeAction | None:
         """Decide about the node, keep the decision, and return its action."""
         self._count(node_id, node)
         self.waiting.discard(node_id)
         if paced := node_id in desired.paced:
             self._count_unavailable(node_id, observed, desired, now)
-        if node is None:
+        if self._kept_lives:
+            self._kept_lives.discard(node_id)
+        if rules is not None and node_id in self._groups:
+            if (decision := rules.decide(node_id)) is not NOTHING:
+                self._kept_lives.add(node_id)
+        elif node is None:
             decision = NOTHING if spec is None else insert(spec)
         elif paced:
             decision = decide_paced(node, observed, desired, now)
@@ -274,7 +329,8 @@ class IncrementalReconciler:
             return new
         queue = self._queues[gate]
         for node_id in new:
-            queue.put(turn_at(gate, observed.nodes[node_id], desired), node_id, self._kept[node_id])
+            turn = turn_at(gate, node_id, observed.nodes.get(node_id), desired)
+            queue.put(turn, node_id, self._kept[node_id])
         self.waiting.update(new)
         self._contended.add(gate)
         admitted: list[LogicalNodeId] = []
@@ -300,7 +356,7 @@ class IncrementalReconciler:
         if node_id in self._occupied:
             for gate in self._occupied.pop(node_id):
                 self._in_flight[gate] -= 1
-        if node is not None and (node.pending is not None or node.under_repair):
+        if node is not None and (node.pending or node.under_repair or node.life):
             self._occupied[node_id] = gates = occupied_gates(node)
             for gate in gates:
                 self._in_flight[gate] += 1

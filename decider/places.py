@@ -7,8 +7,15 @@ of ids, nodes whose creates hang would keep the nodes behind them waiting for ev
 
 from typing import Final, Literal
 
-from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, NodeAction
-from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, ManagedNode, is_lost
+from cluster_reconciler.decider.plan import (
+    BeginDelete,
+    Dispatch,
+    EndLife,
+    ExpandedShape,
+    NodeAction,
+    Restart,
+)
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, ManagedNode, needs_repair
 from cluster_reconciler.messages import (
     DEFAULT_IN_FLIGHT,
     ClusterShape,
@@ -32,27 +39,33 @@ _ACQUIRING = frozenset(
 )
 
 CHANGE: Final = "change"
+PARALLEL: Final = "parallel"
 
-Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, None] | tuple[NodeGroupId, Literal["change"]]
+Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, Literal["change", "parallel"] | None]
 """What a limit applies to: a provider, and whether the operations release (True) or acquire; or the
-repairs of a group; or its change."""
+repairs of a group (None); or its change; or its machines."""
 
 Turn = tuple[int, int, LogicalNodeId]
 """The order in which nodes get a place: the smallest first."""
 
 
-def gate_of(action: NodeAction, node: ManagedNode, desired: LogicalNodeSpec | None) -> Gate | None:
+def gate_of(
+    action: NodeAction, node: ManagedNode | None, desired: LogicalNodeSpec | None
+) -> Gate | None:
     """The gate where the action needs a place, or None.  An attempt counts for its own provider,
     even when the latest spec names another one.  A lost node that the shape removes or changes is
     not repaired, and needs no place."""
+    if node is None or type(action) is Restart:
+        has_lives = desired is not None and desired.boot.lifecycle is not None
+        return (desired.group_id, PARALLEL) if desired is not None and has_lives else None
     if type(action) is Dispatch:
         command = action.effect.command
         return _gate(node, kind_of(command), is_adopt_only(command))
-    if type(action) is BeginDelete and action.in_turn:
+    if (type(action) is BeginDelete or type(action) is EndLife) and action.in_turn:
         return (node.record.group_id, CHANGE)
     if type(action) is not BeginDelete or action.reason:
         return None
-    repairs = is_lost(node) and node.record.desired == desired
+    repairs = needs_repair(node) and node.record.desired == desired
     return (node.record.group_id, None) if repairs else None
 
 
@@ -61,6 +74,8 @@ def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
     pending = node.pending
     gate = None if pending is None else _gate(node, pending.kind, pending.adopt_only)
     held: tuple[Gate, ...] = () if gate is None else (gate,)
+    if node.life is not None and node.record.stage is not DESTROYED:
+        held = (*held, (node.record.group_id, PARALLEL))
     return (*held, (node.record.group_id, None)) if node.under_repair else held
 
 
@@ -70,12 +85,16 @@ def turn_of(node: ManagedNode) -> Turn:
     return failures, node.next_operation_sequence, node.record.logical_node_id
 
 
-def turn_at(gate: Gate, node: ManagedNode, desired: ExpandedShape) -> Turn:
+def turn_at(
+    gate: Gate, node_id: LogicalNodeId, node: ManagedNode | None, desired: ExpandedShape
+) -> Turn:
     """The same at this gate.  A change begins with named nodes, so that those that name them start
-    only once.  Nodes that have failed lately are next, and then the others by number."""
+    only once.  Nodes that have failed lately are next, and then the others by number.  Jobs get
+    their machines by number."""
+    if node is None or gate[1] == PARALLEL:
+        return 0, len(node_id), node_id
     if gate[1] != CHANGE:
         return turn_of(node)
-    node_id = node.record.logical_node_id
     rank = 0 if node_id in desired.named_by else 1 if node.failures_before_ready else 2
     return rank, len(node_id), node_id
 
@@ -89,6 +108,8 @@ def places_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -
         return max(1, int(share + _ROUNDING))
     if gate[1] == CHANGE:
         return next(g.max_unavailable or 1 for g in shape.groups if g.group_id == gate[0])
+    if gate[1] == PARALLEL:
+        return next(g.parallel or 2 * NODES_MAX for g in shape.groups if g.group_id == gate[0])
     limit = shape.limits.get(ProviderKind(gate[0]))
     return limit.in_flight if limit else DEFAULT_IN_FLIGHT
 

@@ -9,6 +9,7 @@ from typing import Literal, final
 
 from msgspec import Struct
 
+from cluster_reconciler.decider.life import JobResult
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
@@ -16,8 +17,10 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeGroupId,
     PlannedEffect,
+    RunNodeGroupSpec,
 )
-from cluster_reconciler.messages.addresses import References
+from cluster_reconciler.messages.addresses import Addresses, References
+from cluster_reconciler.messages.lifecycle import folder_name
 
 UNASSIGNED = NodeAttemptId(0)
 """A placeholder in the decision of one node; `reconcile` replaces it by the next free id."""
@@ -67,7 +70,7 @@ class Restart(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     new_attempt: NodeAttemptId
     desired: LogicalNodeSpec
     cause: Literal["", "change", "repair"] = ""
-    """Only for the nodes in `ExpandedShape.paced`.  "change": the old attempt was outdated."""
+    """"change": the old attempt was outdated.  Only for nodes that are paced or have lives."""
 
 
 @final
@@ -90,7 +93,60 @@ class Dispatch(Struct, frozen=True, gc=False, tag=True):
         return self.effect.node
 
 
-NodeAction = Insert | BeginDelete | MarkDestroyed | Restart | Reap | Dispatch
+@final
+class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """Give a node on which nothing runs its next life.  The fields are those of `Life`."""
+
+    node: LogicalNodeId
+    expected_attempt: NodeAttemptId
+    expected_life: int
+    number: int
+    is_setup: bool = False
+    tries: int = 0
+    size: int = 0
+    peers: tuple[str, ...] = ()
+    code: str = ""
+    inputs: tuple[str, ...] = ()
+    addresses: Addresses = ()
+
+
+@final
+class EndLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """Start to stop the running life, and keep the machine.  See also `BeginDelete`."""
+
+    node: LogicalNodeId
+    expected_attempt: NodeAttemptId
+    expected_life: int
+    reason: str = ""
+    in_turn: bool = False
+
+
+@final
+class Amend(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """Give the attempt a spec that fits its machine."""
+
+    node: LogicalNodeId
+    expected_attempt: NodeAttemptId
+    expected_life: int
+    desired: LogicalNodeSpec
+    renews: bool = False
+    """Nothing runs, and the next life begins anew, with all its tries and the latest code."""
+
+
+@final
+class Conclude(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """Record a job's result.  Its machine goes next."""
+
+    node: LogicalNodeId
+    expected_attempt: NodeAttemptId
+    expected_life: int
+    result: JobResult
+    verdict: str = ""
+
+
+LifeAction = NextLife | EndLife | Amend | Conclude
+
+NodeAction = Insert | BeginDelete | MarkDestroyed | Restart | Reap | Dispatch | LifeAction
 
 ALLOCATED = (Insert, Restart)
 """The actions that bring a new attempt."""
@@ -130,7 +186,11 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     max_unavailable: dict[NodeGroupId, int] = {}
     """Of the groups that set it."""
     paced: dict[LogicalNodeId, NodeGroupId] = {}
-    """The nodes of these groups, and those whose restart was asked for."""
+    """The nodes of these groups, and those whose restart was asked for.  No jobs or gangs."""
+    lives: dict[NodeGroupId, RunNodeGroupSpec] = {}
+    """The groups that have a lifecycle."""
+    inputs: dict[NodeGroupId, tuple[str, ...]] = {}
+    """For groups with `after`: the folders with the outputs of those jobs."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
@@ -146,11 +206,30 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     stopped = {node_id: nodes.pop(node_id) for node_id in shape.stopped}
     most = {g.group_id: g.max_unavailable for g in shape.groups if g.max_unavailable}
     paced = {n: spec.group_id for n, spec in nodes.items() if spec.group_id in most} if most else {}
-    paced |= {node_id: nodes[node_id].group_id for node_id in shape.restarts}
+    paced |= {n: nodes[n].group_id for n in shape.restarts if _restarts_in_turn(nodes[n])}
     named_by: dict[LogicalNodeId, list[LogicalNodeId]] = {}
     if references := shape.references():
         for node_id, spec in nodes.items():
             for _, named in references.get(spec.group_id, ()):
                 named_by.setdefault(named, []).append(node_id)
     naming = {named: tuple(by) for named, by in named_by.items()}
-    return ExpandedShape(shape, nodes, references, naming, stopped, most, paced)
+    lives = {group.group_id: group for group in shape.groups if group.boot.lifecycle is not None}
+    inputs = {
+        name: tuple(folder for job in group.after for folder in _output_folders(lives[job]))
+        for name, group in lives.items()
+        if group.after
+    }
+    return ExpandedShape(shape, nodes, references, naming, stopped, most, paced, lives, inputs)
+
+
+def _restarts_in_turn(spec: LogicalNodeSpec) -> bool:
+    lifecycle = spec.boot.lifecycle
+    return lifecycle is None or not (lifecycle.is_job or lifecycle.together)
+
+
+def _output_folders(job: RunNodeGroupSpec) -> list[str]:
+    lifecycle = job.boot.lifecycle
+    if lifecycle is None or not lifecycle.outputs:
+        return []
+    names = (folder_name(f"{job.group_id}-{index}") for index in range(job.count))
+    return [f"{lifecycle.outputs_to}/{name}" for name in names]

@@ -6,7 +6,7 @@ to the pass.
 Each node decides for itself (`node.py`).  Three things concern several nodes and are done here:
 inserting and removing nodes, handing out attempt ids in order of node ids, and the limits of
 providers (`places.py`).  For nodes that name other nodes see `addresses.py`, and for
-`max_unavailable` and restarts `changes.py`.
+`max_unavailable` and restarts `changes.py`.  Groups with a lifecycle have rules in `lives/`.
 
 `incremental.py` makes the same plan and looks only at what has changed.
 """
@@ -18,6 +18,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.addresses import decide_with_addresses
 from cluster_reconciler.decider.changes import decide_paced, trial_end, unavailable
+from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.places import (
     CHANGE,
@@ -71,12 +73,18 @@ def _decisions(
     """The decision of every node that is not steady, desired or not."""
     nodes, specs = observed.nodes, expanded.nodes
     references, paced = expanded.references, expanded.paced
+    groups = Groups.of(observed, expanded, now)
+    rules, with_lives = LifeRules(observed, expanded, groups, now), bool(groups)
     missing = 0
     decisions = []
     for node_id, spec in specs.items():
         node = nodes.get(node_id)
-        if node is None:
-            missing += 1
+        missing += node is None
+        if with_lives and node_id in groups:
+            decisions.append(rules.decide(node_id))
+            if node_id in paced:
+                decisions.append(NodeDecision(None, trial_end(node, observed, expanded, now)))
+        elif node is None:
             decisions.append(insert(spec))
         elif paced and node_id in paced:
             decisions.append(decide_paced(node, observed, expanded, now))
@@ -97,7 +105,7 @@ def _decisions(
             decisions.append(reconcile_node(node, spec, now))
     if len(specs) - missing < len(nodes):
         decisions.extend(
-            reconcile_node(node, None, now)
+            reconcile_node(node, None, now) if node.life is None else rules.decide(node_id)
             for node_id, node in nodes.items()
             if node_id not in specs
         )
@@ -115,10 +123,11 @@ def _admit(
         if action is None:
             continue
         node = observed.nodes.get(action.node)
-        if node is None or (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
+        if (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
             admitted.append(action)
         else:
-            contenders.setdefault(gate, []).append((turn_at(gate, node, desired), action))
+            turn = turn_at(gate, action.node, node, desired)
+            contenders.setdefault(gate, []).append((turn, action))
     if not contenders:
         return admitted, []
     held_back: list[LogicalNodeId] = []
@@ -138,7 +147,7 @@ def in_flight(observed: ClusterState) -> dict[Gate, int]:
     """How many places are taken at each gate."""
     counts: dict[Gate, int] = {}
     for node in observed.nodes.values():
-        if node.pending is not None or node.under_repair:
+        if node.pending is not None or node.under_repair or node.life is not None:
             for gate in occupied_gates(node):
                 counts[gate] = counts.get(gate, 0) + 1
     return counts

@@ -8,9 +8,14 @@ from datetime import datetime, timedelta
 from enum import StrEnum, auto
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from cluster_reconciler.decider.life import Life
 from cluster_reconciler.messages import (
     BootstrapSessionId,
+    ClusterShape,
+    Fetching,
+    Lifecycle,
     LogicalNodeId,
     NodeAttemptId,
     NodeIntent,
@@ -26,6 +31,8 @@ ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """Never handed out: after each id the next one must still fit in 64 bits."""
 
 FIRST_SEQUENCE = 1
+
+_SERVICE = Lifecycle()
 
 # Python 3.11 takes 0.15 µs to read a member of an enumeration, and 0.01 µs for a module's name.
 ACTIVE, DELETING = NodeIntent.ACTIVE, NodeIntent.DELETING
@@ -134,6 +141,10 @@ class ManagedNode(Struct, frozen=True, gc=False):
     trial_time: timedelta | None = None
     """How long it must have been ready before a change goes on to the next node.  Set by a
     `Restart` with a cause."""
+    exited: bool = False
+    """The attempt has failed because its command was seen to exit, so the loss is certain."""
+    life: Life | None = None
+    """Set exactly if its spec has a lifecycle."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):
@@ -161,6 +172,43 @@ def is_lost(node: ManagedNode) -> bool:
     return node.intent is ACTIVE and node.record.failed_at is not None and node.ready_at is not None
 
 
+def needs_repair(node: ManagedNode) -> bool:
+    """Whether `repair_share` may hold the lost node back.  It protects services against false
+    reports of losses.  Members of a gang, or of a group that has crashed, wait for each other."""
+    if not is_lost(node) or node.exited:
+        return False
+    return not (lifecycle_of(node).is_job or lifecycle_of(node).together)
+
+
 def is_live(node: ManagedNode) -> bool:
     """Whether the attempt is neither failed nor being deleted."""
     return node.intent is ACTIVE and node.record.failed_at is None
+
+
+def lifecycle_of(node: ManagedNode) -> Lifecycle:
+    """That of its own spec; the default if it has none."""
+    return node.record.desired.boot.lifecycle or _SERVICE
+
+
+def is_asked_to_restart(node: ManagedNode, shape: ClusterShape) -> bool:
+    """Whether a requested restart is still to come."""
+    node_id, life = node.record.logical_node_id, node.life
+    if shape.restarts.get(node_id) != node.attempt:
+        return False
+    return life is None or shape.restart_lives.get(node_id) == life.number
+
+
+def owes_outputs(node: ManagedNode) -> bool:
+    """Whether the machine may have outputs that are neither fetched nor given up."""
+    life = node.life
+    if life is None or not life.has_run or not lifecycle_of(node).outputs:
+        return False
+    return life.fetch is None or type(life.fetch) is Fetching
+
+
+def without_session(node: ManagedNode) -> ManagedNode:
+    """For a life that has ended: its stop covers every session, known or not."""
+    retry = node.retry
+    if has_ambiguous_start(node):
+        retry = replace(retry, ambiguous_operation=None, ambiguous_since=None)
+    return replace(node, active_bootstrap=None, kept=(), retry=retry)

@@ -8,6 +8,7 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.life_session import boot_of, life_spec
 from cluster_reconciler.decider.plan import (
     UNASSIGNED,
     BeginDelete,
@@ -18,7 +19,7 @@ from cluster_reconciler.decider.plan import (
     Reap,
     Restart,
 )
-from cluster_reconciler.decider.state import DELETING, FAILED, ManagedNode, is_lost
+from cluster_reconciler.decider.state import DELETING, FAILED, ManagedNode, needs_repair
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
     BootstrapSessionSpec,
@@ -84,7 +85,8 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
     """The next moment at which the table may decide otherwise, although node and spec are the
     same."""
     retry, earliest = node.retry, None
-    for moment in (retry.next_effect_at, retry.restart_at, node.cancel_deadline):
+    next_life = None if node.life is None else node.life.next_at
+    for moment in (retry.next_effect_at, retry.restart_at, node.cancel_deadline, next_life):
         if moment is not None and moment > now and (earliest is None or moment < earliest):
             earliest = moment
     return earliest
@@ -106,7 +108,8 @@ def _wait(node: ManagedNode, until: datetime) -> NodeDecision:
     return NodeDecision(None, until if alarm is None or until < alarm else alarm)
 
 
-def _dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
+def dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
+    """Run the command as the node's next operation."""
     operation = OperationId(node.attempt, node.next_operation_sequence)
     effect = PlannedEffect(node.record.logical_node_id, operation, command)
     return NodeDecision(Dispatch(effect), _progress_alarm(node))
@@ -116,7 +119,8 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
     record = node.record
     assert record.lease is not None, f"{record.logical_node_id}: a bootstrap needs a lease"
     assert record.connection is not None, f"{record.logical_node_id}: a bootstrap needs an endpoint"
-    boot = record.desired.boot
+    life = node.life
+    boot = record.desired.boot if life is None else boot_of(life, record.desired.boot)
     return BootstrapSessionSpec(
         run_id=record.run_id,
         logical_node_id=record.logical_node_id,
@@ -125,6 +129,7 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
         boot=replace(boot, env=boot.env | dict(node.addresses)) if node.addresses else boot,
         swarm_join=record.desired.swarm_join,
         addresses=node.addresses,
+        life=None if life is None else life_spec(life, record.desired),
     )
 
 
@@ -153,7 +158,7 @@ def replace_failed(node: ManagedNode, desired: Desired, now: datetime) -> NodeDe
     """Start the cleanup.  It may have to wait for its turn, and meanwhile a pending operation must
     still time out."""
     decision = begin_delete(node, desired, now)
-    if node.pending is None or not is_lost(node):
+    if node.pending is None or not needs_repair(node):
         return decision
     return NodeDecision(decision.action, node.pending.deadline)
 
@@ -192,18 +197,18 @@ def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisi
 
 def create(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Rent a machine; while deleting, only look for one."""
-    return _dispatch(node, CreateLease(node.record.desired, adopt_only=is_deleting(node)))
+    return dispatch(node, CreateLease(node.record.desired, adopt_only=is_deleting(node)))
 
 
 def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Ask for the machine's endpoint, or only whether the machine is there."""
     assert node.record.lease is not None, f"{node.record.logical_node_id}: a look-up needs a lease"
-    return _dispatch(node, LookupEndpoint(node.record.lease))
+    return dispatch(node, LookupEndpoint(node.record.lease))
 
 
 def start(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Start a session; while deleting, only look for one."""
-    return _dispatch(node, StartBootstrap(_session_of(node), adopt_only=is_deleting(node)))
+    return dispatch(node, StartBootstrap(_session_of(node), adopt_only=is_deleting(node)))
 
 
 def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
@@ -211,16 +216,16 @@ def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecis
     swactor, session = node.record.swactor, node.active_bootstrap
     assert swactor is not None, f"{node.record.logical_node_id}: a hand-over needs a join"
     assert session is not None, f"{node.record.logical_node_id}: a hand-over needs a session"
-    return _dispatch(node, BootstrapConvergenceObserved(session, swactor.swactor_id))
+    return dispatch(node, BootstrapConvergenceObserved(session, swactor.swactor_id))
 
 
 def cancel(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Cancel the session."""
     assert node.active_bootstrap is not None, f"{node.record.logical_node_id}: no session to cancel"
-    return _dispatch(node, CancelBootstrap(node.active_bootstrap))
+    return dispatch(node, CancelBootstrap(node.active_bootstrap))
 
 
 def destroy(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
     """Destroy the lease."""
     assert node.record.lease is not None, f"{node.record.logical_node_id}: no lease to destroy"
-    return _dispatch(node, DestroyLease(node.record.lease.handle))
+    return dispatch(node, DestroyLease(node.record.lease.handle))

@@ -10,11 +10,18 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.allowances import join_progress, stop_allowance
+from cluster_reconciler.decider.folding.lives import end_life
+from cluster_reconciler.decider.life import Ending, Life
 from cluster_reconciler.decider.plan import (
+    Amend,
     BeginDelete,
+    Conclude,
     Dispatch,
+    EndLife,
     Insert,
+    LifeAction,
     MarkDestroyed,
+    NextLife,
     NodeAction,
     Reap,
     Restart,
@@ -31,18 +38,24 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     PendingOperation,
     RetryState,
-    is_lost,
+    is_live,
+    needs_repair,
+    owes_outputs,
+    without_session,
 )
 from cluster_reconciler.decider.steps import holds_nothing
 from cluster_reconciler.messages import (
     CancelBootstrap,
     CreateLease,
     DestroyLease,
+    EndCause,
     LogicalNodeSpec,
     NodeAttemptId,
     NodeRecord,
+    NotFetched,
     PlannedEffect,
     StartBootstrap,
+    StopCommand,
     is_adopt_only,
     kind_of,
 )
@@ -50,6 +63,8 @@ from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 TRIAL_TIME = timedelta(seconds=5)
 """How long a node with a new spec must run before the next one is replaced."""
+
+_STOPPING = frozenset({CancelBootstrap, StopCommand, DestroyLease})
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
@@ -68,7 +83,22 @@ def refusal(state: ClusterState, action: NodeAction) -> str | None:
         return f"{action.node} is at attempt {node.attempt}, the plan meant attempt {expected}"
     if type(action) is Dispatch:
         return _dispatch_refusal(node, action.effect)
+    if isinstance(action, LifeAction):
+        return _life_refusal(node, action)
     return _node_refusal(state, node, action)
+
+
+def _life_refusal(node: ManagedNode, action: LifeAction) -> str | None:
+    life = node.life
+    if life is None or life.number != action.expected_life:
+        return f"{action.node} is not at life {action.expected_life}"
+    if type(action) is EndLife:
+        return None if life.runs else f"the life of {action.node} has ended"
+    if life.may_run and not (type(action) is Amend and not action.renews):
+        return f"the life of {action.node} may still run"
+    if type(action) is NextLife and (node.pending is not None or not is_live(node)):
+        return f"{action.node} has an operation pending, or its machine goes"
+    return None
 
 
 def _node_refusal(
@@ -129,10 +159,47 @@ def apply(
         return _mark_destroyed(node, now)
     if type(action) is Restart:
         new = _restart(node, action.new_attempt, action.desired, now)
+        if new.life is not None and node.life is not None:
+            new = replace(new, life=_carried_over(node.life, renews=action.cause == "change"))
         return _on_trial(new, node, action, retry) if action.cause else new
     if type(action) is Reap:
         return None
+    assert node.life is not None, f"{action}: the node has no lives"
+    return _apply_to_life(node, node.life, action, now, retry)
+
+
+def _apply_to_life(
+    node: ManagedNode, life: Life, action: LifeAction, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    if type(action) is NextLife:
+        following = Life(
+            action.number, action.is_setup, now, may_run=True, tries=action.tries, size=action.size,
+            peers=action.peers, code=action.code, inputs=action.inputs,
+            set_up="" if action.is_setup else life.set_up,
+            has_run=life.has_run or not action.is_setup,
+        )  # fmt: skip
+        return replace(node, life=following, addresses=action.addresses)
+    if type(action) is EndLife:
+        return end_life(node, replace(life, end=Ending(EndCause.STOPPED, now, action.reason)))
+    if type(action) is Conclude:
+        return replace(node, life=replace(life, result=action.result, verdict=action.verdict))
+    if type(action) is Amend:
+        amended = replace(node, record=replace(node.record, desired=action.desired))
+        if not action.renews:
+            return amended
+        # A new number, because a requested restart names the life that must end.
+        renewed = Life(life.number + 1, set_up=life.set_up, has_run=life.has_run)
+        failures = replace(node.retry, consecutive_failures=0, last_error=None)
+        trial_time = _trial_of_change(node, action.desired, retry)
+        return replace(amended, life=renewed, retry=failures, trial_time=trial_time)
     assert_never(action)
+
+
+def _carried_over(life: Life, *, renews: bool) -> Life:
+    """What a node takes to its next machine."""
+    if renews:
+        return Life(life.number)
+    return Life(life.number, tries=life.tries, size=life.size, code=life.code)
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:
@@ -144,13 +211,17 @@ def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) 
         role=desired.role,
         desired=desired,
     )
-    return ManagedNode(attempt, ACTIVE, record, started_at=now)
+    life = None if desired.boot.lifecycle is None else Life()
+    return ManagedNode(attempt, ACTIVE, record, started_at=now, life=life)
 
 
 def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
     """The pending operation stays, so that its result is taken in.  An old backoff is dropped, as
     it must not delay the cleanup; but it stays before the search for an operation's unknown
     result."""
+    if node.life is not None and node.life.runs:
+        ended = replace(node.life, end=Ending(EndCause.STOPPED, now))
+        node = replace(without_session(node), life=ended)
     kept_wait = node.retry.next_effect_at if node.retry.ambiguous_operation else None
     return replace(
         node,
@@ -161,11 +232,14 @@ def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
         deleting_since=now,
         attach_until=None,
         cancel_deadline=later(later(now, retry.cancel_timeout), stop_allowance(node)),
-        under_repair=is_lost(node),
+        under_repair=needs_repair(node),
     )
 
 
 def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
+    if (life := node.life) is not None:  # Its machine may not have been found after a takeover.
+        fetch = NotFetched("its machine is gone") if owes_outputs(node) else life.fetch
+        node = replace(node, life=replace(life, may_run=False, fetch=fetch))
     return replace(
         node,
         record=replace(node.record, stage=DESTROYED, destroyed_at=now),
@@ -193,13 +267,17 @@ def _on_trial(
     """A command that ends soon after it is ready must not spread through its group.  The failures
     of an outdated attempt say nothing about the new one."""
     if action.cause == "change":
-        time = timedelta(0) if old.record.desired == action.desired else TRIAL_TIME
-        return replace(new, retry=RetryState(), trial_time=min(time, retry.stable_after))
+        time = _trial_of_change(old, action.desired, retry)
+        return replace(new, retry=RetryState(), trial_time=time)
     if old.ready_at is None:
         return replace(new, trial_time=old.trial_time)
     failed_at = old.record.failed_at
     crashed = failed_at is not None and failed_at < later(old.ready_at, retry.stable_after)
     return replace(new, trial_time=retry.stable_after if crashed else None)
+
+
+def _trial_of_change(old: ManagedNode, desired: LogicalNodeSpec, retry: RetryPolicy) -> timedelta:
+    return min(timedelta(0) if old.record.desired == desired else TRIAL_TIME, retry.stable_after)
 
 
 def _record_pending(
@@ -217,7 +295,7 @@ def _record_pending(
         if command.session.addresses:
             node = replace(node, addresses=command.session.addresses)
     deadline = deadline_after(now, retry.operation_timeout, retry)
-    if type(command) is CancelBootstrap or type(command) is DestroyLease:
+    if type(command) in _STOPPING:
         deadline = later(deadline, stop_allowance(node))
     pending = PendingOperation(effect.operation, kind_of(command), deadline, is_adopt_only(command))
     return replace(

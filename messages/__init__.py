@@ -83,6 +83,7 @@ from cluster_reconciler.messages.observations import (
     NodeObservation,
     OperationFailed,
     OperationSucceeded,
+    OutputsAbandoned,
     SessionObservation,
     SwactorJoined,
 )
@@ -191,6 +192,7 @@ __all__ = [
     "OperationOutcome",
     "OperationSucceeded",
     "OrderNodes",
+    "OutputsAbandoned",
     "PlannedEffect",
     "ProviderKind",
     "ProviderLeaseId",

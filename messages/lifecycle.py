@@ -60,6 +60,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         )
 
 
+def folder_name(node: str) -> str:
+    """The name of a node's folder in `outputs_to`.  A group's name may be any text."""
+    return node.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
+
+
 def why_no_output(path: str) -> str | None:
     """Why the text cannot name outputs, or None if it can."""
     if not path.strip() or "\0" in path:

@@ -94,6 +94,11 @@ class NodeMissing(Struct, frozen=True, gc=False, tag=True):
     reason: str
 
 
+@final
+class OutputsAbandoned(Struct, frozen=True, gc=False, tag=True):
+    """The user gives up the outputs of a node that is being deleted, so that its machine can go."""
+
+
 def shell_code(code: int | None) -> int | None:
     """An exit code as a shell gives it: 128 + N for signal N."""
     return code if code is None or code >= 0 else 128 - code
@@ -103,4 +108,11 @@ SessionObservation = (
     BootstrapObserved | BootstrapFailed | SwactorJoined | BootstrapClosed | CommandEnded
 )
 
-NodeObservation = OperationSucceeded | OperationFailed | SessionObservation | NodeLost | NodeMissing
+NodeObservation = (
+    OperationSucceeded
+    | OperationFailed
+    | SessionObservation
+    | NodeLost
+    | NodeMissing
+    | OutputsAbandoned
+)

@@ -38,6 +38,7 @@ from cluster_reconciler.messages import (
     OperationKind,
     OperationOutcome,
     OperationSucceeded,
+    OutputsAbandoned,
     PlannedEffect,
     StartBootstrap,
     SwactorJoined,
@@ -178,6 +179,8 @@ def _observation(observation: NodeObservation) -> str:
             return f"life {end.life} has ended: {one_line(end.reason) or end.cause}"
         case NodeLost(reason):
             return f"lost: {one_line(reason)}"
+        case OutputsAbandoned():
+            return "its outputs are abandoned"
         case NodeMissing(reason):
             return f"missing: {one_line(reason)}"
         case _:

@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from cluster_reconciler.decider import (
+    Amend,
     ClusterState,
     Dispatch,
     Insert,
@@ -83,7 +84,7 @@ _SummedBoot = msgspec.defstruct(
 
 
 def _summed_boot(boot: BootSpec) -> Struct:
-    summed = _SummedBoot(*astuple(boot))
+    summed = replace(_SummedBoot(*astuple(boot)), shell=boot.shell or None)
     # msgspec omits a default by its identity, which a copied duration has lost.
     return replace(summed, stop_time=None) if boot.stop_time == DEFAULT_STOP_TIME else summed
 
@@ -183,9 +184,9 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     """The checksum of a node.
 
     Field names are left out: they are half of the bytes and the same for every node.  Older traces
-    do not know `missing` and `under_repair`.  So the first is left out where it is not set, and the
-    second always: it follows from the other fields of earlier states, and shows in the plans.
-    `addresses` and `trial_time` count only where they are set.
+    do not know `missing`, `under_repair` and `exited`.  So the first is left out where it is not
+    set, and the others always: they follow from earlier states and messages, and show in the plans.
+    `addresses`, `trial_time` and `life` count only where they are set.
     """
     if node is None:
         return _sum_of((node_id, None))
@@ -200,6 +201,8 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
         fields.append(node.addresses)
     if node.trial_time is not None:
         fields.append(node.trial_time)
+    if node.life is not None:
+        fields.append(node.life)
     buffer = _scratch.buffer
     _encode_into((node_id, fields), buffer)
     return crc32(buffer)
@@ -306,7 +309,7 @@ def _actions(
             checksum = known.get(id(action.effect))
             if checksum is None:
                 checksum = _effect_sum(action.effect)
-        elif type(action) is Insert or type(action) is Restart:
+        elif type(action) is Insert or type(action) is Restart or type(action) is Amend:
             checksum = _sum_of(replace(action, desired=_summed_spec(action.desired)))
         else:
             checksum = _sum_of(action)

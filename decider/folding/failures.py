@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.allowances import start_allowance
+from cluster_reconciler.decider.life import Ending, JobResult
 from cluster_reconciler.decider.retry import (
     backoff,
     deadline_after,
@@ -21,7 +22,9 @@ from cluster_reconciler.decider.state import (
     ProgressDeadline,
     ProgressWait,
     is_live,
+    without_session,
 )
+from cluster_reconciler.messages import EndCause
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 
@@ -35,7 +38,10 @@ def fail_attempt(
     """Mark the attempt as failed and set when the next one may start."""
     if not is_live(node):
         return node
-    failures = _count_so_far(node, now, retry) + 1
+    failures = count_so_far(node, now, retry) + 1
+    if (life := node.life) is not None and life.runs:
+        end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
+        node = replace(without_session(node), life=replace(life, end=end, tries=life.tries + 1))
     return replace(
         node,
         record=replace(node.record, stage=FAILED, ready=False, failed_reason=reason, failed_at=now),
@@ -92,7 +98,7 @@ def retry_at(
     return later(later(now, retry_after), spread(retry, *key, min(retry_after, retry.max_delay)))
 
 
-def _count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
+def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
     """The failures so far.  Becoming ready resets the count, but a node that is lost within
     `stable_after` continues the old one: a command that crashes after joining must back off too."""
     if node.ready_at is not None and now < later(node.ready_at, retry.stable_after):

@@ -13,17 +13,25 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.failures import fail_attempt, fail_progress, progress_is_due
+from cluster_reconciler.decider.folding.lives import abandon_outputs
 from cluster_reconciler.decider.folding.results import fold_failure, fold_success
 from cluster_reconciler.decider.folding.sessions import (
     fold_session,
     is_mere_news,
     says_nothing_new,
 )
-from cluster_reconciler.decider.state import DELETING, ManagedNode, Missing, has_ambiguous_start
+from cluster_reconciler.decider.state import (
+    DELETING,
+    ManagedNode,
+    Missing,
+    has_ambiguous_start,
+    owes_outputs,
+)
 from cluster_reconciler.messages import (
     BootstrapFacts,
     BootstrapFailed,
     BootstrapObserved,
+    CommandEnded,
     Disposition,
     EffectError,
     NodeLost,
@@ -33,6 +41,7 @@ from cluster_reconciler.messages import (
     OperationId,
     OperationKind,
     OperationSucceeded,
+    OutputsAbandoned,
     SessionObservation,
     SwactorJoined,
 )
@@ -60,10 +69,14 @@ def fold(
         assert node.pending is not None, "refusal lets only the pending operation through"
         return fold_failure(node, node.pending, observation.error, now, retry)
     if type(observation) is NodeLost:
+        node = replace(node, exited=observation.exit_code is not None)
         return fail_attempt(node, f"the node is lost: {observation.reason}", now, retry)
+    if type(observation) is OutputsAbandoned:
+        assert node.life is not None, "refusal lets it through only if outputs are owed"
+        return abandon_outputs(node, node.life, "they were abandoned")
     if type(observation) is NodeMissing:
         return replace(node, missing=Missing(observation.reason, now))
-    if node.active_bootstrap is None:
+    if node.active_bootstrap is None and not node.record.ready:
         return _keep(node, observation)
     return fold_session(_with_facts(node, now), observation, now, retry)
 
@@ -76,6 +89,22 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
         return _loss_refusal(node)
     if type(observation) is NodeMissing:
         return _loss_refusal(node) or _missing_refusal(node)
+    if type(observation) is OutputsAbandoned:
+        is_owed = node.intent is DELETING and owes_outputs(node)
+        return None if is_owed else "the node waits for no fetch"
+    if node.life is not None or type(observation) is CommandEnded:
+        return _life_refusal(node, observation)
+    return _session_refusal(node, observation)
+
+
+def _life_refusal(node: ManagedNode, observation: SessionObservation) -> str | None:
+    life, facts = node.life, node.record.bootstrap
+    if life is None or not life.runs:
+        return "no life of the node runs"
+    if type(observation) is SwactorJoined and life.is_setup:
+        return "a setup never counts as ready"
+    if type(observation) is CommandEnded and facts and facts.session_id == observation.session_id:
+        return None
     return _session_refusal(node, observation)
 
 

@@ -19,6 +19,13 @@ from cluster_reconciler.decider.folding.failures import (
     probe_later,
     progress_is_due,
 )
+from cluster_reconciler.decider.folding.lives import (
+    fold_end,
+    fold_failed_fetch,
+    fold_failed_stop,
+    fold_fetch,
+    fold_stopped,
+)
 from cluster_reconciler.decider.folding.sessions import become_ready, end_session, fold_kept
 from cluster_reconciler.decider.state import (
     BOOTSTRAP_RUNNING,
@@ -37,14 +44,20 @@ from cluster_reconciler.messages import (
     BootstrapSessionId,
     BootstrapStage,
     BootstrapStarted,
+    CommandStopped,
     Disposition,
     EffectError,
+    EndCause,
     Endpoint,
     EndpointLookup,
+    Fetched,
+    Fetching,
     LeaseAbsent,
     LeaseCreated,
     LeaseDestroyed,
+    LifeEnd,
     NodeStage,
+    NotFetched,
     OperationKind,
     OperationOutcome,
 )
@@ -58,10 +71,16 @@ _RIGHT_OUTCOMES: dict[OperationKind, tuple[type, ...]] = {
     OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED: (BootstrapConvergenceAccepted,),
     OperationKind.CANCEL_BOOTSTRAP: (BootstrapCancelled,),
     OperationKind.DESTROY_LEASE: (LeaseDestroyed,),
+    OperationKind.STOP_COMMAND: (CommandStopped, LeaseAbsent),
+    OperationKind.FETCH_OUTPUTS: (Fetching, Fetched, NotFetched),
 }
+_OF_A_SESSION = frozenset(
+    {OperationKind.START_BOOTSTRAP, OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED}
+)
+_CANCELS = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.STOP_COMMAND})
 _MAKING = frozenset({OperationKind.CREATE_LEASE, OperationKind.START_BOOTSTRAP})
 _ACQUIRING = frozenset({OperationKind.LOOKUP_ENDPOINT, *_MAKING})
-_RELEASING = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.DESTROY_LEASE})
+_RELEASING = frozenset({*_CANCELS, OperationKind.DESTROY_LEASE})
 
 
 def fold_success(
@@ -81,6 +100,38 @@ def fold_success(
     if state.next_effect_at is not None:
         state = replace(state, next_effect_at=None)
     node = replace(node, pending=None, retry=state)
+    if node.life is not None and (folded := _success_of_life(node, pending, outcome, now, retry)):
+        return folded
+    return _success(node, pending, outcome, now, retry)
+
+
+def _success_of_life(
+    node: ManagedNode,
+    pending: PendingOperation,
+    outcome: OperationOutcome,
+    now: datetime,
+    retry: RetryPolicy,
+) -> ManagedNode | None:
+    """None: it means the same as for any other node."""
+    life = node.life
+    assert life is not None, f"{node.record.logical_node_id} has no lives"
+    if isinstance(outcome, Fetching | Fetched | NotFetched):
+        return fold_fetch(node, life, outcome, now, retry)
+    if type(outcome) is CommandStopped:
+        return fold_stopped(node, life, outcome.end, now)
+    if pending.kind is OperationKind.STOP_COMMAND:
+        stopped = fold_stopped(node, life, None, now)
+        return fail_attempt(stopped, "the provider says that the lease is gone", now, retry)
+    return node if pending.kind in _OF_A_SESSION and not life.runs else None
+
+
+def _success(
+    node: ManagedNode,
+    pending: PendingOperation,
+    outcome: OperationOutcome,
+    now: datetime,
+    retry: RetryPolicy,
+) -> ManagedNode:
     if type(outcome) is LeaseCreated:
         return _lease_created(node, outcome, now, retry)
     if type(outcome) is BootstrapStarted:
@@ -95,6 +146,7 @@ def fold_success(
         if outcome.confirmed:
             return _lease_destroyed(node)
         return _still_there(node, outcome.requested_for, now, retry)
+    assert isinstance(outcome, LeaseAbsent | BootstrapAbsent), f"{outcome} answers no {pending}"
     if pending.kind is OperationKind.LOOKUP_ENDPOINT:
         return _lease_gone(node, outcome.conclusive, now, retry)
     return _absent(node, pending, outcome.conclusive, now, retry)
@@ -216,7 +268,8 @@ def _cancelled(node: ManagedNode, now: datetime) -> ManagedNode:
 def _lease_destroyed(node: ManagedNode) -> ManagedNode:
     """The machine is gone, and so is every session on it."""
     record = replace(node.record, lease=None, connection=None)
-    return replace(_unambiguous(node), record=record, active_bootstrap=None, kept=())
+    life = node.life and replace(node.life, may_run=False)
+    return replace(_unambiguous(node), record=record, active_bootstrap=None, kept=(), life=life)
 
 
 def _still_there(
@@ -239,6 +292,8 @@ def fold_failure(
     """The node after its pending operation failed, was refused or timed out."""
     node = replace(node, pending=None)
     kind = pending.kind
+    if node.life is not None and (folded := _failure_of_life(node, kind, error, now, retry)):
+        return folded
     ends = error.disposition is Disposition.ATTEMPT_ENDING and not pending.adopt_only
     may_exist = kind in _MAKING and error.disposition is not Disposition.DEFINITE
     if may_exist and not error.not_run and not pending.adopt_only:
@@ -260,6 +315,25 @@ def fold_failure(
     return count_failure(node, error.reason, now, retry, error.retry_after)
 
 
+def _failure_of_life(
+    node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
+) -> ManagedNode | None:
+    """None: it means the same as for any other node."""
+    life = node.life
+    assert life is not None, f"{node.record.logical_node_id} has no lives"
+    if kind is OperationKind.FETCH_OUTPUTS:
+        return fold_failed_fetch(node, life, error, now, retry)
+    if kind is OperationKind.STOP_COMMAND and node.deleting_since is None:
+        return fold_failed_stop(node, life, error, now, retry)
+    if kind in _OF_A_SESSION and not life.runs:
+        return node
+    is_refused = error.disposition is Disposition.DEFINITE and not error.not_run
+    if kind is OperationKind.START_BOOTSTRAP and is_refused and due(node.attach_until, now):
+        # The machine has the node's files, and may not be at fault.
+        return fold_end(node, life, LifeEnd(life.number, EndCause.START, error.reason), now, retry)
+    return None
+
+
 def _failure_of_cleanup(
     node: ManagedNode,
     pending: PendingOperation,
@@ -272,7 +346,7 @@ def _failure_of_cleanup(
     leaves_ambiguity = kind in _MAKING and node.retry.ambiguous_operation is not None
     if kind not in _RELEASING and not pending.adopt_only and not leaves_ambiguity:
         return node
-    asks_session = kind is OperationKind.CANCEL_BOOTSTRAP or (
+    asks_session = kind in _CANCELS or (
         kind is OperationKind.START_BOOTSTRAP and pending.adopt_only
     )
     if not asks_session or error.not_run:

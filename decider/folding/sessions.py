@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.allowances import join_progress
 from cluster_reconciler.decider.folding.failures import fail_attempt
+from cluster_reconciler.decider.folding.lives import fold_end
 from cluster_reconciler.decider.state import (
     DORMANT,
     SWACTOR_JOINED,
@@ -24,6 +25,7 @@ from cluster_reconciler.messages import (
     BootstrapFailed,
     BootstrapObserved,
     BootstrapStage,
+    CommandEnded,
     SessionObservation,
     SwactorFacts,
     SwactorJoined,
@@ -68,6 +70,9 @@ def fold_session(
         return _close(_with_stage(node, BootstrapStage.CLOSED, now), now, retry)
     if type(observation) is BootstrapFailed:
         return fail_attempt(node, observation.reason, now, retry)
+    if type(observation) is CommandEnded:
+        assert node.life is not None, "refusal lets it through only for a running life"
+        return fold_end(node, node.life, observation.end, now, retry)
     return _fold_stage(node, observation, now, retry)
 
 
@@ -78,7 +83,8 @@ def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNo
     kept.sort(key=_fold_order)
     session, node = node.active_bootstrap, replace(node, kept=())
     for observation in kept:
-        if node.active_bootstrap == session and node.record.failed_at is None:
+        ends_ready_life = type(observation) is CommandEnded and node.record.ready
+        if ends_ready_life or (node.active_bootstrap == session and node.record.failed_at is None):
             node = fold_session(node, observation, now, retry)
     return node
 

@@ -10,7 +10,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.sessions import ORDERED_STAGES
+from cluster_reconciler.decider.invariants.limits import awaits_repair
+from cluster_reconciler.decider.invariants.lives import check_life_change
 from cluster_reconciler.decider.invariants.node import MAKING, RELEASING, facts_of
+from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.state import (
     ManagedNode,
     PendingOperation,
@@ -54,7 +57,16 @@ def check_change(
         _check_allocated(node_id, new, next_before, next_after)
         _check_restart(node_id, old, new)
     else:
-        _check_same_attempt(node_id, old, new)
+        if old.life is not None or new.life is not None:
+            check_life_change(node_id, old, new)
+        if old.life is None or _goes_on(old, new):
+            _check_same_attempt(node_id, old, new)
+
+
+def _goes_on(old: ManagedNode, new: ManagedNode) -> bool:
+    """While one life runs with one spec, its node changes like any other."""
+    is_same = old.life == new.life and old.record.desired == new.record.desired
+    return is_same and old.life is not None and old.life.runs
 
 
 def _check_allocated(
@@ -76,6 +88,9 @@ def _check_fresh(
     fresh = replace(
         fresh, started_at=new.started_at, under_repair=under_repair, trial_time=new.trial_time
     )
+    if (life := new.life) is not None:
+        carried = Life(life.number, tries=life.tries, size=life.size, code=life.code)
+        fresh = replace(fresh, life=carried)
     assert new == fresh, f"{node_id}: a new attempt has old values: {_differing(fresh, new)}"
 
 
@@ -119,7 +134,7 @@ def _check_begin_delete(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNo
         attach_until=None,
         deleting_since=new.deleting_since,
         cancel_deadline=new.cancel_deadline,
-        under_repair=old.record.failed_at is not None and old.ready_at is not None,
+        under_repair=awaits_repair(old, old.record.desired),
     )
     assert new == expected, f"{node_id}: BeginDelete changed more: {_differing(expected, new)}"
 

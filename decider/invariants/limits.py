@@ -59,7 +59,8 @@ def check_limits(observed: ClusterState, desired: ExpandedShape, plan: Reconcile
         if awaits_repair(node, desired.nodes.get(node_id)):
             held.setdefault((node.record.group_id, None), []).append(node_id)
             continue
-        releases = node.intent is NodeIntent.DELETING
+        stops = node.life is not None and node.life.may_run and not node.life.runs
+        releases = node.intent is NodeIntent.DELETING or (stops and node.record.lease is not None)
         held.setdefault((node.record.desired.provider, releases), []).append(node_id)
     for place in {**asking, **held}:
         limit = _limit(place, observed, desired)
@@ -97,7 +98,9 @@ def _turn(node: ManagedNode) -> tuple[int, int, LogicalNodeId]:
 
 def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
     """Whether the node was ready and is lost, and nothing else is to be changed about it."""
-    lost = node.record.failed_at is not None and node.ready_at is not None
+    lost = node.record.failed_at is not None and node.ready_at is not None and not node.exited
+    if (lifecycle := node.record.desired.boot.lifecycle) is not None:
+        lost = lost and lifecycle.restart == "always" and not lifecycle.together
     return lost and node.intent is NodeIntent.ACTIVE and node.record.desired == spec
 
 

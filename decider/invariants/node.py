@@ -10,6 +10,7 @@ An operation that was pending when deleting began stays pending.
 
 from collections.abc import Callable
 
+from cluster_reconciler.decider.invariants.lives import check_life
 from cluster_reconciler.decider.plan import UNASSIGNED
 from cluster_reconciler.decider.state import (
     FIRST_SEQUENCE,
@@ -29,7 +30,11 @@ from cluster_reconciler.messages import (
 
 MAKING = frozenset({OperationKind.CREATE_LEASE, OperationKind.START_BOOTSTRAP})
 """Only these make something, so only their outcome can be unknown."""
-RELEASING = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.DESTROY_LEASE})
+RELEASING = frozenset(OperationKind) - {
+    *MAKING,
+    OperationKind.LOOKUP_ENDPOINT,
+    OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED,
+}
 
 Fits = Callable[[ManagedNode], bool]
 
@@ -50,8 +55,18 @@ _PENDING_NEEDS: dict[OperationKind, tuple[str, Fits]] = {
         lambda node: node.record.connection is not None and node.record.bootstrap is None,
     ),
     OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED: (
-        "a node that has joined",
-        lambda node: node.record.swactor is not None,
+        "a node that has joined, or whose life has ended since",
+        lambda node: node.record.swactor is not None or _has_ended(node),
+    ),
+    OperationKind.STOP_COMMAND: (
+        "a lease, and a life that has ended and may still run",
+        lambda node: bool(
+            node.record.lease and _has_ended(node) and node.life and node.life.may_run
+        ),
+    ),
+    OperationKind.FETCH_OUTPUTS: (
+        "a deleting node's lease",
+        lambda node: _is_deleting(node) and node.record.lease is not None,
     ),
     OperationKind.CANCEL_BOOTSTRAP: (
         "a deleting node's lease and session",
@@ -102,6 +117,11 @@ def check_node(node_id: LogicalNodeId, node: ManagedNode, next_attempt_id: NodeA
     _check_stage(node_id, node)
     _check_progress(node_id, node)
     _check_destroyed(node_id, node)
+    check_life(node_id, node)
+
+
+def _has_ended(node: ManagedNode) -> bool:
+    return node.life is not None and node.life.end is not None
 
 
 def _is_deleting(node: ManagedNode) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.invariants.addresses import check_addresses
 from cluster_reconciler.decider.invariants.limits import awaits_repair, check_limits, only_looks
+from cluster_reconciler.decider.invariants.lives import check_lives, nodes_with_lives
 from cluster_reconciler.decider.invariants.node import facts_of
 from cluster_reconciler.decider.invariants.paced import Paced
 from cluster_reconciler.decider.plan import (
@@ -31,6 +32,7 @@ from cluster_reconciler.messages import (
     CancelBootstrap,
     CreateLease,
     DestroyLease,
+    FetchOutputs,
     LogicalNodeId,
     LogicalNodeSpec,
     LookupEndpoint,
@@ -41,6 +43,7 @@ from cluster_reconciler.messages import (
     OperationKind,
     PlannedEffect,
     StartBootstrap,
+    StopCommand,
 )
 
 _ACQUIRES = (CreateLease, LookupEndpoint, StartBootstrap)
@@ -56,6 +59,8 @@ KIND_OF: dict[type, OperationKind] = {
     BootstrapConvergenceObserved: OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED,
     CancelBootstrap: OperationKind.CANCEL_BOOTSTRAP,
     DestroyLease: OperationKind.DESTROY_LEASE,
+    StopCommand: OperationKind.STOP_COMMAND,
+    FetchOutputs: OperationKind.FETCH_OUTPUTS,
 }
 """The kind under which each command is recorded."""
 
@@ -66,9 +71,15 @@ def check_actions(
     """Check every action, and every node without one."""
     _check_generation(desired, plan)
     _check_one_action_each(plan)
+    if lives := nodes_with_lives(observed, desired):
+        check_lives(observed, desired, now, plan)
+        held = tuple(n for n in plan.held_back if n not in lives or _asks_provider(n, observed))
+        plan = replace(plan, held_back=held)
+        desired = replace(desired, paced={n: g for n, g in desired.paced.items() if n not in lives})
     paced = Paced(observed, desired, now)
-    paced.check(plan)
-    ending, waiting = check_addresses(observed, desired, plan, paced.exempt_from_addresses())
+    paced.check(replace(plan, actions=tuple(a for a in plan.actions if a.node not in lives)))
+    skipped = paced.exempt_from_addresses() | lives
+    ending, waiting = check_addresses(observed, desired, plan, skipped)
     if paced.outdated:
         observed, desired, plan = paced.for_the_table(plan)
     if ending:  # They go by the rules for nodes that are not desired.
@@ -76,11 +87,20 @@ def check_actions(
             desired, nodes={n: s for n, s in desired.nodes.items() if n not in ending}
         )
     for action in plan.actions:
-        _check_action(observed, desired, now, action)
+        if action.node not in lives:
+            _check_action(observed, desired, now, action)
     _check_allocated(observed, plan)
-    _check_nobody_is_forgotten(observed, desired, now, plan, waiting)
+    _check_nobody_is_forgotten(observed, desired, now, plan, waiting | lives)
     check_limits(observed, desired, plan)
-    _check_requeue(observed, desired, now, plan, paced.trials)
+    _check_requeue(observed, desired, now, plan, paced.trials, lives)
+
+
+def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
+    """Whether a node that is held back waits for something other than `parallel` or its turn."""
+    node = observed.nodes.get(node_id)
+    if node is None or _is_destroyed(node):
+        return False
+    return not node.record.ready or node.missing is not None
 
 
 def _check_generation(desired: ExpandedShape, plan: ReconcilePlan) -> None:
@@ -130,6 +150,7 @@ def _check_action(
         due = node.retry.restart_at
         assert not _is_ahead(due, now), f"{node_id}: Restart at {now}, not due before {due}"
     else:
+        assert isinstance(action, Dispatch), f"{node_id}: has no lives, found {action}"
         assert not _must_go(node, spec), f"{node_id}: an effect, expected BeginDelete"
         _check_dispatch(node_id, node, now, action.effect)
 
@@ -239,7 +260,7 @@ def _check_nobody_is_forgotten(
     """Every node without an action must have something to wait for, as those `waiting` have."""
     acting, held = {action.node for action in plan.actions}, set(plan.held_back)
     starved = []
-    for node_id in sorted(desired.nodes.keys() - observed.nodes.keys() - acting):
+    for node_id in sorted(desired.nodes.keys() - observed.nodes.keys() - acting - waiting):
         assert plan.allocator_exhausted, f"{node_id}: desired only, expected Insert, found nothing"
         starved.append(node_id)
     for node_id, node in observed.nodes.items():
@@ -253,7 +274,7 @@ def _check_nobody_is_forgotten(
     unknown = held - observed.nodes.keys()
     assert not unknown, f"held back, but unknown: {sorted(unknown)}"
     if plan.allocator_exhausted:
-        assert starved, "no attempt id is left, and no node needs one"
+        assert starved or desired.lives, "no attempt id is left, and no node needs one"
 
 
 def _check_waits(
@@ -338,14 +359,20 @@ def _check_requeue(
     now: datetime,
     plan: ReconcilePlan,
     trials: list[tuple[datetime, LogicalNodeId]],
+    lives: set[LogicalNodeId],
 ) -> None:
     """`requeue_at` must be the earliest deadline of all nodes.  It may have passed already: the
     driver takes in waiting results first, and lets an operation time out after them."""
     waits = [
         (deadline, node_id)
         for node_id, node in observed.nodes.items()
+        if node_id not in lives
         for deadline in _waits(node, desired.nodes.get(node_id), now)
     ]
+    waiting = (lives & observed.nodes.keys()) - {action.node for action in plan.actions}
+    waits += [(pending.deadline, n) for n in waiting if (pending := observed.nodes[n].pending)]
+    if lives and plan.requeue_at is not None:  # Their backoffs and trials may end earlier.
+        waits.append((plan.requeue_at, min(lives)))
     expected, who = min(waits + trials, default=(None, "no node waits"))
     assert plan.requeue_at == expected, f"{who}: requeue at {plan.requeue_at}, expected {expected}"
 

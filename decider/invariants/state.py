@@ -4,12 +4,13 @@ Each check raises AssertionError with the node, what was expected and what was f
 the checks in tests, and when their caller asks for it.  See "What always holds" in docs/design.md.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.invariants.addresses import must_end
 from cluster_reconciler.decider.invariants.change import check_change
+from cluster_reconciler.decider.invariants.lives import nodes_with_lives, why_unsettled
 from cluster_reconciler.decider.invariants.node import check_node
 from cluster_reconciler.decider.invariants.plan import KIND_OF, check_actions
 from cluster_reconciler.decider.plan import ExpandedShape, ReconcilePlan
@@ -135,16 +136,29 @@ def check_converged(observed: ClusterState, desired: ExpandedShape) -> None:
     left = _left_to_do(observed, desired)
     if is_converged(observed, desired):
         assert left is None, f"is_converged is true, but {left}"
-    else:
+    elif not nodes_with_lives(observed, desired):  # A queued job may be about to start.
         assert left is not None, "is_converged is false, but every node is as desired"
 
 
 def _left_to_do(observed: ClusterState, desired: ExpandedShape) -> str | None:
     """The first difference between the state and the desired one, if any."""
+    lives = nodes_with_lives(observed, desired)
+    for node_id in sorted(lives):
+        if why := why_unsettled(node_id, observed.nodes.get(node_id), desired):
+            return why
     for node_id in desired.nodes:
-        if node_id not in observed.nodes:
+        if node_id not in observed.nodes and node_id not in lives:
             return f"{node_id}: desired, and there is no node"
-    for node_id, node in observed.nodes.items():
+    plain = ((node_id, node) for node_id, node in observed.nodes.items() if node_id not in lives)
+    return _first_difference(plain, observed, desired)
+
+
+def _first_difference(
+    nodes: Iterable[tuple[LogicalNodeId, ManagedNode]],
+    observed: ClusterState,
+    desired: ExpandedShape,
+) -> str | None:
+    for node_id, node in nodes:
         record = node.record
         if node_id not in desired.nodes:
             return f"{node_id}: not desired, and at stage {record.stage}"

@@ -1,0 +1,173 @@
+"""Takes in the end of a life, and the results of stops and fetches.
+
+When a life ends, its session is forgotten at once.  A stop needs no session, and tells the end
+again.  So an end that comes too late to be taken in as a report is not lost.
+"""
+
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.allowances import stop_allowance
+from cluster_reconciler.decider.folding.failures import (
+    count_failure,
+    count_so_far,
+    fail_attempt,
+    retry_at,
+)
+from cluster_reconciler.decider.life import Ending, JobResult, Life
+from cluster_reconciler.decider.retry import deadline_after, later
+from cluster_reconciler.decider.state import (
+    ENDPOINT_KNOWN,
+    ManagedNode,
+    is_live,
+    lifecycle_of,
+    without_session,
+)
+from cluster_reconciler.messages import (
+    EffectError,
+    EndCause,
+    FetchAnswer,
+    Fetching,
+    LifeEnd,
+    NotFetched,
+    RetryPolicy,
+)
+
+FETCH_POLL = timedelta(milliseconds=200)
+"""Between two questions about a fetch.  A provider waits for a few seconds before it answers."""
+
+_OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
+_FAILURES = _OWN_ENDS | {EndCause.START, EndCause.LOST}
+_NO_TIME = timedelta(0)
+
+
+def end_life(node: ManagedNode, life: Life) -> ManagedNode:
+    """The node with this ended life, back where it was before the life's start."""
+    record = replace(node.record, ready=False, bootstrap=None, swactor=None)
+    progress = node.progress
+    if record.connection is not None:
+        record, progress = replace(record, stage=ENDPOINT_KNOWN), None
+    return replace(
+        without_session(node),
+        record=record,
+        life=life,
+        progress=progress,
+        ready_at=None,
+        addresses=(),
+        attach_until=None,
+    )
+
+
+def fold_end(
+    node: ManagedNode, life: Life, end: LifeEnd, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    """The node after its running life has ended without being asked to."""
+    life = _with_end(node, life, end, now)
+    assert life.end is not None, "it has just been set"
+    if life.end.result is JobResult.SUCCEEDED:
+        return end_life(node, life)
+    failures = count_so_far(node, now, retry) + 1
+    trial_time = node.trial_time
+    if node.ready_at is not None:  # As for a new attempt, in `transitions.py`.
+        is_early = now < later(node.ready_at, retry.stable_after)
+        trial_time = retry.stable_after if is_early else None
+    counted = replace(
+        node.retry,
+        consecutive_failures=failures,
+        last_error=life.end.reason,
+        last_error_attempt=node.attempt,
+    )
+    node = replace(node, retry=counted, under_repair=False, trial_time=trial_time)
+    return end_life(node, replace(life, next_at=retry_at(node, failures, now, retry, None)))
+
+
+def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Life:
+    lifecycle, result = lifecycle_of(node), None
+    if end.is_success and (life.is_setup or lifecycle.is_job):
+        result = JobResult.SUCCEEDED
+    elif end.cause in _FAILURES or (
+        end.cause is EndCause.ORPHANED and lifecycle.restart == "never" and not life.is_setup
+    ):
+        result = JobResult.FAILED
+    set_up = "" if end.cause is EndCause.OUTDATED else life.set_up
+    if life.is_setup and result is JobResult.SUCCEEDED:
+        set_up = lifecycle.setup
+    reason = "`setup` " * life.is_setup + (end.reason or f"ended: {end.cause}")
+    ago = max(_NO_TIME, min(end.ago, now - (life.began_at or now)))
+    return replace(
+        life,
+        number=max(life.number, end.life),
+        end=Ending(end.cause, now - ago, reason, end.exit_code, end.ran, result),
+        tries=life.tries + (result is JobResult.FAILED),
+        set_up=set_up,
+    )
+
+
+def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: datetime) -> ManagedNode:
+    """Nothing runs any more.  The machine may know that the command had ended by itself."""
+    assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
+    if end is not None and end.life == life.number and _corrects(node, life.end, end):
+        uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
+        life = _with_end(node, uncounted, end, now)
+    number = max(life.number, end.life if end else 0)
+    return replace(node, life=replace(life, number=number, may_run=False, stuck_since=None))
+
+
+def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
+    if not lifecycle_of(node).is_job:
+        return False
+    if known.cause is EndCause.STOPPED:
+        return end.cause in _OWN_ENDS
+    return end.is_success and known.cause in {EndCause.LOST, EndCause.START}
+
+
+def fold_failed_stop(
+    node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    """For a machine that is to stay.  It has the node's files, so it gets as long as a join."""
+    since = life.stuck_since or now
+    node = replace(node, life=replace(life, stuck_since=since))
+    if now < later(later(since, retry.join_timeout), stop_allowance(node)) or not is_live(node):
+        return count_failure(node, error.reason, now, retry, error.retry_after)
+    return fail_attempt(node, f"its command cannot be stopped: {error.reason}", now, retry)
+
+
+def fold_fetch(
+    node: ManagedNode, life: Life, answer: FetchAnswer, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    """The node after an answer about its outputs."""
+    if type(answer) is not Fetching:
+        return replace(node, life=replace(life, fetch=answer, stuck_since=None))
+    if type(life.fetch) is NotFetched:
+        return node  # They were abandoned while the question was out.
+    if answer.done > life.fetched_most:
+        life = replace(life, fetched_most=answer.done, stuck_since=now)
+    at = deadline_after(now, FETCH_POLL, retry)
+    waiting = replace(node, retry=replace(node.retry, next_effect_at=at))
+    return _unless_stuck(waiting, replace(life, fetch=answer), "nothing arrives", now)
+
+
+def fold_failed_fetch(
+    node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    """The machine stays, and the fetch is tried again."""
+    if type(life.fetch) is NotFetched:
+        return node
+    reason = f"its outputs cannot be fetched: {error.reason}"
+    failed = count_failure(node, reason, now, retry, error.retry_after)
+    return _unless_stuck(failed, life, error.reason, now)
+
+
+def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
+    """The cleanup goes on at once, without the outputs."""
+    life = replace(life, fetch=NotFetched(reason), stuck_since=None)
+    return replace(node, life=life, retry=replace(node.retry, next_effect_at=None))
+
+
+def _unless_stuck(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
+    since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
+    if now < later(since, timeout):
+        return replace(node, life=replace(life, stuck_since=since))
+    reason = f"no progress within fetch_timeout ({timeout.total_seconds():g} s): {why}"
+    return abandon_outputs(node, life, reason)

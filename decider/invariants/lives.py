@@ -1,0 +1,220 @@
+"""Checks for nodes that have lives.  They state what must never happen, whatever the rules are.
+
+- No success is repeated, unless the job was changed or its restart was asked for.
+- No machine goes before its outputs are fetched or named as lost.
+- No two lives of a node, and no two epochs of a gang, run at the same time.
+- `parallel`, `after` and `max_unavailable` hold.
+"""
+
+from collections import Counter
+from datetime import datetime
+
+from cluster_reconciler.decider.life import JobResult, Life
+from cluster_reconciler.decider.plan import (
+    Amend,
+    BeginDelete,
+    Conclude,
+    Dispatch,
+    EndLife,
+    ExpandedShape,
+    Insert,
+    NextLife,
+    NodeAction,
+    Reap,
+    ReconcilePlan,
+    Restart,
+)
+from cluster_reconciler.decider.state import ACTIVE, DESTROYED, ClusterState, ManagedNode, is_live
+from cluster_reconciler.messages import (
+    DestroyLease,
+    Fetched,
+    Lifecycle,
+    LogicalNodeId,
+    NodeGroupId,
+    NotFetched,
+    OperationKind,
+    StartBootstrap,
+)
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+
+_ANEW = frozenset({SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE})
+
+
+def nodes_with_lives(observed: ClusterState, desired: ExpandedShape) -> set[LogicalNodeId]:
+    """All nodes of the groups that have a lifecycle, or a node from when they had one."""
+    groups = {n.record.group_id for n in observed.nodes.values() if n.life} | set(desired.lives)
+    if not groups:
+        return set()
+    present = {n for n, node in observed.nodes.items() if node.record.group_id in groups}
+    return present | {n for n, spec in desired.nodes.items() if spec.group_id in groups}
+
+
+def check_life(node_id: LogicalNodeId, node: ManagedNode) -> None:
+    """Check one node."""
+    life, record = node.life, node.record
+    has_lifecycle = record.desired.boot.lifecycle is not None
+    assert (life is not None) == has_lifecycle, f"{node_id}: life {life}, spec {record.desired}"
+    if life is None:
+        return
+    if record.ready or node.active_bootstrap is not None or node.kept:
+        assert life.runs, f"{node_id}: has a session, but no life runs: {life}"
+    assert not (record.ready and life.is_setup), f"{node_id}: ready during its setup"
+    assert not life.runs or is_live(node), f"{node_id}: failed or deleting, and its life goes on"
+    is_over = life.result is not None or record.stage is DESTROYED
+    assert not (is_over and life.may_run), f"{node_id}: is over, and may still run: {life}"
+
+
+def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
+    """Check a step within one attempt."""
+    was, now = old.life, new.life
+    assert was is not None, f"{node_id}: got lives within its attempt"
+    assert now is not None, f"{node_id}: lost its lives within its attempt"
+    assert now.number >= was.number, f"{node_id}: life {was.number} is followed by {now.number}"
+    assert was.result in {None, now.result}, f"{node_id}: its result changed to {now.result}"
+    assert now.has_run >= was.has_run, f"{node_id}: forgot that its command has run"
+    assert old.intent is ACTIVE or new.intent is old.intent, f"{node_id}: deleting was undone"
+    change = change_between(old.record.desired, new.record.desired)
+    fits = change is not SpecChange.NEW_MACHINE and not (was.may_run and change in _ANEW)
+    assert fits, f"{node_id}: its spec changed under its machine or its command"
+    if now.runs and not was.runs:
+        assert not was.may_run, f"{node_id}: a life begins while life {was.number} may run"
+        assert now.number > was.number, f"{node_id}: life {now.number} runs a second time"
+    if was.may_run and not now.may_run and new.record.lease is not None:
+        answered = old.pending.kind if old.pending and not new.pending else None
+        assert answered is OperationKind.STOP_COMMAND, f"{node_id}: stopped by {answered}"
+    if isinstance(was.fetch, Fetched):
+        assert now.fetch == was.fetch, f"{node_id}: forgot that its outputs are fetched"
+
+
+def check_lives(
+    observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
+) -> None:
+    """Check a plan's actions for `nodes_with_lives`."""
+    groups: dict[NodeGroupId, list[ManagedNode]] = {name: [] for name in desired.lives}
+    for each in observed.nodes.values():
+        groups.setdefault(each.record.group_id, []).append(each)
+    for action in plan.actions:
+        node = observed.nodes.get(action.node)
+        if node is not None and node.life is not None:
+            _check_success_is_kept(node, node.life, action, desired, groups[node.record.group_id])
+            _check_effect(node, node.life, action, now)
+        if isinstance(action, Insert | Restart):
+            _check_after(action, desired, groups)
+    for name in desired.lives:
+        _check_gang(name, groups[name], desired, plan)
+        _check_parallel(name, groups[name], desired, plan)
+    _check_rolling_update(observed, desired, plan)
+
+
+def _lifecycle(node: ManagedNode) -> Lifecycle:
+    return node.record.desired.boot.lifecycle or Lifecycle()
+
+
+def _check_success_is_kept(
+    node: ManagedNode,
+    life: Life,
+    action: NodeAction,
+    desired: ExpandedShape,
+    group: list[ManagedNode],
+) -> None:
+    node_id, shape = action.node, desired.shape
+    if isinstance(action, Conclude) and action.result is JobResult.SUCCEEDED:
+        assert life.has_succeeded, f"{node_id}: succeeds, but its life is {life}"
+    forgets = isinstance(action, NextLife | Restart | Reap)
+    if not (forgets or (isinstance(action, Amend) and action.renews)):
+        return
+    succeeded = life.result is JobResult.SUCCEEDED or life.has_succeeded
+    spec = desired.nodes.get(node_id) or desired.stopped.get(node_id)
+    if not succeeded or spec is None or change_between(node.record.desired, spec) in _ANEW:
+        return
+    asked = (shape.restarts.get(node_id), shape.restart_lives.get(node_id))
+    if _lifecycle(node).together:  # A gang has succeeded only if all its members have.
+        count = desired.lives[spec.group_id].count
+        lives = [other.life for other in group if other.life and other.life.size == count]
+        if sum(other.has_succeeded for other in lives) < count or any(
+            other.record.logical_node_id in shape.restarts for other in group
+        ):
+            return
+    assert asked == (node.attempt, life.number), f"{node_id}: {action} repeats a success"
+
+
+def _check_effect(node: ManagedNode, life: Life, action: NodeAction, now: datetime) -> None:
+    command = action.effect.command if isinstance(action, Dispatch) else None
+    if isinstance(command, StartBootstrap):
+        started = command.session.life
+        assert life.runs, f"{action.node}: starts a life that has ended: {life}"
+        assert started is not None, f"{action.node}: starts a session without its life"
+        assert started.number == life.number, f"{action.node}: starts life {started.number}"
+    if isinstance(command, DestroyLease):
+        is_safe = isinstance(life.fetch, Fetched | NotFetched)
+        has_outputs = life.has_run and _lifecycle(node).outputs
+        assert is_safe or not has_outputs, f"{action.node}: is destroyed before its fetch"
+        gave_way = node.cancel_failures and node.cancel_deadline and node.cancel_deadline <= now
+        assert gave_way or not life.may_run, f"{action.node}: is destroyed before its stop"
+
+
+def _check_after(
+    action: Insert | Restart, desired: ExpandedShape, groups: dict[NodeGroupId, list[ManagedNode]]
+) -> None:
+    group = desired.lives.get(action.desired.group_id)
+    for job in group.after if group else ():
+        lives = [node.life for node in groups[job] if node.record.stage is DESTROYED]
+        done = sum(life is not None and life.outcome is JobResult.SUCCEEDED for life in lives)
+        assert done >= desired.lives[job].count, (
+            f"{action.node}: gets a machine before {job} is done"
+        )
+
+
+def _check_gang(
+    name: NodeGroupId, members: list[ManagedNode], desired: ExpandedShape, plan: ReconcilePlan
+) -> None:
+    group = desired.lives[name]
+    if group.boot.lifecycle is None or not group.boot.lifecycle.together:
+        return
+    ids = {node.record.logical_node_id for node in members}
+    starts = [
+        a for a in plan.actions if isinstance(a, NextLife) and a.node in ids and not a.is_setup
+    ]
+    if starts:
+        busy = [node.record.logical_node_id for node in members if node.life and node.life.may_run]
+        assert not busy, f"{name}: an epoch begins while {busy} may still run"
+        assert len(starts) == group.count, f"{name}: only {len(starts)} of {group.count} start"
+        epochs = {(start.number, start.peers, start.code, start.tries) for start in starts}
+        assert len(epochs) == 1, f"{name}: its members start differently: {epochs}"
+
+
+def _check_parallel(
+    name: NodeGroupId, members: list[ManagedNode], desired: ExpandedShape, plan: ReconcilePlan
+) -> None:
+    limit = desired.lives[name].parallel
+    new = sum(isinstance(a, Insert | Restart) and a.desired.group_id == name for a in plan.actions)
+    if new and limit is not None:
+        held = sum(node.life is not None and node.record.stage is not DESTROYED for node in members)
+        assert held + new <= limit, f"{name}: {held + new} have a machine, parallel is {limit}"
+
+
+def _check_rolling_update(
+    observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan
+) -> None:
+    going = Counter(
+        observed.nodes[action.node].record.group_id
+        for action in plan.actions
+        if isinstance(action, BeginDelete | EndLife) and action.in_turn
+    )
+    for group, count in going.items():
+        nodes = (observed.nodes.get(n) for n, of in desired.paced.items() if of == group)
+        down = count + sum(node is None or not node.record.ready for node in nodes)
+        limit = desired.max_unavailable.get(group, 1)
+        assert down <= limit, f"{group}: {down} nodes are down, max_unavailable is {limit}"
+
+
+def why_unsettled(node_id: LogicalNodeId, node: ManagedNode | None, desired: ExpandedShape) -> str:
+    """Why a cluster with this node cannot be converged; empty if it may be."""
+    if node is None or node.record.stage is DESTROYED:
+        return ""
+    life, record = node.life, node.record
+    if life is None and record.desired == desired.nodes.get(node_id):
+        return "" if record.ready else f"{node_id}: not ready"
+    if life is None or not is_live(node) or record.desired != desired.nodes.get(node_id):
+        return f"{node_id}: is being replaced or removed"
+    return "" if record.ready or life.has_succeeded else f"{node_id}: neither runs nor is done"

@@ -1,0 +1,84 @@
+"""What is known of a node's lives: the numbered starts of a command on its machine.
+
+    NextLife        its end, or EndLife        the stop succeeds
+   ----------> runs -------------------> ending -----------------> quiet
+
+See "Lives and jobs" in docs/design.md.
+"""
+
+from datetime import datetime, timedelta
+from enum import StrEnum, auto
+
+from msgspec import Struct
+
+from cluster_reconciler.messages import EndCause, FetchAnswer, NotFetched
+
+
+class JobResult(StrEnum):
+    """How a job has ended."""
+
+    SUCCEEDED = auto()
+    FAILED = auto()
+
+
+class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
+    """How a life has ended."""
+
+    cause: EndCause
+    at: datetime
+    reason: str = ""
+    exit_code: int | None = None
+    ran: timedelta | None = None
+    result: JobResult | None = None
+    """None: it was interrupted, which says nothing about the command.  A service never succeeds."""
+
+
+class Life(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The node's latest life, and what its earlier ones have left."""
+
+    number: int = 0
+    """It grows, also from one attempt to the next.  The members of a gang share it."""
+    is_setup: bool = False
+    began_at: datetime | None = None
+    may_run: bool = False
+    """From `NextLife` until a stop has succeeded or the machine is gone."""
+    end: Ending | None = None
+    next_at: datetime | None = None
+    """The end of the backoff after it."""
+    tries: int = 0
+    """The failures since the last change or requested restart."""
+    size: int = 0
+    """The group's count, as the life was told it."""
+    peers: tuple[str, ...] = ()
+    """The hosts of its gang, by rank."""
+    code: str = ""
+    """The snapshot that its first try got.  Later tries get the same."""
+    inputs: tuple[str, ...] = ()
+    set_up: str = ""
+    """The `setup` that has succeeded on this machine."""
+    has_run: bool = False
+    """The command has begun on this machine, so there may be outputs."""
+    result: JobResult | None = None
+    """Set by `Conclude`.  The job does not run again, unless it is changed or restarted."""
+    verdict: str = ""
+    """Why the job has failed.  In a gang it names the member that failed first."""
+    fetch: FetchAnswer | None = None
+    fetched_most: int = 0
+    """A fetch that begins again makes progress only beyond this size."""
+    stuck_since: datetime | None = None
+    """Since when the stop has failed, or the fetch has made no progress."""
+
+    @property
+    def runs(self) -> bool:
+        """Whether it has begun or is about to, and no end is known."""
+        return self.may_run and self.end is None
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether a job's command has exited with 0."""
+        return not self.is_setup and self.end is not None and self.end.result is JobResult.SUCCEEDED
+
+    @property
+    def outcome(self) -> JobResult | None:
+        """The result for the user: a job whose outputs did not come home has failed."""
+        return JobResult.FAILED if self.result and type(self.fetch) is NotFetched else self.result

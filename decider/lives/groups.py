@@ -1,0 +1,294 @@
+"""What a node's decision needs to know of its group: whether its gang is whole, and whether the
+jobs before it have succeeded.
+
+Each node has a `Standing`, and each group counts the standings of its nodes.  So one event costs
+the same in a group of any size.  Both planners use this class: one fills a new one in each pass,
+and the other updates the nodes that have changed.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from datetime import datetime
+from enum import Enum, auto
+from graphlib import TopologicalSorter
+
+from cluster_reconciler.decider.addresses import awaited, why_replaced
+from cluster_reconciler.decider.life import JobResult, Life
+from cluster_reconciler.decider.node import is_steady
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.state import (
+    DESTROYED,
+    ClusterState,
+    ManagedNode,
+    is_asked_to_restart,
+    is_live,
+    lifecycle_of,
+)
+from cluster_reconciler.decider.steps import Desired, due
+from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+
+
+class Standing(Enum):
+    """One thing that may be true of a node."""
+
+    EXISTS = auto()
+    WANTED = auto()
+    NEEDS_MACHINE = auto()
+    HAS_PLACE = auto()
+    """It counts against `parallel`."""
+    UNSETTLED = auto()
+    """It keeps the cluster from being converged."""
+    OUTDATED = auto()
+    BUSY = auto()
+    """A command or a setup may run."""
+    IN_STEP = auto()
+    """Its command runs, or has succeeded."""
+    DONE = auto()
+    """Its command has succeeded, and nothing of it runs."""
+    PREPARED = auto()
+    """Its command could start now."""
+    EXHAUSTED = auto()
+    """It has used up its tries."""
+    CONCLUDED = auto()
+    SUCCEEDED = auto()
+    """This and FAILED also say that its machine is gone."""
+    FAILED = auto()
+
+
+class GangStep(Enum):
+    """What a gang does next.  A group that is no gang is always WHOLE."""
+
+    WHOLE = auto()
+    """Each member runs or has succeeded."""
+    GATHER = auto()
+    """Members stop, and get their machines ready."""
+    START = auto()
+    GIVE_UP = auto()
+    """No try is left, and members stop."""
+    FAIL = auto()
+    SUCCEED = auto()
+    REST = auto()
+    """All members have their result."""
+
+
+def has_lives(node: ManagedNode | None, spec: Desired) -> bool:
+    """Whether the rules of this package decide about the node."""
+    if node is not None and node.life is not None:
+        return True
+    return spec is not None and spec.boot.lifecycle is not None
+
+
+def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape) -> bool:
+    """Whether the command must start anew with all its tries, whatever its result was."""
+    change = change_between(node.record.desired, spec)
+    if change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}:
+        return True
+    if node.life is not None and node.life.size and lifecycle_of(node).together:
+        count = desired.lives[spec.group_id].count
+        return node.life.size != count or is_asked_to_restart(node, desired.shape)
+    return is_asked_to_restart(node, desired.shape)
+
+
+def needs_setup(node: ManagedNode, life: Life) -> bool:
+    """Whether the next life on this machine is the setup."""
+    return lifecycle_of(node).setup not in {"", life.set_up}
+
+
+def must_move(node: ManagedNode, life: Life) -> bool:
+    """Whether the next life needs another machine."""
+    is_used = life.has_run or (life.is_setup and not life.set_up)
+    return is_used and lifecycle_of(node).restart_on == "new-machine"
+
+
+def is_exhausted(node: ManagedNode, life: Life) -> bool:
+    """Whether a job has no try left."""
+    lifecycle = lifecycle_of(node)
+    return lifecycle.is_job and life.tries >= lifecycle.tries and not life.has_succeeded
+
+
+class Groups:
+    """The standings of all nodes that have lives."""
+
+    def __init__(self) -> None:
+        self.members: defaultdict[NodeGroupId, dict[LogicalNodeId, frozenset[Standing]]] = (
+            defaultdict(dict)
+        )
+        self._counts: defaultdict[NodeGroupId, Counter[Standing]] = defaultdict(Counter)
+        self._group: dict[LogicalNodeId, NodeGroupId] = {}
+        self.total: Counter[Standing] = Counter()
+        self.changed: set[NodeGroupId] = set()
+        """The groups whose counts have changed since this was last cleared."""
+
+    @classmethod
+    def of(cls, observed: ClusterState, desired: ExpandedShape, now: datetime) -> "Groups":
+        """From all nodes."""
+        groups, nodes = cls(), observed.nodes
+        having = [node_id for node_id, node in nodes.items() if node.life is not None]
+        groups.update(
+            [*having, *desired.nodes] if desired.lives else having, observed, desired, now
+        )
+        return groups
+
+    def __contains__(self, node_id: LogicalNodeId) -> bool:
+        return node_id in self._group
+
+    def __bool__(self) -> bool:
+        return bool(self._group)
+
+    def update(
+        self,
+        node_ids: Iterable[LogicalNodeId],
+        observed: ClusterState,
+        desired: ExpandedShape,
+        now: datetime,
+    ) -> None:
+        """Look at these nodes again."""
+        for node_id in node_ids:
+            node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
+            if has_lives(node, spec):
+                about = spec or observed.nodes[node_id].record
+                found = frozenset(_standings(node_id, observed, desired, now))
+                self._put(node_id, about.group_id, found)
+            elif node_id in self._group:
+                self._put(node_id, self._group[node_id], frozenset())
+
+    def _put(self, node_id: LogicalNodeId, group: NodeGroupId, new: frozenset[Standing]) -> None:
+        members = self.members[group]
+        old = members.get(node_id, frozenset())
+        if new == old:
+            return
+        for counts in (self._counts[group], self.total):
+            counts.subtract(old)
+            counts.update(new)
+        self.changed.add(group)
+        members[node_id], self._group[node_id] = new, group
+        if not new:
+            del members[node_id], self._group[node_id]
+
+    def count(self, group: NodeGroupId, standing: Standing) -> int:
+        """How many nodes of the group have it."""
+        return self._counts[group][standing]
+
+    def step(self, group: NodeGroupId, desired: ExpandedShape) -> GangStep:
+        """See `GangStep`."""
+        spec, counts = desired.lives.get(group), self._counts[group]
+        if spec is None or spec.boot.lifecycle is None or not spec.boot.lifecycle.together:
+            return GangStep.WHOLE
+        if counts[Standing.CONCLUDED] == spec.count:
+            return GangStep.REST
+        if counts[Standing.DONE] == spec.count:
+            return GangStep.SUCCEED
+        if counts[Standing.IN_STEP] == spec.count:
+            return GangStep.WHOLE
+        is_quiet = not counts[Standing.BUSY]
+        if counts[Standing.EXHAUSTED]:
+            is_current = not counts[Standing.OUTDATED] and counts[Standing.EXISTS] >= spec.count
+            return GangStep.FAIL if is_quiet and is_current else GangStep.GIVE_UP
+        is_prepared = counts[Standing.PREPARED] == spec.count
+        return GangStep.START if is_quiet and is_prepared else GangStep.GATHER
+
+    def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
+        """Those in the group's `after` that have not succeeded."""
+        after = desired.lives[group].after if group in desired.lives else ()
+        return [
+            job for job in after if self.count(job, Standing.SUCCEEDED) < desired.lives[job].count
+        ]
+
+    def are_settled(self, desired: ExpandedShape) -> bool:
+        """Whether each node runs, has its result, or is queued."""
+        if self.total[Standing.UNSETTLED]:
+            return False
+        return not self.total[Standing.NEEDS_MACHINE] or all(
+            not self.count(name, Standing.NEEDS_MACHINE)
+            or self.awaited_jobs(name, desired)
+            or self.count(name, Standing.HAS_PLACE) >= (group.parallel or group.count + 1)
+            for name, group in desired.lives.items()
+        )
+
+    def skipped(self, desired: ExpandedShape) -> dict[NodeGroupId, NodeGroupId]:
+        """The groups that will get no machine, each with the failed job that is to blame."""
+        blamed: dict[NodeGroupId, NodeGroupId] = {}
+        if not self.total[Standing.FAILED]:
+            return blamed
+        waits = {name: self.awaited_jobs(name, desired) for name in desired.lives}
+        for name, references in desired.references.items():
+            others = {group_of(node) for _, node in references} - {name}
+            waits[name] = [*waits.get(name, ()), *sorted(others)]
+        for name in TopologicalSorter(waits).static_order():
+            for other in waits.get(name, ()):
+                if other in blamed or self.count(other, Standing.FAILED):
+                    blamed.setdefault(name, blamed.get(other, other))
+        return blamed
+
+    def have_finished(self, desired: ExpandedShape) -> bool:
+        """Whether there are jobs, and each has ended or is skipped."""
+        jobs = [g for g in desired.lives.values() if g.boot.lifecycle and g.boot.lifecycle.is_job]
+        skipped = self.skipped(desired)
+        return any(job.count for job in jobs) and all(
+            self.count(job.group_id, Standing.SUCCEEDED) + self.count(job.group_id, Standing.FAILED)
+            == job.count
+            or (job.group_id in skipped and not self.count(job.group_id, Standing.BUSY))
+            for job in jobs
+        )
+
+
+def _standings(
+    node_id: LogicalNodeId, observed: ClusterState, desired: ExpandedShape, now: datetime
+) -> list[Standing]:
+    node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
+    if node is None:
+        return [Standing.WANTED, Standing.NEEDS_MACHINE]
+    life, is_gone = node.life or Life(), node.record.stage is DESTROYED
+    wanted = spec or desired.stopped.get(node_id)
+    outdated = wanted is None or is_outdated(node, wanted, desired)
+    concluded = life.result is not None and not outdated
+    rests = concluded and is_gone
+    in_step = not outdated and not life.is_setup and (life.runs or life.has_succeeded)
+    done = life.has_succeeded and not life.may_run
+    if spec is None:
+        is_settled = is_gone and is_kept(node, desired)
+    elif is_gone:
+        is_settled = rests or not done or outdated
+    else:
+        runs = is_steady(node, spec) and not why_replaced(node, observed, desired)
+        is_settled = not outdated and (runs or (done and life.result is None and is_live(node)))
+        is_settled = is_settled and (runs or lifecycle_of(node).together)
+    facts = {
+        Standing.EXISTS: True,
+        Standing.WANTED: spec is not None,
+        Standing.NEEDS_MACHINE: spec is not None and is_gone and not rests,
+        Standing.HAS_PLACE: node.life is not None and not is_gone,
+        Standing.UNSETTLED: not is_settled,
+        Standing.OUTDATED: outdated,
+        Standing.BUSY: life.may_run,
+        Standing.CONCLUDED: concluded,
+        Standing.SUCCEEDED: rests and life.outcome is JobResult.SUCCEEDED,
+        Standing.FAILED: rests and life.outcome is JobResult.FAILED,
+    }
+    if spec is not None and life.result is None and lifecycle_of(node).together:
+        count = desired.lives[spec.group_id].count if spec.group_id in desired.lives else 0
+        facts |= {
+            Standing.IN_STEP: in_step,
+            Standing.DONE: done and life.size == count,
+            Standing.EXHAUSTED: not outdated and is_exhausted(node, life),
+            Standing.PREPARED: _is_prepared(node, life, spec, now)
+            and not (outdated or awaited(node, observed, desired)),
+        }
+    return [standing for standing, holds in facts.items() if holds]
+
+
+def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
+    """Whether a node that is not desired stays in the state: `start` must not repeat a success."""
+    life = node.life
+    is_stopped = node.record.logical_node_id in desired.stopped
+    return is_stopped and life is not None and (life.result is not None or life.has_succeeded)
+
+
+def _is_prepared(node: ManagedNode, life: Life, spec: LogicalNodeSpec, now: datetime) -> bool:
+    record = node.record
+    has_machine = is_live(node) and record.connection is not None and node.missing is None
+    is_idle = not life.may_run and node.pending is None and due(life.next_at, now)
+    is_fit = record.desired == spec and not needs_setup(node, life) and not must_move(node, life)
+    return has_machine and is_idle and is_fit

@@ -1,0 +1,270 @@
+"""The next step of a node whose group has a lifecycle.
+
+These rules come before the table in `node.py`, and leave to it what they share with other nodes:
+getting a machine, starting a session, the hand-over and the destroy.  See "Lives and jobs" in
+docs/design.md.
+"""
+
+from datetime import datetime
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.decider import steps
+from cluster_reconciler.decider.addresses import (
+    awaited,
+    decide_with_addresses,
+    host_of,
+    why_replaced,
+)
+from cluster_reconciler.decider.changes import decide_paced, is_spared
+from cluster_reconciler.decider.life import Ending, JobResult, Life
+from cluster_reconciler.decider.lives.groups import (
+    GangStep,
+    Groups,
+    is_exhausted,
+    is_kept,
+    is_outdated,
+    must_move,
+    needs_setup,
+)
+from cluster_reconciler.decider.node import is_steady, reconcile_node
+from cluster_reconciler.decider.plan import (
+    UNASSIGNED,
+    Amend,
+    BeginDelete,
+    Conclude,
+    EndLife,
+    ExpandedShape,
+    NextLife,
+    NodeDecision,
+    Restart,
+)
+from cluster_reconciler.decider.state import (
+    DELETING,
+    DESTROYED,
+    ClusterState,
+    ManagedNode,
+    lifecycle_of,
+    owes_outputs,
+)
+from cluster_reconciler.messages import (
+    FetchOutputs,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeGroupId,
+    StopCommand,
+)
+from cluster_reconciler.messages.lifecycle import folder_name
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+
+WAITS = NodeDecision()
+"""For other nodes.  Not `NOTHING`, which says that the node is steady."""
+
+
+class _Gang(Struct, frozen=True, gc=False):
+    """What only a look at all members tells.  It is needed when all of them take a step."""
+
+    number: int
+    tries: int
+    code: str
+    peers: tuple[str, ...]
+    first_failure: tuple[LogicalNodeId, Ending] | None
+
+
+class LifeRules:
+    """The decisions of one pass.  `groups` must be up to date."""
+
+    def __init__(
+        self, observed: ClusterState, desired: ExpandedShape, groups: Groups, now: datetime
+    ) -> None:
+        self._observed, self._desired, self._groups, self._now = observed, desired, groups, now
+        self._gangs: dict[NodeGroupId, _Gang] = {}
+
+    def decide(self, node_id: LogicalNodeId) -> NodeDecision:
+        """The node's next step."""
+        node, spec = self._observed.nodes.get(node_id), self._desired.nodes.get(node_id)
+        if node is None or node.life is None:
+            assert spec is not None, f"{node_id} has no lives"
+            return self._without_life(node, spec)
+        life = node.life
+        if spec is None:
+            return self._undesired(node, life)
+        if conclusion := self._conclusion(node, life, spec):
+            return NodeDecision(conclusion)
+        if change_between(node.record.desired, spec) is SpecChange.IN_PLACE:
+            return NodeDecision(Amend(node_id, node.attempt, life.number, spec))
+        if node.record.stage is DESTROYED:
+            return self._destroyed(node, life, spec)
+        if node.intent is DELETING:
+            return self._cleanup(node, life)
+        if steps.has_failed(node) or life.result is not None:
+            return steps.replace_failed(node, spec, self._now)
+        if life.runs:
+            return self._running(node, life, spec)
+        return self._stop(node, life) if life.may_run else self._quiet(node, life, spec)
+
+    # -- by the node's state ----------------------------------------------------------------------
+
+    def _without_life(self, node: ManagedNode | None, spec: LogicalNodeSpec) -> NodeDecision:
+        """A new node, or one from before its group had a lifecycle."""
+        observed, desired = self._observed, self._desired
+        if node is None or node.record.stage is DESTROYED:
+            if self._groups.awaited_jobs(spec.group_id, desired):
+                return WAITS
+            return steps.insert(spec) if node is None else self._restart(node, spec, True)
+        decide = decide_paced if spec.logical_node_id in desired.paced else decide_with_addresses
+        return decide(node, observed, desired, self._now)
+
+    def _undesired(self, node: ManagedNode, life: Life) -> NodeDecision:
+        if node.record.stage is DESTROYED:
+            keeps = is_kept(node, self._desired)
+            return steps.NOTHING if keeps else steps.reap(node, None, self._now)
+        if node.intent is DELETING:
+            return self._cleanup(node, life)
+        return steps.begin_delete(node, None, self._now)
+
+    def _conclusion(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> Conclude | None:
+        if life.result is not None or life.may_run:
+            return None
+        about = spec.logical_node_id, node.attempt, life.number
+        if not lifecycle_of(node).together:
+            if life.has_succeeded:
+                return Conclude(*about, JobResult.SUCCEEDED)
+            if is_exhausted(node, life) and not is_outdated(node, spec, self._desired):
+                return Conclude(*about, JobResult.FAILED, life.end.reason if life.end else "")
+            return None
+        step = self._step(spec)
+        if step is GangStep.FAIL:
+            return Conclude(*about, JobResult.FAILED, self._blame(spec, "failed first"))
+        return Conclude(*about, JobResult.SUCCEEDED) if step is GangStep.SUCCEED else None
+
+    def _destroyed(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
+        step, outdated = self._step(spec), is_outdated(node, spec, self._desired)
+        is_gang = lifecycle_of(node).together
+        if life.result is not None:
+            # A gang in which one member lacks its result runs again as a whole.
+            outdated = outdated or (is_gang and step is not GangStep.REST)
+            if not outdated:
+                return steps.NOTHING
+        if not outdated and is_gang and step in {GangStep.WHOLE, GangStep.GIVE_UP}:
+            return WAITS
+        if self._groups.awaited_jobs(spec.group_id, self._desired):
+            return WAITS
+        moments = () if outdated else (node.retry.restart_at, life.next_at)
+        if ahead := [moment for moment in moments if moment is not None and moment > self._now]:
+            return NodeDecision(None, min(ahead))
+        return self._restart(node, spec, outdated)
+
+    def _cleanup(self, node: ManagedNode, life: Life) -> NodeDecision:
+        lease, now = node.record.lease, self._now
+        if lease is not None and node.pending is None and steps.due(node.retry.next_effect_at, now):
+            if life.may_run and not steps.cancel_gave_way(node, now):
+                return steps.dispatch(node, StopCommand(lease, life.number))
+            if owes_outputs(node):
+                lifecycle = lifecycle_of(node)
+                folder = f"{lifecycle.outputs_to}/{folder_name(node.record.logical_node_id)}"
+                return steps.dispatch(node, FetchOutputs(lease, lifecycle.outputs, folder))
+        return self._by_the_table(node)
+
+    def _running(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
+        observed, desired, node_id = self._observed, self._desired, spec.logical_node_id
+        reason = why_replaced(node, observed, desired)
+        if reason or is_outdated(node, spec, desired):
+            in_turn = node_id in desired.paced and is_spared(node, observed, desired)
+            if in_turn and not is_steady(node, node.record.desired):
+                return self._by_the_table(node)
+            if change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE:
+                return NodeDecision(BeginDelete(node_id, node.attempt, reason, in_turn))
+            return NodeDecision(EndLife(node_id, node.attempt, life.number, reason, in_turn))
+        step = self._step(spec)
+        if step is GangStep.GIVE_UP or (step is not GangStep.WHOLE and not life.is_setup):
+            reason = self._blame(spec, "has failed", with_cause=False)
+            return NodeDecision(EndLife(node_id, node.attempt, life.number, reason))
+        return self._by_the_table(node)
+
+    def _stop(self, node: ManagedNode, life: Life) -> NodeDecision:
+        lease, is_due = node.record.lease, steps.due(node.retry.next_effect_at, self._now)
+        if lease is None or node.pending is not None or not is_due:
+            return self._by_the_table(node)
+        return steps.dispatch(node, StopCommand(lease, life.number))
+
+    def _quiet(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
+        observed, desired, now = self._observed, self._desired, self._now
+        step, outdated = self._step(spec), is_outdated(node, spec, desired)
+        holds = lifecycle_of(node).together and step in {GangStep.WHOLE, GangStep.GIVE_UP}
+        is_unfit = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
+        if is_unfit or (must_move(node, life) and (outdated or not holds)):
+            return steps.begin_delete(node, spec, now)
+        if outdated:
+            return NodeDecision(Amend(spec.logical_node_id, node.attempt, life.number, spec, True))
+        is_new = node.pending is None and steps.holds_nothing(node)
+        if is_new and (holds or awaited(node, observed, desired)):
+            return WAITS
+        if node.pending is not None or node.record.connection is None:
+            return self._by_the_table(node)
+        if node.missing is not None:
+            is_due = steps.due(node.retry.next_effect_at, now)
+            return (steps.look_up if is_due else steps.wait_backoff)(node, spec, now)
+        if not steps.due(life.next_at, now):
+            return NodeDecision(None, life.next_at)
+        starts = needs_setup(node, life) or step is not GangStep.GATHER
+        if holds or not starts or awaited(node, observed, desired):
+            return WAITS
+        return NodeDecision(self._next_life(node, life, spec))
+
+    # -- what they share --------------------------------------------------------------------------
+
+    def _by_the_table(self, node: ManagedNode) -> NodeDecision:
+        return reconcile_node(node, node.record.desired, self._now)
+
+    def _step(self, spec: LogicalNodeSpec) -> GangStep:
+        return self._groups.step(spec.group_id, self._desired)
+
+    def _restart(self, node: ManagedNode, spec: LogicalNodeSpec, outdated: bool) -> NodeDecision:
+        restart = Restart(spec.logical_node_id, node.attempt, UNASSIGNED, spec)
+        if outdated or spec.logical_node_id in self._desired.paced:
+            restart = replace(restart, cause="change" if outdated else "repair")
+        return NodeDecision(restart)
+
+    def _next_life(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NextLife:
+        desired, nodes = self._desired, self._observed.nodes
+        group, is_setup = desired.lives[spec.group_id], needs_setup(node, life)
+        start = _Gang(life.number, life.tries, life.code, (), None)
+        if lifecycle_of(node).together and not is_setup:
+            start = self._gang(spec.group_id)
+        references = desired.references.get(spec.group_id, ())
+        return NextLife(
+            spec.logical_node_id,
+            node.attempt,
+            life.number,
+            number=start.number + 1,
+            is_setup=is_setup,
+            tries=start.tries,
+            size=group.count,
+            peers=start.peers,
+            code=start.code or desired.shape.code.get(spec.group_id, ""),
+            inputs=desired.inputs.get(spec.group_id, ()),
+            addresses=tuple((name, host_of(nodes[named].record)) for name, named in references),
+        )
+
+    def _blame(self, spec: LogicalNodeSpec, words: str, *, with_cause: bool = True) -> str:
+        if (failure := self._gang(spec.group_id).first_failure) is None:
+            return "its gang is not complete"
+        return f"{failure[0]} {words}" + f": {failure[1].reason}" * with_cause
+
+    def _gang(self, group: NodeGroupId) -> _Gang:
+        if group not in self._gangs:
+            ids = [LogicalNodeId(f"{group}-{n}") for n in range(self._desired.lives[group].count)]
+            nodes = {n: self._observed.nodes[n] for n in ids if n in self._observed.nodes}
+            lives = {node_id: node.life or Life() for node_id, node in nodes.items()}
+            ends = {n: life.end for n, life in lives.items() if life.end is not None}
+            failures = (one for one in ends.items() if one[1].result is JobResult.FAILED)
+            self._gangs[group] = _Gang(
+                max(life.number for life in lives.values()),
+                max(life.tries for life in lives.values()),
+                next((life.code for life in lives.values() if life.code), ""),
+                tuple(host_of(n.record) for n in nodes.values() if n.record.connection),
+                min(failures, key=lambda failure: failure[1].at, default=None),
+            )
+        return self._gangs[group]
