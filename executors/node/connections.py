@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.loop import NEVER, Loop
-from cluster_reconciler.executors.node.recent_output import COST_A_SECOND, Allowance, RecentOutput
+from cluster_reconciler.executors.node.recent_output import (
+    COST_A_SECOND,
+    Allowance,
+    Piece,
+    RecentOutput,
+)
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Gap, Hello, Output, State
@@ -219,6 +224,17 @@ class Attachment:
             self._loop.run_until(lambda: not attached.unsent or self.asked_to_stop, BUSY_READER_S)
             self._loop.run_until(lambda: not attached.unsent, FLUSH_S)
 
+    def unread(self) -> bytes:
+        """The reports of the latest output, unless somebody is attached and so has them."""
+        if self._attached is not None and self._attached.is_open:
+            return b""
+        self._output.shorten()
+        reports, position = [], 0
+        while (piece := self._output.next_piece(position)) is not None:
+            reports.append(_report_of(piece))
+            position = piece.end
+        return b"".join(reports)
+
     def _handle(self, connection: Connection, message: Any) -> None:  # noqa: ANN401 - it is JSON
         if message["t"] == "stop":
             self.asked_to_stop = True
@@ -272,14 +288,18 @@ class Attachment:
         if missing := piece.begin - self._position:
             gap: Gap = {"t": "gap", "lines": missing}
             connection.send(encoded(gap))
-        output: Output = {
-            "t": "output", "position": piece.begin, "stream": piece.stream,
-            "number": piece.number, "text": piece.text,
-        }  # fmt: skip
-        connection.send(data := encoded(output))
+        connection.send(data := _report_of(piece))
         cost = piece.cost - len(piece.text) + len(data)
         self._steady.spend(cost, now)
         # A flood gets only the steady rate, which saves the burst for its last lines.
         self._peak.spend(cost * (BURST_SPEED if missing and self._is_flooded else 1), now)
         self._position, self._is_flooded = piece.end, self._is_flooded or missing > 0
         return True
+
+
+def _report_of(piece: Piece) -> bytes:
+    output: Output = {
+        "t": "output", "position": piece.begin, "stream": piece.stream, "number": piece.number,
+        "text": piece.text,
+    }  # fmt: skip
+    return encoded(output)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Callable, NoReturn
 from cluster_reconciler.executors.node.command import DETAILS, Command, Shell
 from cluster_reconciler.executors.node.connections import Attachment
 from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.life import aged, fenced_up_to, finish, new_end
+from cluster_reconciler.executors.node.life import UNREAD_FILE, aged, fenced_up_to, finish, new_end
 from cluster_reconciler.executors.node.logs import STREAMS, Logs, encoded, replace_file
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, how_it_ended
@@ -167,6 +167,8 @@ class Keeper:
             finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
         self._enter("ended")
         self.attachment.flush()
+        if self._life is not None and (unread := self.attachment.unread()):
+            replace_file(UNREAD_FILE, unread)
 
     def _end_life(self, number: int, over: Over) -> None:
         """Send TERM and record the end.  An exit counts if it comes before TERM, so nothing slow
@@ -175,6 +177,7 @@ class Keeper:
         command = self._command
         code = command.code if command else None
         self._terminate()
+        cause: Cause
         # Whoever signals the keeper, as at a shutdown, may have signalled the command too.
         if command is None or code is None or self._loop.stop_signal is not None:
             cause, code = ("lost" if over.cause == "exit" else over.cause), None

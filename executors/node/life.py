@@ -3,6 +3,7 @@
     FOLDER/life.json      the `Record`; only a keeper writes it, while it holds the folder's lock
     FOLDER/life.json.new  room for the record with its end, which a full disk cannot take away
     FOLDER/fence          a link to a number; no life up to it may begin
+    FOLDER/unread         the last output of a life that has ended with nobody attached
 
 To start a life, find out whether a keeper runs, and then ask `decide`.  To stop one, call `fence`,
 end the keeper, and then ask `end_of`.  A keeper has written its record before it listens, and looks
@@ -15,18 +16,19 @@ import json
 import os
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from cluster_reconciler.executors.node.logs import encoded
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Cause, End, Life, Record
 
-LIFE_FILE, FENCE_FILE = "life.json", "fence"
+LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
 ROOM_BYTES = 4096
 SHORT_REASON = 200
 """So many characters fit into the room, however they are escaped."""
 RECORD_BYTES_MAX = 1024 * 1024
+UNREAD_BYTES_MAX = 16 * 1024 * 1024
 
 
 def read_life(folder: str) -> Record | None:
@@ -72,6 +74,17 @@ def end_of(folder: str) -> End | None:
     OSError."""
     record = read_life(folder)
     return None if record is None else _end_in(record)
+
+
+def unread_output(folder: str) -> list[dict[str, Any]]:
+    """The `Output` reports that the latest life has left.  Pass them on before its end."""
+    with suppress(OSError, ValueError, RecursionError):
+        descriptor = os.open(os.path.join(folder, UNREAD_FILE), os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return list(map(json.loads, os.read(descriptor, UNREAD_BYTES_MAX).splitlines()))
+        finally:
+            os.close(descriptor)
+    return []
 
 
 def fence(folder: str, number: int) -> None:
@@ -121,6 +134,8 @@ def begin(folder: str, life: Life) -> End | None:
             "number": number, "digest": life["digest"], "begun": time.time(), "boot": _boot_id(),
             "end": None,
         }  # fmt: skip
+        with suppress(OSError):
+            os.unlink(os.path.join(folder, UNREAD_FILE))
         _write(folder, record)
     except OSError as error:
         cause = f"its start cannot be recorded in {folder}: {error.strerror}"

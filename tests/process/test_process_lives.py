@@ -19,7 +19,7 @@ from cluster_reconciler.messages import EndCause, Fetched, Fetching, Lifecycle, 
 from tests.process.process_kit import SLEEP, Ground, wait_until
 
 JOB = Lifecycle("on-failure")
-GATED = "echo ran >> witness; echo up; until [ -e go ]; do sleep 0.01; done; exit 3"
+GATED = "echo ran >> witness; echo up; until [ -e go ]; do sleep 0.01; done; echo bye; exit 3"
 
 
 @pytest.fixture
@@ -161,7 +161,8 @@ def test_a_later_session_attaches_and_hears_an_end_that_came_meanwhile(new):
     ground.provider.lock_run(7).close()
 
     assert [one.state for one in ground.provider.list_leases(7)] == [LeaseState.LIVE]
-    end = live(ground, 4, GATED).wait_end()
+    end = (node := live(ground, 4, GATED)).wait_end()
+    assert node.lines == [(Stream.STDOUT, 1, "up"), (Stream.STDOUT, 2, "bye")]
     assert (end.life, end.exit_code, end.ago > timedelta(0)) == (4, 3, True)
     assert (work(node) / "witness").read_text() == "ran\n"
 

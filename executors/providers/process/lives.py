@@ -4,10 +4,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life
+from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life, unread_output
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
-from cluster_reconciler.executors.providers.common.keeper_reports import life_end
+from cluster_reconciler.executors.providers.common.keeper_reports import KeeperReports, life_end
 from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, Reporter
 from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.processes import processes_of_lease
@@ -35,7 +35,7 @@ class Lives:
     ) -> None:
         """Start the spec's life, attach to it, or report its end.  `prepare` brings its files."""
         identity, number = context.identity, spec["life"]["number"]
-        self._answered.pop(identity, None)
+        answered = self._answered.pop(identity, None)
         own = self._sessions.get(identity)
         if own and own.life is not None and number <= own.life and not own.ended.is_set():
             if own.order.boot_digest == order.boot_digest:
@@ -57,6 +57,8 @@ class Lives:
             else:
                 self._stopped.pop(identity, None)
         elif not isinstance(verdict, str):
+            if not (own or answered or self.is_stopped(identity)):
+                _pass_on_output(path, context)
             self._answer(context, self._best(identity, life_end(verdict)))
         else:
             assert start is not None, "only a keeper that runs is attached to"
@@ -126,6 +128,14 @@ def _running(path: Path) -> kept.Start | None:
     if (keeper := kept.reach(path, start)) is not None:
         keeper.release()
     return start if start.runs() else None
+
+
+def _pass_on_output(path: Path, context: BootstrapContext) -> None:
+    reports = KeeperReports(context)
+    with suppress(KeyError, TypeError, ValueError):  # The node may have changed the file.
+        for report in unread_output(str(path)):
+            if report["t"] == "output":
+                reports.take(report)
 
 
 def do_not_end(directory: str) -> ProviderError:
