@@ -5,7 +5,15 @@ from datetime import timedelta
 
 from cluster_reconciler import BootSpec, ClusterShape, DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.executors.provider import BootstrapContext, SwarmTicket
-from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, SwactorJoined
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapSessionSpec,
+    CommandEnded,
+    Fetching,
+    Lifecycle,
+    LifeSpec,
+    SwactorJoined,
+)
 from tests.docker_engine.engines import until
 
 IDLE = "exec sleep 1000"
@@ -50,13 +58,14 @@ class Node:
     def endpoint(self):
         return self.provider.lookup_endpoint(self.identity, self.lease).endpoint
 
-    def start(self, **secrets):
-        boot, join = self.spec.boot, self.spec.swarm_join
+    def start(self, life=None, boot=None, **secrets):
+        boot, join = boot or self.spec.boot, self.spec.swarm_join
         context = BootstrapContext(
             self.identity, 1, boot.env | secrets, SwarmTicket("", ""), self.reports.append,
             self.reasons.append, lambda _stream, _number, line: self.lines.append(line),
         )  # fmt: skip
-        session = BootstrapSessionSpec(1, "web-0", self.name, until(self.endpoint), boot, join)
+        endpoint = until(self.endpoint)
+        session = BootstrapSessionSpec(1, "web-0", self.name, endpoint, boot, join, life=life)
         self.provider.start_bootstrap(session, context)
         return self
 
@@ -78,3 +87,31 @@ class Node:
 
     def destroy(self):
         assert self.provider.destroy_lease(self.identity, self.lease.handle)
+
+
+class Lives(Node):
+    """`reports` and `lines` are those of the latest life."""
+
+    def __init__(self, provider, **more):
+        super().__init__(provider, lifecycle=Lifecycle(), **more)
+
+    def live(self, life, command=IDLE, *, lifecycle=None, **boot):
+        self.reports, self.lines = [], []
+        lifecycle = Lifecycle(restart="never", **lifecycle or {})
+        boot = BootSpec(start_swactor_command=command, lifecycle=lifecycle, **boot)
+        return self.start(life if isinstance(life, LifeSpec) else LifeSpec(life), boot)
+
+    def end(self):
+        ends = until(lambda: self.reasons or [r for r in self.reports if type(r) is CommandEnded])
+        assert not self.reasons, self.reasons
+        return ends[0].end
+
+    def stop(self, life):
+        return self.provider.stop_command(self.identity, self.lease, life)
+
+    def fetch(self, folder, *paths):
+        def answer():
+            found = self.provider.fetch_outputs(self.identity, self.lease, paths, str(folder))
+            return None if isinstance(found, Fetching) else found
+
+        return until(answer)

@@ -70,9 +70,11 @@ def root_files(shell="busybox", note=""):
     programs |= {word: word for word in needed.stdout.split() if word[0] == "/" and ".so" in word}
     names = set(subprocess.check_output([busybox, "--list"], text=True).split()) - {"busybox", "sh"}
     with tarfile.open(fileobj=data, mode="w", dereference=True) as tar:
-        folder = tarfile.TarInfo("bin")
-        folder.type, folder.mode, folder.uname = tarfile.DIRTYPE, 0o755, note
-        tar.addfile(folder)
+        # An engine makes the folders that a tar lacks for root alone.
+        above = {str(one) for name in programs for one in Path(name.lstrip("/")).parents[:-1]}
+        for folder in map(tarfile.TarInfo, sorted(above)):
+            folder.type, folder.mode, folder.uname = tarfile.DIRTYPE, 0o755, note
+            tar.addfile(folder)
         for name, path in programs.items():
             tar.add(path, name)
         for name in sorted(names):

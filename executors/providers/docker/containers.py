@@ -1,18 +1,24 @@
 """Describes a container to the engine, and reads the engine's description of one."""
 
 import math
+import os
 import shlex
 from collections.abc import Mapping, Sequence
 
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
-from cluster_reconciler.executors.providers.docker import scripts, settings
+from cluster_reconciler.executors.providers.docker import life_scripts, scripts, settings
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json
 from cluster_reconciler.messages import LogicalNodeSpec
+from cluster_reconciler.messages.spec_changes import COPY
 
 JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-stop-time"
 """Labels, in seconds."""
+LIVES, COPY_OF = "cluster-reconciler-lives", "cluster-reconciler-copy"
+"""Labels.  One marks a container with lives.  The other has `copy` for one without."""
+OWN_FOLDER = "/work"
+"""The working folder of a container with either label, if its image names none."""
 
 ENDED = frozenset({"exited", "dead", "stopped", "removing"})
 NOT_STARTED = frozenset({"created", "configured", "initialized"})
@@ -51,10 +57,17 @@ def describe(
         published.setdefault(inner, []).append({"HostIp": address, "HostPort": outer})
     times = {JOIN_AFTER: join_after_of(spec.shape.options), STOP_TIME: spec.boot.stop_time}
     labels = {key: str(span.total_seconds()) for key, span in times.items()}
+    first_process = scripts.FIRST_PROCESS
+    if spec.boot.lifecycle is not None:
+        first_process, labels[LIVES] = life_scripts.FIRST_PROCESS, "1"
+    elif folder := spec.shape.options.get(COPY):
+        labels[COPY_OF] = os.path.abspath(os.path.expanduser(folder))
+        if not os.path.isdir(labels[COPY_OF]):
+            raise ProviderError(f"{folder} is no folder; check `copy`")
     return {
         "Image": values["image"],
         "User": values["user"],
-        "Entrypoint": ["/bin/sh", "-c", scripts.FIRST_PROCESS, "keeper"],
+        "Entrypoint": ["/bin/sh", "-c", first_process, "keeper"],
         "Cmd": [str(math.ceil(alone_max))],
         "Labels": {**spec.shape.provider_labels, **labels, **tags},
         "StopSignal": "SIGTERM",
@@ -109,6 +122,24 @@ def for_engine(request: Json, engine: Engine) -> Json:
     names = gpus[0].get("DeviceIDs") or range(gpus[0]["Count"]) or ["all"]
     config["Devices"] = [{"PathOnHost": f"nvidia.com/gpu={name}"} for name in names]
     return request | {"HostConfig": config}
+
+
+def with_folder(request: Json, engine: Engine) -> Json:
+    """Code and outputs need a folder that is not the root."""
+    needs_one = request["Labels"].keys() & {LIVES, COPY_OF}
+    if needs_one and not folder_of(engine.call(f"GET /images/{request['Image']}/json")):
+        return request | {"WorkingDir": OWN_FOLDER}
+    return request
+
+
+def folder_of(image: Json) -> str:
+    """Its working folder; empty for the root."""
+    return str((image.get("Config") or {}).get("WorkingDir") or "").rstrip("/")
+
+
+def has_lives(found: Json) -> bool:
+    """Whether it was made for a spec with a lifecycle."""
+    return LIVES in found["Config"]["Labels"]
 
 
 def why_refused(said: str) -> str:

@@ -159,6 +159,11 @@ def send(
     data = None if body is None else json.dumps(body).encode()
     connection.socket.settimeout(seconds)
     connection.http.request(method, path, data, {"Content-Type": "application/json", **headers})
+    return answer(connection)
+
+
+def answer(connection: Connection) -> HTTPResponse:
+    """Like `send`, for a request that has been sent."""
     response = connection.http.getresponse()
     if response.status < 400:
         return response

@@ -26,7 +26,8 @@ from cluster_reconciler.executors.node.recent_output import (
 from cluster_reconciler.executors.node.streams import ESCAPE, READ_BYTES, Lines, Mask
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Stream
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection
-from cluster_reconciler.executors.providers.docker.engine import Engine, Frames, Json, send
+from cluster_reconciler.executors.providers.docker.engine import Engine, Frames, Json, Refused, send
+from cluster_reconciler.executors.providers.docker.record import CAUSES
 from cluster_reconciler.executors.providers.docker.scripts import MARK
 
 FOLLOWED_COST, BURST_COST = 256 * 1024, 16 * 1024 * 1024
@@ -60,6 +61,8 @@ class Output:
         """Whether the text of `ready.output` was seen."""
         self.end: tuple[str, int] | None = None
         """The stage or cause, and the exit code."""
+        self.ran: float | None = None
+        """For how long the command ran, by the log's clock.  Set with `end`."""
         self.has_ended = threading.Event()
         self.was_killed = False
         self.numbers: Counter[Stream] = Counter()
@@ -71,12 +74,17 @@ class Output:
         self._read_to = dict.fromkeys(Stream, (b"", 0))
         """The time of the last frame, and how many frames had that time."""
         self._started = _seconds(container["State"]["StartedAt"])
+        self._command_began = self._started
         self._recent, self._position = RecentOutput(), 0
         self._allowance, self._catch_ups = Allowance(FOLLOWED_COST), Allowance(BURST_COST)
         self._is_behind = False
         self._connection: Connection | None = None
-        self._stop = threading.Event()
+        self._stop, self._finishing = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._run, name="docker-output", daemon=True)
+
+    def start_at(self, seconds: float) -> None:
+        """Leave out what is older, by the engine's clock.  Call it before reading begins."""
+        self._since = self._started = seconds
 
     def follow(self, *, was_ready: bool) -> None:
         """Begin, or go on with a new connection."""
@@ -103,11 +111,12 @@ class Output:
     def finish(self) -> None:
         """Read what is there now, and stop."""
         self.stop()
-        if not self._thread.is_alive():
-            self._catch_up()
-            for lines in self._lines.values():
-                lines.end()
-            self._pass_on()
+        with self._finishing:
+            if not self._thread.is_alive():
+                self._catch_up()
+                for lines in self._lines.values():
+                    lines.end()
+                self._pass_on()
 
     def _run(self) -> None:
         pause = 0.0
@@ -197,6 +206,9 @@ class Output:
         told = _TOLD.search(data)
         if told and told[2]:
             self.end = told[2].decode(errors="replace"), int(told[3])
+            self.ran = _seconds(stamp.decode()) - self._command_began
+        elif told and told[1] == b"running":
+            self._command_began = _seconds(stamp.decode())
         until, count = known[stream]
         if stamp < until or (stamp == until and count):
             known[stream] = until, count - (stamp == until)
@@ -249,6 +261,19 @@ class Output:
             self.numbers[stream], self._position = number, piece.end
             cost += piece.cost
         return cost
+
+
+def has_exited(engine: Engine, container: str) -> bool:
+    """Whether the end of its log says that its job has exited by itself.  Raises NoAnswer."""
+    request = f"GET /containers/{container}/logs?stdout=1&tail={TAIL_AT_TAKEOVER}"
+    with (
+        engine.connection() as connection,
+        suppress(Refused, OSError, HTTPException),
+        send(connection, request, None, ANSWER_S) as response,
+    ):
+        ends = [told[2] for told in _TOLD.finditer(response.read()) if told[2]]
+        return bool(ends) and ends[-1].decode(errors="replace") not in CAUSES
+    return False
 
 
 def _seconds(stamp: str) -> float:

@@ -2,6 +2,8 @@
 
 A container starts without its command, because it has an address only while it runs.  While its
 image is pulled, a lease exists only in memory and has no endpoint, so no call waits for a pull.
+
+A container with lives outlasts its commands.  If it has stopped, it is started again when needed.
 """
 
 import json
@@ -26,15 +28,21 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
-from cluster_reconciler.executors.providers.common.node_spec import node_spec
+from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles, Transfer
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.executors.providers.docker import containers
+from cluster_reconciler.executors.providers.docker import containers, life_scripts, lives, record
 from cluster_reconciler.executors.providers.docker.configuration import locate
+from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
 from cluster_reconciler.executors.providers.docker.guard import Guard
+from cluster_reconciler.executors.providers.docker.life_session import LifeSession
+from cluster_reconciler.executors.providers.docker.life_watch import LifeWatch
+from cluster_reconciler.executors.providers.docker.output import has_exited
+from cluster_reconciler.executors.providers.docker.outputs import Fetch, is_glob
 from cluster_reconciler.executors.providers.docker.pull import Pull
 from cluster_reconciler.executors.providers.docker.session import Session
+from cluster_reconciler.executors.providers.docker.sessions import session_for
 from cluster_reconciler.executors.providers.docker.settings import check
 from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_killed
 from cluster_reconciler.executors.providers.docker.watch import Watch
@@ -47,11 +55,15 @@ from cluster_reconciler.messages import (
     DestroyHandle,
     Disposition,
     EndpointLookup,
+    FetchAnswer,
+    Fetched,
     HostEndpoint,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
+    LifeEnd,
     LogicalNodeSpec,
+    NotFetched,
     ProviderKind,
     RunId,
     SwactorId,
@@ -109,6 +121,9 @@ class DockerProvider:
         self._pulls: dict[str, Pull] = {}
         self._pending: dict[AttemptIdentity, _Pending] = {}
         self._watches: dict[AttemptIdentity, Watch] = {}
+        self._fetches, self._lost_files = Fetches(), LostFiles()
+        self._is_fetched: dict[AttemptIdentity, bool] = {}
+        self._fetching: dict[AttemptIdentity, Disk] = {}
         self._closed = False
 
     @property
@@ -152,7 +167,7 @@ class DockerProvider:
     def list_runs(self) -> Sequence[RunId]:
         """See `ListsRuns`."""
         every = self._engine.call("GET /containers/json?all=1")
-        return self._ownership.runs(one["Labels"] or {} for one in every)
+        return self._ownership.runs(one["Labels"] or {} for one in every if not lives.is_kept(one))
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes."""
@@ -186,10 +201,8 @@ class DockerProvider:
 
     def _make(self, identity: AttemptIdentity, request: Json) -> None:
         try:
-            name, request = (
-                self._ownership.name(identity),
-                containers.for_engine(request, self._engine),
-            )
+            name, engine = self._ownership.name(identity), self._engine
+            request = containers.with_folder(containers.for_engine(request, engine), engine)
             self._engine.call(f"POST /containers/create?name={name}", request)
         except Refused as refused:
             # The name may be taken by an earlier request of ours, which may still be at work.
@@ -202,13 +215,25 @@ class DockerProvider:
         """Start the container if it is new, and keep it running.  None: it does not exist."""
         found = self._inspect(identity)
         if found and found["State"]["Status"] in containers.NOT_STARTED:
+            if containers.has_lives(found):
+                Disk(self._engine, found).keep(life_scripts.EMPTY_FILES)
             self._engine.call(f"POST /containers/{found['Id']}/start")
             found = self._inspect(identity)
+        elif found and containers.has_lives(found) and identity not in self._watches:
+            with suppress(Refused):  # Its record and its files can be read all the same.
+                found = self._revived(found)
         if found is None:
             return None
         self._watch(identity, found)
         machine = self._engine.location.name()  # A lease that version 0.2.0 stored lacks it.
         return HostEndpoint(self._host_of(found), machine, containers.published_ports(found))
+
+    def _revived(self, found: Json) -> Json:
+        """Start a container with lives again if it has stopped.  That runs no command."""
+        if not containers.runs(found):
+            self._engine.call(f"POST /containers/{found['Id']}/start")
+            return self._engine.inspect(found["Id"]) or found
+        return found
 
     def _host_of(self, found: Json) -> str:
         return self._address or containers.own_address(found) or self._engine_host()
@@ -221,7 +246,8 @@ class DockerProvider:
                 if not self._unattended:
                     self._guard.hold(found["Id"])
                 times, waits = (self._lost_after, self._alone_max), partial(self._waits, identity)
-                self._watches[identity] = Watch(self._engine, found, *times, waits)
+                kind = LifeWatch if containers.has_lives(found) else Watch
+                self._watches[identity] = kind(self._engine, found, *times, waits)
             return self._watches[identity]
 
     def _inspect(self, identity: AttemptIdentity) -> Json | None:
@@ -264,12 +290,29 @@ class DockerProvider:
         identity: AttemptIdentity,
         handle: DestroyHandle,  # noqa: ARG002 - the identity is enough
     ) -> bool:
-        """Stop the node, and remove its container with its unnamed volumes."""
+        """Stop the node, and remove its container with its unnamed volumes.  One with outputs that
+        were not fetched is kept."""
         if self._pending.pop(identity, None):
             self._waits(identity, None)
+        self._fetches.cancel(identity)
+        self._fetching.pop(identity, None)
+        found, kept, left = self._inspect(identity), None, []
+        if found and containers.has_lives(found) and found["State"]["Status"] != "removing":
+            disk = Disk(self._engine, found)
+            self._halt(identity, disk, 0)
+            is_fetched = self._is_fetched.get(identity)
+            if is_fetched is False or (not is_fetched and lives.owes_outputs(disk)):
+                kept = disk
+            else:
+                left = lives.left_behind(disk)
         self._stop(identity)
         self._watches.pop(identity, None)
-        return self._remove(identity)
+        if kept:
+            lives.keep(kept, identity.node)
+        is_gone = self._remove(identity)
+        self._is_fetched.pop(identity, None)
+        self._lost_files.warn(identity, left)
+        return is_gone
 
     def _remove(self, identity: AttemptIdentity) -> bool:
         try:
@@ -292,12 +335,23 @@ class DockerProvider:
         labels = [f"{key}={value}" for key, value in self._ownership.tags_of_run(run_id).items()]
         request = f"GET /containers/json?all=1&filters={quote(json.dumps({'label': labels}))}"
         for one in self._engine.call(request):
-            if identity := self._ownership.identity(one["Labels"]):
+            if (identity := self._ownership.identity(one["Labels"])) and not lives.is_kept(one):
                 is_dead = one["State"] in containers.ENDED | containers.NOT_STARTED
+                is_dead = is_dead and not self._has_an_end_to_tell(identity, one)
                 state = LeaseState.DEAD if is_dead else LeaseState.LIVE
                 detail = f"a container at {self._engine.location.url}, {one['Status']}"
                 listed[identity] = self._listed(identity, one, state, detail)
         return list(listed.values())
+
+    def _has_an_end_to_tell(self, identity: AttemptIdentity, one: Json) -> bool:
+        """Such a container is listed as live, so that the next start reports its end."""
+        if one["State"] not in {"exited", "stopped"}:
+            return False
+        if containers.LIVES in one["Labels"]:
+            found = self._engine.inspect(one["Id"])
+            return found is not None and record.read(Disk(self._engine, found)) is not None
+        is_unseen = self._unattended and self._session(identity) is None
+        return bool(is_unseen) and has_exited(self._engine, one["Id"])
 
     def _listed(self, who: AttemptIdentity, one: Json, state: LeaseState, text: str) -> ListedLease:
         return ListedLease(who, self._lease(who), state, text, one["Labels"].get(DIGEST, ""))
@@ -305,7 +359,10 @@ class DockerProvider:
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """See `DescribesNodes`."""
         name, url = self._ownership.name(identity), self._engine.location.url
-        return {"container": name, "logs": shlex.join(("docker", "-H", url, "logs", name))}
+        described = {"container": name, "logs": shlex.join(("docker", "-H", url, "logs", name))}
+        if (session := self._session(identity)) and session.life is None:
+            described |= {"code": session.supply.fingerprint} if session.supply.fingerprint else {}
+        return described
 
     # -- sessions ---------------------------------------------------------------------------------
 
@@ -314,18 +371,43 @@ class DockerProvider:
         identity = context.identity
         if (found := self._inspect(identity)) is None:
             raise ProviderError("its container was removed", Disposition.ATTEMPT_ENDING)
-        if self._session(identity) is not None:
+        if (session.life is not None) != containers.has_lives(found):
+            raise ProviderError(
+                "its container was made for another spec", Disposition.ATTEMPT_ENDING
+            )
+        if session.life is not None:
+            found = self._for_life(identity, found, session)
+        elif self._session(identity) is not None:
             found = self._start_again(identity, found)
             if self._start(identity) != session.endpoint:
                 raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
-        join_after = timedelta(seconds=float(found["Config"]["Labels"][containers.JOIN_AFTER]))
-        spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
-        if not spec["command"]:
-            image = self._engine.call(f"GET /images/{found['Image']}/json")
-            spec["command"] = containers.command_of(image, session.boot.args)
-        spec["env"].setdefault("CLUSTER_RECONCILER_ADDRESS", self._host_of(found))
-        started = Session(self._engine, found, spec, context, digest_of(session.boot))
-        self._watch(identity, found).begin(started)
+        disk, host = Disk(self._engine, found), self._host_of(found)
+        self._watch(identity, found).begin(
+            session_for(disk, session, context, self._run_name, host)
+        )
+
+    def _for_life(self, identity: AttemptIdentity, found: Json, new: BootstrapSessionSpec) -> Json:
+        """The container, which runs if the life is still to begin."""
+        assert new.life is not None
+        if isinstance(earlier := self._session(identity), LifeSession):
+            earlier.let_go()
+            earlier.finish()
+        self._is_fetched.pop(identity, None)
+        if containers.runs(found):
+            return found
+        latest = record.read(Disk(self._engine, found))
+        if new.life.number <= (latest.number if latest else 0):
+            return found
+        try:
+            found = self._revived(found)
+        except Refused as refused:
+            reason = containers.why_refused(str(refused))
+            raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from refused
+        was = new.endpoint.host if isinstance(new.endpoint, HostEndpoint) else None
+        if containers.runs(found) and self._host_of(found) != was:
+            reason = "its container had stopped, and has another address now"
+            raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
+        return found
 
     def _start_again(self, identity: AttemptIdentity, found: Json) -> Json:
         """The container has ended with its last session."""
@@ -353,9 +435,75 @@ class DockerProvider:
         """Does nothing, because the node is watched until it ends."""
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """Stop the container."""
+        """Stop the container, or only the life if it has lives."""
         if (session := self._session(identity)) and session.context.session_id == session_id:
+            if session.life is None:
+                self._stop(identity)
+            else:
+                self.stop_command(identity, self._lease(identity), session.life)
+
+    def stop_command(
+        self,
+        identity: AttemptIdentity,
+        lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
+        life: int,
+    ) -> LifeEnd | None:
+        """See `RunsLives`."""
+        if isinstance(watch := self._watches.get(identity), LifeWatch):
+            watch.let_go()  # A copy would hold up the engine's answers.
+        found = self._inspect(identity)
+        if found is None or found["State"]["Status"] == "removing":
+            return None
+        if not containers.has_lives(found):
             self._stop(identity)
+            return None
+        disk = Disk(self._engine, found)
+        self._halt(identity, disk, life)
+        if (latest := record.read(disk)) is None:
+            return None
+        session = self._session(identity)
+        if isinstance(session, LifeSession) and session.spec["life"]["digest"] == latest.digest:
+            return session.end_in(latest, found)
+        return latest.as_end()
+
+    def _halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
+        if isinstance(watch := self._watches.get(identity), LifeWatch):
+            watch.let_go()
+        lives.halt(disk, self._stops, identity.node, fence)
+        if isinstance(session := self._session(identity), LifeSession):
+            session.finish()
+            self._warn_if_killed(session)
+
+    def fetch_outputs(
+        self,
+        identity: AttemptIdentity,
+        lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
+        paths: Sequence[str],
+        folder: str,
+    ) -> FetchAnswer:
+        """See `FetchesOutputs`."""
+        # An engine answers nothing about a container while it sends files from it.
+        if (disk := self._fetching.pop(identity, None)) is None:
+            if (found := self._inspect(identity)) is None:
+                return NotFetched("its container was removed")
+            if any(map(is_glob, paths)) and containers.has_lives(found):
+                try:
+                    self._watch(identity, found := self._revived(found))
+                except Refused as refused:
+                    raise ProviderError(containers.why_refused(str(refused))) from refused
+            disk = Disk(self._engine, found)
+
+        def bring(transfer: Transfer) -> Sequence[str]:
+            return Fetch(disk, transfer).bring(paths)
+
+        self._is_fetched[identity] = False
+        answer = self._fetches.poll(identity, folder, bring)
+        if isinstance(answer, Fetched):
+            self._is_fetched[identity] = True
+            lives.note_fetched(disk, paths)
+        else:
+            self._fetching[identity] = disk
+        return answer
 
     def _stop(self, identity: AttemptIdentity) -> None:
         watch, session = self._watches.get(identity), self._session(identity)
@@ -367,10 +515,13 @@ class DockerProvider:
             self._guard.release(watch.container)
             watch.thread.join(CLOSE_S)
         if session:
-            session.output.finish()
-            if session.output.was_killed:
-                session.output.was_killed = False
-                warn_killed(identity.node, session.spec["stop_time"], "stop_time")
+            session.finish()
+            self._warn_if_killed(session)
+
+    def _warn_if_killed(self, session: Session) -> None:
+        if session.output.was_killed:
+            session.output.was_killed = False
+            warn_killed(session.context.identity.node, session.spec["stop_time"], "stop_time")
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
         """See `LimitsStopTime`."""
@@ -385,6 +536,7 @@ class DockerProvider:
             watch.stop()
         self._guard.close(CLOSE_S)
         self._engine.close()
+        self._fetches.close()
         end = monotonic() + 0.2
         for thread in [watch.thread for watch in watches] + [pull.thread for pull in pulls]:
             thread.join(max(0.0, end - monotonic()))

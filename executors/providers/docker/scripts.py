@@ -9,19 +9,23 @@ shell, which lives as long as its connection.  They share these files, which are
 - `stage`: idle, given, verify-N, port, running.
 - `boot`: the digest of what the job was made from.
 - `code`: the job's exit code.
-- `ready`, `stopping`: they exist or not.
+- `ready`, `stopping`: they are empty or not.  A shell alone cannot remove a file.
+
+A container with lives has another first process: see `life_scripts`.
 
 Variables begin with `cr_`, because they must not change those of the image.
 """
 
 import re
-from collections.abc import Mapping
-from shlex import quote
+from collections.abc import Mapping, Sequence
+from shlex import join, quote
 
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 
 FOLDER = "/.cluster-reconciler"
+KEPT = "/.cluster-reconciler-kept"
+"""Its files are on the container's disk, so they outlast a stop.  None has a secret."""
 MARK = "[cluster-reconciler] "
 """It stands before what the scripts tell the provider."""
 
@@ -78,7 +82,7 @@ exit $cr_code
 
 SECOND_SHELL = f"""
 exec 2>/dev/null
-[ -e {FOLDER}/stopping ] && exit
+[ -s {FOLDER}/stopping ] && exit
 {_LISTENS}
 cr_kill() {{
   kill -STOP $1
@@ -90,10 +94,22 @@ cr_kill() {{
 """
 
 STAGE = f"""read cr_answer <{FOLDER}/stage || cr_answer=idle
-[ -e {FOLDER}/ready ] && cr_answer=ready
-[ -e {FOLDER}/code ] && cr_answer=ended"""
-BOOT = f"read cr_answer <{FOLDER}/boot"
+[ -s {FOLDER}/ready ] && cr_answer=ready
+[ -s {FOLDER}/code ] && cr_answer=ended"""
+USER = """while read cr_x cr_y cr_z; do
+  case $cr_x in [UG]id:) cr_answer="$cr_answer $cr_y";; esac
+done </proc/self/status
+[ -w . ] || cr_answer="$cr_answer foreign\""""
+"""Answers the user's and group's number, and "foreign" if the working folder is not writable."""
+REMOVE = """command -v rm >/dev/null || printf no-rm
+cr_remove() {
+  cr_x=${1%/}
+  while cr_x=${cr_x%/*}; [ "$cr_x" != . ]; do [ ! -h "$cr_x" ] || return; done
+  case $1 in */) rmdir "${1%/}";; *) rm -f "$1";; esac
+}"""
+"""Defines a function that removes "./FILE" or an empty "./FOLDER/"."""
 NOTE_READY = f"echo >{FOLDER}/ready"
+GIVE = f"echo given >{FOLDER}/stage; kill -USR1 1"
 END_CHECK = "cr_kill $!; wait"
 
 
@@ -112,29 +128,52 @@ def listens(port: int) -> str:
     return f"cr_listens {port:04X} && cr_answer=yes"
 
 
-def check(command: str, env: Mapping[str, str]) -> str:
+def check(command: str, spec: Spec) -> str:
     """Starts a ready check.  Its exit code follows its output."""
-    run = f"({_exports(env)}; exec /bin/sh -c {quote(command)}) </dev/null 2>&1"
+    run = f"({_exports(spec['env'])}; exec {_run(spec, command)}) </dev/null 2>&1"
     return f'wait; {{ {run}; echo "{MARK}checked $?"; }} &'
 
 
 def start(spec: Spec, digest: str) -> str:
-    """Gives the job to the first process, unless it has one.  Raises ProviderError."""
-    lines = [f": >{FOLDER}/job", "trap - INT QUIT", "exec 2>&3", _exports(spec["env"])]
+    """Gives the job to the first process, unless it has one.  Answers "other" if that was made from
+    something else.  Raises ProviderError."""
+    write = f"echo {digest} >{FOLDER}/boot; {write_job(spec)}"
+    return f"""[ -s {FOLDER}/stage ] || (umask 77; {write}; {GIVE})
+read cr_x <{FOLDER}/boot && [ "$cr_x" != {digest} ] && cr_answer=other"""
+
+
+def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -> str:
+    """`first` runs before the node's variables are set, and `last` just before its command.
+    Raises ProviderError."""
+    lines = [f": >{FOLDER}/job", "trap - INT QUIT", "exec 2>&3", "cr_apart=", *first]
+    lines += [_exports(spec["env"])]
+    if shell := spec.get("shell"):
+        lines += [f"echo shell >{FOLDER}/stage", f"command -v {quote(shell[0])} >/dev/null || exit"]
     for number, line in enumerate(spec["verify"]):
         lines += [f"echo verify-{number} >{FOLDER}/stage", "cr_say verifying"]
-        lines += [f"/bin/sh -c {quote(line)} 3>&- || exit"]
+        lines += [f"{_run(spec, line)} 3>&- || exit"]
     if spec["ready"] and (port := spec["ready"]["port"]):
         lines += [_LISTENS, f"echo port >{FOLDER}/stage", f"cr_listens {port:04X} && exit 1"]
-    lines += ["cr_say running", f"echo running >{FOLDER}/stage", "exec 3>&-"]
+    lines += ["cr_say running", *last, f"echo running >{FOLDER}/stage", "exec 3>&-"]
     for descriptor, stream in enumerate(("stdout", "stderr"), 1):
         for path in spec["sources"][stream]:
-            lines += [f"(tail -n +1 -F -- {quote(path)} >&{descriptor} 2>/dev/null &)"]
-    job = "\n".join(["{", *lines, f"exec /bin/sh -c {quote(spec['command'])}", "}"])
+            # What an earlier life has written was shown then.
+            size = f"$({{ wc -c <{_path(path)}; }} 2>/dev/null)"
+            lines += [f'cr_x=0; [ -z "$cr_later" ] || cr_x={size}']
+            follow = f"tail -c +$((${{cr_x:-0}} + 1)) -F -- {_path(path)}"
+            lines += [f"({follow} >&{descriptor} 2>/dev/null &)"]
+    job = "\n".join(["{", *lines, f"exec $cr_apart {_run(spec, spec['command'])}", "}"])
     if "\0" in job:
         raise ProviderError("a command or variable of the node has a NUL character; remove it")
-    write = f"umask 77; echo {digest} >{FOLDER}/boot; printf '%s\\n' {quote(job)} >{FOLDER}/job"
-    return f"[ -e {FOLDER}/stage ] || ({write}; echo given >{FOLDER}/stage; kill -USR1 1)"
+    return f"printf '%s\\n' {quote(job)} >{FOLDER}/job"
+
+
+def _run(spec: Spec, line: str) -> str:
+    return join([*(spec.get("shell") or ["/bin/sh"]), "-c", line])
+
+
+def _path(path: str) -> str:
+    return f'"${{HOME:-/}}"{quote(path[1:])}' if path.startswith("~/") else quote(path)
 
 
 def _exports(env: Mapping[str, str]) -> str:

@@ -8,7 +8,13 @@ import signal
 from time import monotonic
 
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node.command import DETAILS, QUOTED_MAX, SHOWN_MAX, SOON_S
+from cluster_reconciler.executors.node.command import (
+    DETAILS,
+    MAKE_A_JOB,
+    QUOTED_MAX,
+    SHOWN_MAX,
+    SOON_S,
+)
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import Ready, Spec
 from cluster_reconciler.executors.node.readiness import NOT_RUN, PAUSE_MAX_S, PAUSE_MIN_S
@@ -16,37 +22,40 @@ from cluster_reconciler.executors.node.streams import Mask, as_terminal_shows
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
 from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, End, Reporter
 from cluster_reconciler.executors.providers.docker import scripts
-from cluster_reconciler.executors.providers.docker.engine import Engine, Json
+from cluster_reconciler.executors.providers.docker.disk import Disk
+from cluster_reconciler.executors.providers.docker.engine import Json
 from cluster_reconciler.executors.providers.docker.output import Output
+from cluster_reconciler.executors.providers.docker.record import CAUSES
 from cluster_reconciler.executors.providers.docker.shell import Shell
-
-_CAUSES = {
-    "stopped": "its container was stopped from outside",
-    "alone": "its container did not hear the reconciler and stopped; to allow longer breaks, "
-    "raise lost_after",
-    "no-sleep": "the image has no `sleep`; use one that has it",
-}
+from cluster_reconciler.executors.providers.docker.supply import Supply
 
 
 class Session(Reporter):
     """The container's thread calls it.  Any thread may call `repeat`."""
 
     def __init__(
-        self, engine: Engine, container: Json, spec: Spec, context: BootstrapContext, digest: str
+        self, disk: Disk, spec: Spec, context: BootstrapContext, supply: Supply, script: str
     ) -> None:
-        """Raises ProviderError."""
-        super().__init__(context)
-        self.spec = spec
-        self.output = Output(engine, container, spec, context)
-        self._start, self._digest = scripts.start(spec, digest), digest
+        """`script` is from `scripts.start`."""
+        super().__init__(context, life=spec["life"]["number"] if "life" in spec else None)
+        self.spec, self.supply = spec, supply
+        self.output = Output(disk.engine, disk.container, spec, context)
+        self._disk, self._start = disk, script
         self._mask = Mask(spec["secrets"])
-        self._began = monotonic()
         self._has_warned = False
 
     def run(self, shell: Shell) -> str:
         """Returns why the node has to end.  Raises OSError when the shell ends."""
-        if shell.ask(f"{self._start}\n{scripts.BOOT}") not in {"", self._digest}:
+        if self.supply.is_wanted and shell.ask(scripts.STAGE) == "idle":
+            if fault := self.supply.bring(shell):
+                return fault
+        elif self.supply.is_wanted:
+            self.supply.recall()
+        if shell.ask(self._start):
             return ANOTHER_BOOT
+        return self._supervise(shell)
+
+    def _supervise(self, shell: Shell) -> str:
         stage = shell.ask(scripts.STAGE)
         self.output.follow(was_ready=stage == "ready")
         if stage != "ready":
@@ -57,6 +66,10 @@ class Session(Reporter):
         if not self.has_joined:
             self._report("ready")
         return self._until_failed(shell)
+
+    def finish(self) -> None:
+        """Pass on the rest of its output."""
+        self.output.finish()
 
     def _report(self, stage: str) -> None:
         self.reach(stage, *(self.output.numbers[stream] for stream in Stream))
@@ -70,7 +83,7 @@ class Session(Reporter):
             if stage.startswith("verify") and monotonic() - since > limit:
                 late = f"`verify` did not end within {limit:g} s: {self._last_words(stage)}"
                 return self._with_details(f"{late}; if it needs longer, raise verify_time", stage)
-            shell.wait(_pause(since))
+            shell.wait(pause_since(since))
         self._report("running")
         return None
 
@@ -85,7 +98,7 @@ class Session(Reporter):
                 return None
             # A check that the time limit has cut short says less than the one before.
             fault = latest if monotonic() < end else fault or latest
-            shell.wait(_pause(since))
+            shell.wait(pause_since(since))
         return self._with_details(f"was not ready within {ready['timeout']:g} s: {fault}")
 
     def _until_failed(self, shell: Shell) -> str:
@@ -107,7 +120,7 @@ class Session(Reporter):
             shell.ask()
             missing = f"it did not print a line with {ready['output']!r}, or has not flushed it"
             return None if self.output.has_printed else missing
-        result = shell.check(scripts.check(ready["command"], self.spec["env"]), seconds)
+        result = shell.check(scripts.check(ready["command"], self.spec), seconds)
         if result is None:
             return f"`ready.command` did not end within {round(seconds, 1):g} s"
         code, line = result
@@ -126,8 +139,14 @@ class Session(Reporter):
         if found is None or found["State"]["Status"] == "removing":
             return End("its container was removed")
         stage, code = self.output.end or ("running", found["State"]["ExitCode"])
-        if stage in _CAUSES:
-            return End(_CAUSES[stage])
+        if stage in CAUSES:
+            return End(CAUSES[stage])
+        return self._why_exited(found, stage, code, self.output.ran or 0.0)
+
+    def _why_exited(self, found: Json, stage: str, code: int, ran: float) -> End:
+        if stage == "shell":
+            name = self.spec["shell"][0]
+            return End(f"the image has no shell `{name}`; use one that has it, or change shell")
         if stage == "port" and (ready := self.spec["ready"]):
             taken = f"port {ready['port']} is taken by another program"
             return End(f"{taken}; end that, or choose another port")
@@ -139,8 +158,12 @@ class Session(Reporter):
             cause = f"was ended by SIGKILL, perhaps out of memory{advice}"
         elif 128 < code < 128 + signal.SIGRTMIN:
             cause = how_it_ended(128 - code)
-        elif code == 0 and monotonic() - self._began < SOON_S:
-            cause = f"{how_it_ended(code)}: the command must stay in the foreground"
+        elif code == 0 and "life" in self.spec and self.spec["life"]["may_end"]:
+            return End(how_it_ended(code), code)
+        elif code == 0:
+            words = self._last_words(stage)
+            words = "the command must stay in the foreground" if ran < SOON_S else words
+            cause = f"{how_it_ended(code)}: {words}; {MAKE_A_JOB}"
         else:
             cause = f"{how_it_ended(code)}: {self._last_words(stage)}"
         if stage.startswith("verify"):
@@ -169,5 +192,6 @@ class Session(Reporter):
         return text if len(text) <= length else f"{text[:head]}…{text[head + 1 - length :]}"
 
 
-def _pause(since: float) -> float:
+def pause_since(since: float) -> float:
+    """The time until the next look at something that has been awaited since then."""
     return min(max((monotonic() - since) / 10, PAUSE_MIN_S), PAUSE_MAX_S)

@@ -29,11 +29,17 @@ class Shell:
 
     def ask(self, code: str = "") -> str:
         """Run code that ends at once, and return its answer."""
+        self._asked_at = monotonic()
         self._socket.settimeout(ANSWER_S)
         self._socket.sendall(os.fsencode(scripts.question(f"{self._beat()}\n{code}")))
         if not self._read_until("answer", ANSWER_S):
             raise TimeoutError("timed out")
         return self._told.pop("answer")
+
+    def keep_alive(self) -> None:
+        """Call it often during other work."""
+        if monotonic() - self._asked_at > self._every:
+            self.ask()
 
     def wait(self, seconds: float, word: str = "") -> bool:
         """Wait so long, or until the shell says this word."""

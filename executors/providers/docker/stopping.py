@@ -1,6 +1,8 @@
 """Ends containers: TERM, the stop time, then KILL."""
 
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.log import logger
@@ -32,9 +34,7 @@ class Stops:
         """Returns when no process is left.  Raises ProviderError."""
         container, began, name = found["Id"], monotonic(), "TERM"
         stop_time = stop_time_of(found, spec)
-        if found["State"].get("Paused"):
-            with suppress(Refused):  # An earlier TERM may have done it.
-                self._engine.call(f"POST /containers/{container}/unpause")
+        self._unpause(found)
         # TERM is repeated, because a first process that has only just started ignores it.  The
         # node's processes get it once.
         while True:
@@ -48,6 +48,30 @@ class Stops:
             if name == "TERM" and now > end:
                 name = "KILL"
                 warn_killed(node, now - began, setting)
+
+    def end_life(
+        self, node: str, found: Json, is_idle: Callable[[], bool], stop_time: Callable[[], float]
+    ) -> bool:
+        """Ask until the container is idle.  False: it has ended instead.  Raises ProviderError."""
+        began, stop_time, is_killed = monotonic(), cache(stop_time), False
+        self._unpause(found)
+        while is_killed or not is_idle():
+            sleep(min(0.03 + (monotonic() - began) / 5, 0.5))
+            if not runs(self._engine.inspect(found["Id"])):
+                return False
+            (end, setting), now = self._end_of(began, stop_time()), monotonic()
+            if is_killed and now > end + KILL_S:
+                raise ProviderError(f"the container {found['Id'][:12]} does not end after KILL")
+            if not is_killed and now > end:
+                is_killed = True
+                warn_killed(node, now - began, setting)
+                self._engine.signal(found["Id"], "KILL")
+        return True
+
+    def _unpause(self, found: Json) -> None:
+        if found["State"].get("Paused"):
+            with suppress(Refused):  # An earlier TERM may have done it.
+                self._engine.call(f"POST /containers/{found['Id']}/unpause")
 
     def _end_of(self, began: float, stop_time: float) -> tuple[float, str]:
         ends = [(began + stop_time + OVERDUE_S, "stop_time")]

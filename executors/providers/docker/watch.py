@@ -55,6 +55,8 @@ class Watch:
         """Report nothing more.  The output is still read."""
         self._stop.set()
         self._wake.set()
+        if session := self.session:
+            session.supply.is_cancelled = True
         if connection := self._connection:
             connection.cut()
 
@@ -101,9 +103,12 @@ class Watch:
             shell = Shell(self._connection, made["Id"], self._beat, self._every)
             self._silent_since = None
             self._waits(None)
-            while not self._wake.wait(self._every):
-                shell.ask()
-            return End(self.session.run(shell)) if self.session else None
+            return self._serve(shell)
+
+    def _serve(self, shell: Shell) -> End | None:
+        while not self._wake.wait(self._every):
+            shell.ask()
+        return End(self.session.run(shell)) if self.session else None
 
     def _beat(self) -> str:
         stop_time = stop_time_of(self._found, self.session.spec if self.session else None)
@@ -122,6 +127,9 @@ class Watch:
             session.output.finish()
         if found is None or not runs(found) or session.output.end:
             return session.why_ended(found)
+        return self._silence(found, fault)
+
+    def _silence(self, found: Json, fault: str) -> End | None:
         if self._silent_since is None:
             self._silent_since = monotonic()
             return None

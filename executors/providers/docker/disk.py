@@ -1,0 +1,202 @@
+"""Reads and writes a container's files through the engine.
+
+That needs no program in the image, and works in a container that has stopped.
+"""
+
+import base64
+import io
+import json
+import tarfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from http.client import HTTPException, HTTPResponse
+from os import fsencode
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import quote
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.node.streams import READ_BYTES
+from cluster_reconciler.executors.providers.docker.connection import ANSWER_S
+from cluster_reconciler.executors.providers.docker.engine import (
+    WORK_S,
+    Engine,
+    Frames,
+    Json,
+    NoAnswer,
+    Refused,
+    answer,
+    send,
+)
+from cluster_reconciler.executors.providers.docker.scripts import KEPT
+
+PIECE_BYTES = 256 * 1024
+_DONE = b"\0done"
+
+
+class Note(Struct, frozen=True):
+    """A file in `KEPT`."""
+
+    data: bytes
+    changed: float
+    """By the engine's clock."""
+    age: float
+
+
+class Disk:
+    """Safe for threads.  All methods raise NoAnswer or Refused."""
+
+    def __init__(self, engine: Engine, container: Json) -> None:
+        self.engine, self.container = engine, container
+        self.folder: str = (container["Config"].get("WorkingDir") or "").rstrip("/") or "/"
+        """The working folder."""
+        self._url = f"/containers/{container['Id']}"
+
+    def mounts(self) -> dict[str, str]:
+        """The type of each mount, by its path in the container."""
+        mounts = self.container.get("Mounts") or ()
+        return {one["Destination"].rstrip("/"): one["Type"] for one in mounts}
+
+    def mounts_in_folder(self) -> list[str]:
+        """The relative paths of the mounts below the working folder."""
+        top = self.folder.rstrip("/") + "/"
+        return [path.removeprefix(top) for path in self.mounts() if path.startswith(top)]
+
+    def inspect(self) -> Json | None:
+        """The container as it is now."""
+        return self.engine.inspect(self.container["Id"])
+
+    def stat(self, path: str) -> Json | None:
+        """None if it does not exist.  A link is not followed."""
+        try:
+            with self.get(path, "HEAD") as response:
+                return _stat_of(response) if response else None
+        except Refused:  # An answer to HEAD has no text that tells why.
+            with self.get(path) as response:
+                return _stat_of(response) if response else None
+
+    @contextmanager
+    def get(self, path: str, method: str = "GET") -> Iterator[HTTPResponse | None]:
+        """A tar stream of the file or folder, under its last name.  None: it does not exist."""
+        request = f"{method} {self._url}/archive?path={quote(fsencode(path))}"
+        with self.engine.connection() as connection:
+            try:
+                with _broken_as_no_answer():
+                    response = send(connection, request, None, WORK_S)
+            except Refused as refused:
+                if refused.status != 404 and "not a directory" not in str(refused):
+                    raise
+                yield None
+                return
+            with response:
+                yield response
+
+    def note(self, name: str) -> Note | None:
+        """None if there is none."""
+        asked = time.time()
+        with self.get(f"{KEPT}/{name}") as response, _broken_as_no_answer():
+            if response is None:
+                return None
+            with tarfile.open(fileobj=io.BytesIO(response.read())) as tar:
+                file = tar.extractfile(tar.getmembers()[0])
+                data = file.read() if file else b""
+            changed = datetime.fromisoformat(_stat_of(response)["mtime"]).timestamp()
+            return Note(data, changed, max(0.0, _engine_time(response, asked) - changed))
+
+    def keep(self, notes: Mapping[str, bytes]) -> None:
+        """Write files in `KEPT`.  The container's user may change them, whoever that is."""
+
+        def fill(tar: tarfile.TarFile) -> None:
+            tar.addfile(entry(KEPT[1:], 0o777, tarfile.DIRTYPE))
+            for name, data in notes.items():
+                member = entry(f"{KEPT[1:]}/{name}", 0o666)
+                member.size = len(data)
+                tar.addfile(member, io.BytesIO(data))
+
+        self.put("/", fill)
+
+    def put(
+        self,
+        folder: str,
+        fill: Callable[[tarfile.TarFile], None],
+        goes_on: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Unpack there what `fill` adds.  `goes_on` is called for each piece, and may raise."""
+        url = f"{self._url}/archive?noOverwriteDirNonDir=1&path={quote(fsencode(folder))}"
+        with self.engine.connection() as connection:
+            http = connection.http
+
+            def write(data: bytes) -> None:
+                goes_on()
+                with _broken_as_no_answer():
+                    try:
+                        http.send(b"%x\r\n%b\r\n" % (len(data), data))
+                    except ConnectionError:  # An engine that refuses does not read on.
+                        answer(connection).close()
+                        raise
+
+            with _broken_as_no_answer():
+                connection.socket.settimeout(WORK_S)
+                http.putrequest("PUT", url)
+                http.putheader("Content-Type", "application/x-tar")
+                http.putheader("Transfer-Encoding", "chunked")
+                http.endheaders()
+            target: Any = SimpleNamespace(write=lambda data: write(data) if data else None)
+            try:
+                with tarfile.open(fileobj=target, mode="w|", bufsize=PIECE_BYTES) as tar:
+                    fill(tar)
+            finally:
+                target.write = len  # A stream that has failed flushes when it is collected.
+            with _broken_as_no_answer():
+                with suppress(ConnectionError):
+                    http.send(b"0\r\n\r\n")
+                answer(connection).close()
+
+    def run(self, code: str, seconds: float = WORK_S) -> bytes | None:
+        """What shell code prints in the working folder.  None: its shell did not get to the end."""
+        body = {"Cmd": ["/bin/sh"], "AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
+        made = self.engine.call(f"POST {self._url}/exec", body, 2 * ANSWER_S)
+        upgrade = {"Connection": "Upgrade", "Upgrade": "tcp"}
+        frames, printed = Frames(), bytearray()
+        with self.engine.connection() as connection, _broken_as_no_answer():
+            request = f"POST /exec/{made['Id']}/start"
+            send(connection, request, {"Tty": False}, seconds, upgrade).close()
+            text = f"{{ {code}\nprintf '\\000done'; exit; }} 2>/dev/null\n"
+            with suppress(ConnectionError):
+                connection.socket.sendall(fsencode(text))
+                while not printed.endswith(_DONE) and (data := connection.socket.recv(READ_BYTES)):
+                    printed += b"".join(frame for _, frame in frames.feed(data))
+        return bytes(printed.removesuffix(_DONE)) if printed.endswith(_DONE) else None
+
+
+def entry(name: str, mode: int, kind: bytes = tarfile.REGTYPE) -> tarfile.TarInfo:
+    """A member for `put`."""
+    member = tarfile.TarInfo(name)
+    member.mode, member.type, member.mtime = mode, kind, int(time.time())
+    return member
+
+
+def _stat_of(response: HTTPResponse) -> Json:
+    encoded = response.headers["X-Docker-Container-Path-Stat"]
+    return dict(json.loads(base64.urlsafe_b64decode(encoded)))
+
+
+def _engine_time(response: HTTPResponse, asked: float) -> float:
+    """The engine tells only whole seconds, so our own clock counts as far as it agrees."""
+    now = time.time()
+    if not (date := response.headers["Date"]):
+        return now
+    told = parsedate_to_datetime(date).timestamp()
+    return min(max(now, told), told + 1 + now - asked)
+
+
+@contextmanager
+def _broken_as_no_answer() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, HTTPException, tarfile.TarError) as error:
+        raise NoAnswer(f"the connection to the Docker engine broke: {error}") from error

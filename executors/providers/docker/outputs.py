@@ -1,0 +1,149 @@
+"""Fetches a container's outputs.  Its shell expands globs, and the engine sends the files."""
+
+import posixpath
+import tarfile
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import partial
+from http.client import HTTPException, HTTPResponse
+from os import fsdecode
+from shlex import quote
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.node.files import parts_of
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.executors.providers.docker.disk import PIECE_BYTES, Disk
+from cluster_reconciler.executors.providers.docker.engine import NoAnswer, Refused
+
+SINGLY_MAX = 32
+"""Each request takes a while.  With more matches in a folder, it is read whole and filtered."""
+LINK_MODE = 1 << 27
+"""In Go's file modes."""
+
+# The arguments are a path and the rest of a glob.  Each ends with a slash.
+_MATCH = """IFS=
+cr_match() {
+  if [ -z "$2" ]; then
+    [ -f "${1%/}" ] || [ -d "$1" ] && printf '%s\\000' "$1"
+  elif [ "${2%%/*}" = '**' ]; then
+    cr_match "$1" "${2#*/}"
+    for cr_file in "$1"*; do
+      [ -d "$cr_file" ] && [ ! -h "$cr_file" ] && cr_match "$cr_file/" "$2"
+    done
+  else
+    for cr_file in "$1${2%%/*}" "$1"${2%%/*}; do
+      case $cr_file in */.|*/..) continue;; esac
+      [ -e "$cr_file" ] && cr_match "$cr_file/" "${2#*/}"
+    done
+  fi
+}"""
+
+
+def is_glob(pattern: str) -> bool:
+    """Whether only a running container can tell what it matches."""
+    return bool(set(pattern) & set("*?["))
+
+
+class _Part(Struct, frozen=True):
+    """What one request brings."""
+
+    name: str
+    """Its path in the working folder."""
+    source: str
+    """Its path in the container, which differs behind a link."""
+    above: tuple[str, ...]
+    """The folders that links have led through."""
+    is_filtered: bool = False
+
+
+class Fetch:
+    """One fetch.  A link stays one if it is relative and its target is fetched too.  Any other link
+    is replaced by what it points to."""
+
+    def __init__(self, disk: Disk, transfer: Transfer) -> None:
+        self._disk, self._transfer = disk, transfer
+        self._tops: set[str] = set()
+        self._waiting: list[_Part] = []
+
+    def bring(self, patterns: Sequence[str]) -> list[str]:
+        """Returns the patterns that match nothing.  Raises ProviderError."""
+        found = {one: self._match(one) for one in patterns}
+        self._tops = {path for paths in found.values() for path in paths}
+        by_folder = defaultdict(list)
+        for top in sorted(self._tops):
+            if not top or not self._is_wanted(posixpath.dirname(top)):
+                by_folder[posixpath.dirname(top)].append(top)
+        for folder, tops in by_folder.items():
+            is_filtered = len(tops) > SINGLY_MAX
+            for name in [folder] if is_filtered else tops:
+                self._waiting.append(_Part(name, self._full(name), (), is_filtered))
+        while self._waiting:
+            self._receive(self._waiting.pop())
+        return [one for one, paths in found.items() if not paths]
+
+    def _match(self, pattern: str) -> list[str]:
+        parts = parts_of(pattern)
+        if not is_glob(pattern):
+            path = "/".join(parts)
+            return [path] if self._real(self._full(path)) else []
+        printed = self._disk.run(f"{_MATCH}\ncr_match ./ {quote('/'.join(parts) + '/')}")
+        if printed is None:
+            raise ProviderError(f"its container stopped while it looked for {pattern}")
+        return ["/".join(parts_of(path)) for path in fsdecode(printed).split("\0")[:-1]]
+
+    def _full(self, name: str) -> str:
+        return posixpath.join(self._disk.folder, name).rstrip("/")
+
+    def _real(self, path: str) -> str | None:
+        """The path, or what it links to.  None if that does not exist."""
+        try:
+            about = self._disk.stat(path)
+            if about and about["mode"] & LINK_MODE:
+                return str(about["linkTarget"]) if self._disk.stat(about["linkTarget"]) else None
+        except Refused as refused:
+            if "too many" not in str(refused):  # Links in a circle.
+                raise
+            return None
+        return path if about else None
+
+    def _receive(self, part: _Part) -> None:
+        real = self._real(part.source)
+        if real is None or any(f"{one}/".startswith(real.rstrip("/") + "/") for one in part.above):
+            return
+        with self._disk.get(real) as response:
+            if response is None:
+                raise ProviderError(f"{real} has disappeared from its container")
+            self._transfer.receive(_pieces(response), partial(self._place, part, real))
+
+    def _place(self, part: _Part, real: str, member: tarfile.TarInfo) -> str | None:
+        inner = member.name.partition("/")[2].rstrip("/")
+        name = posixpath.join(part.name, inner).rstrip("/")
+        if part.is_filtered and not self._is_wanted(name):
+            return None
+        source = posixpath.join(real, inner)
+        if member.issym():
+            target = posixpath.normpath(posixpath.join(posixpath.dirname(name), member.linkname))
+            is_within = f"{target}/".startswith(f"{part.name}/") and not part.is_filtered
+            is_direct = real == self._full(part.name) and target.split("/")[0] not in {"", ".."}
+            if member.linkname[:1] == "/" or not (
+                is_within or (is_direct and self._is_wanted(target))
+            ):
+                self._waiting.append(_Part(name, source, (*part.above, posixpath.dirname(source))))
+                return None
+        elif member.islnk() and not self._place(part, real, tarfile.TarInfo(member.linkname)):
+            self._waiting.append(_Part(name, source, part.above))
+            return None
+        return name
+
+    def _is_wanted(self, path: str) -> bool:
+        return path in self._tops or (bool(path) and self._is_wanted(posixpath.dirname(path)))
+
+
+def _pieces(response: HTTPResponse) -> Iterator[bytes]:
+    try:
+        while data := response.read(PIECE_BYTES):
+            yield data
+    except (OSError, HTTPException) as error:
+        raise NoAnswer(f"the connection to the Docker engine broke: {error}") from error

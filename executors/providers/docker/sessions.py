@@ -1,0 +1,40 @@
+"""Makes the session for a start."""
+
+from datetime import timedelta
+
+from cluster_reconciler.executors.provider import BootstrapContext
+from cluster_reconciler.executors.providers.common.node_spec import node_spec
+from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.executors.providers.docker import containers, life_scripts, scripts
+from cluster_reconciler.executors.providers.docker.disk import Disk
+from cluster_reconciler.executors.providers.docker.life_session import LifeSession
+from cluster_reconciler.executors.providers.docker.session import Session
+from cluster_reconciler.executors.providers.docker.supply import Supply
+from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle
+
+
+def session_for(
+    disk: Disk, start: BootstrapSessionSpec, context: BootstrapContext, run_name: str, host: str
+) -> Session:
+    """`host` is where other nodes reach the container.  Raises ProviderError."""
+    labels, life = disk.container["Config"]["Labels"], start.life
+    lifecycle = start.boot.lifecycle or Lifecycle()
+    join_after = timedelta(seconds=float(labels[containers.JOIN_AFTER]))
+    spec = node_spec(start, context, run_name=run_name, join_after=join_after)
+    spec["env"].setdefault("CLUSTER_RECONCILER_ADDRESS", host)
+    if life is None:
+        supply = Supply(disk, labels.get(containers.COPY_OF, ""))
+    else:
+        left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
+        supply = Supply(disk, life.copy, life.code, life.inputs, left_out)
+    if not spec["command"]:
+        image = disk.engine.call(f"GET /images/{disk.container['Image']}/json")
+        spec["command"] = containers.command_of(image, start.boot.args)
+        needs_folder = supply.is_wanted or lifecycle.outputs or lifecycle.setup
+        if life is not None and not needs_folder and not containers.folder_of(image):
+            spec["command"] = f"cd / && {spec['command']}"  # As the image's command expects.
+    if life is None:
+        return Session(disk, spec, context, supply, scripts.start(spec, digest_of(start.boot)))
+    mounts, has_outputs = disk.mounts_in_folder(), bool(lifecycle.outputs)
+    script = life_scripts.start(spec, mounts, is_setup=life.is_setup, has_outputs=has_outputs)
+    return LifeSession(disk, spec, context, supply, script)
