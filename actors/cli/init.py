@@ -1,7 +1,6 @@
 """The verb `init`: writes a first shape file."""
 
 import json
-import os
 import re
 import shlex
 from itertools import chain, count
@@ -22,17 +21,22 @@ _TEXT = """\
 
 name = "{name}"  # each project needs a name of its own
 
-# A group is a number of identical nodes: worker-0, worker-1 and so on.  A node starts in an empty
-# folder, so a command begins with `cd FOLDER &&` if it needs your files.
+# A group is a number of identical nodes: worker-0, worker-1 and so on.
 [groups.worker]
 count = 2
 command = {command}
+workdir = "."                # nodes start in this folder; with copy = "." each has its own
+restart_on = "same-machine"  # a command that ends starts again where its files are
 env = {{ GREETING = "hello" }}
 # Beside PATH, HOME and the like, a node gets only the variables that are named here.  To pass on
 # one of yours, or the content of a file, write API_KEY = "env:MY_API_KEY" or "file:key.txt".
 # ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
 # stop_time = "10s"              # how long it may take to end after TERM, before it is killed
 # max_unavailable = 1            # a change replaces so many nodes at a time, not all at once
+
+# For work that ends, such as a training, make the group a job:
+# restart = "on-failure"         # a node is done when its command exits with 0
+# outputs = ["model.pt"]         # fetched to outputs/worker-0/ and so on
 """
 
 
@@ -41,7 +45,7 @@ def init(options: Options, output: Output) -> int:
     words = options.command[options.command[:1] == ["--"] :]
     # A single word may be a whole shell command, so it must not be quoted.
     typed = words[0] if len(words) == 1 else shlex.join(words)
-    command = f"cd {shlex.quote(os.getcwd())} && {typed}" if typed else _COMMAND
+    command = typed or _COMMAND
     written = json.dumps(command, ensure_ascii=False).replace("\x7f", "\\u007f")
     try:
         with open(PROJECT_FILE, "x", encoding="utf-8") as file:

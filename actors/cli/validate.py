@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
+from cluster_reconciler.actors.shapes.faults import Caution, Fault, Notice, told
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import counted, printable
 
@@ -63,7 +63,8 @@ def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -
         from cluster_reconciler.actors.shapes import comparison  # noqa: PLC0415  # slow
 
         faults = comparison.succession_faults(old.loaded, loaded)
-    valid = not faults and not (strict and new.cautions)
+    has_warnings = not all(isinstance(each, Notice) for each in new.cautions)
+    valid = not faults and not (strict and has_warnings)
     report = FileReport(file=new.file, valid=valid, faults=faults, warnings=new.cautions)
     if loaded is None:
         return report

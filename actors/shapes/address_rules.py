@@ -7,6 +7,7 @@ from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.redaction.secret_references import LITERAL
 from cluster_reconciler.executors.text import nearest, quoted
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ProviderKind
 from cluster_reconciler.messages.addresses import (
@@ -62,7 +63,11 @@ def _judge_text(
     document: Document, place: Path, value: str, counts: Mapping[NodeGroupId, int]
 ) -> None:
     """Warn about `address:scheduler` and `tcp://address:scheduler-0:8786`."""
-    found = PREFIX in value and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})", value)
+    found = (
+        PREFIX in value
+        and not value.startswith(LITERAL)
+        and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})", value)
+    )
     if not found:
         return
     meant = PREFIX + found[1] + "-0" * (found[1] in counts)

@@ -80,6 +80,8 @@ class Checked:
             items = (self._value(inner, item, (*path, n)) for n, item in enumerate(plain))
             return tuple("" if item is None else item for item in items)
         if form is dict:
+            if key.name == "env":
+                plain = {name: self._as_text(v, (*path, name)) for name, v in plain.items()}
             values = {name: self._value(inner, v, (*path, name)) for name, v in plain.items()}
             return {name: found for name, found in values.items() if found is not None}
         if form is ProviderEntry:
@@ -89,6 +91,11 @@ class Checked:
         if form is str:
             self.texts[key.name][path] = plain
         return self._table(form, plain, path) if issubclass(form, Struct) else plain
+
+    def _as_text(self, value: object, path: Path) -> object:
+        """A plain whole number as text.  Other numbers would not stay as they are written."""
+        is_plain = type(value) is int and self._document.has_digits(path, value)
+        return str(value) if is_plain else value
 
     def _wrong_value(self, key: Key, value: object, path: Path, expected: str) -> None:
         from cluster_reconciler.actors.shapes.unknown_keys import misplaced
@@ -100,8 +107,10 @@ class Checked:
         elif isinstance(value, str):
             hint = hint or key.hint
         near = nearest(value, key.choices) if isinstance(value, str) else None
-        # 3.10 is read as 3.1, which would be another version.
-        found = "a number" if form is str and type(value) is float else described(value)
+        # 3.10 is read as 3.1, which would be another version.  And a number in `env` may be a
+        # secret, which is not recognised in another spelling.
+        is_number = type(value) is float or (type(value) is int and path[-2:-1] == ("env",))
+        found = "a number" if form is str and is_number else described(value)
         self._document.fault(path, expected, found, nearest=near, hint=hint)
 
     def _provider(self, table: dict[str, Any], path: Path) -> ProviderEntry:

@@ -8,11 +8,11 @@ from itertools import groupby
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.shapes import plans, shape_file
 from cluster_reconciler.actors.shapes.faults import Fault, format_path
-from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS, VERIFY_TIME
+from cluster_reconciler.actors.shapes.group_keys import LIFECYCLE_KEYS, SHORT_FORMS, VERIFY_TIME
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.shapes.start_order import (
     address_lines,
@@ -21,12 +21,23 @@ from cluster_reconciler.actors.shapes.start_order import (
 )
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration, parse_duration
-from cluster_reconciler.executors.kinds.key import Key, Path
+from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
-from cluster_reconciler.messages import ClusterShape, ProviderLimits, ReadyCheck
+from cluster_reconciler.messages import (
+    ClusterShape,
+    Lifecycle,
+    ProviderLimits,
+    ReadyCheck,
+    RunNodeGroupSpec,
+)
+from cluster_reconciler.messages.shape import expand_node_group
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 _SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORMS.items()}
 """How a file can write these paths."""
+_ALWAYS_SHORT: dict[Path, Path] = {key.destination: (n,) for n, key in LIFECYCLE_KEYS.items()}
+_NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
+"""What a group without one does, in the words of one."""
 _OF_THE_START = ("swarm", "providers", "unattended")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 
@@ -37,13 +48,24 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
     for (group, fate), nodes in groupby(report.nodes, lambda node: (node.group_id, node.change)):
         first, *others = (printable(node.node) for node in nodes)
         names = f"{first}..{others[-1]}" if others else first
-        most = groups[group].max_unavailable
-        pace = f", {most} at a time" if most and most <= len(others) else ", all at once"
-        at_once = pace if others and fate == "replaced" else ""
-        yield f"{_SIGNS[fate]} {names}: {fate}{at_once}"
+        plan = groups[group]
+        restarts = fate == "kept" and plan.restarted
+        words = "restarted on the same machine" if restarts else fate
+        if fate == "kept" and plan.changed_in_place:
+            words = "kept, changed in place"
+        most = plan.parallel or plan.max_unavailable
+        is_paced = most and most <= len(others)
+        if others and (restarts or fate == "replaced" or (fate == "added" and plan.parallel)):
+            words += f", {most} at a time" if is_paced else ", all at once"
+        yield f"{'~' if restarts else _SIGNS[fate]} {names}: {words}"
         if fate in {"replaced", "kept"}:
-            yield from (f"    {change_words(change)}" for change in groups[group].changes)
-        yield from address_lines(groups[group], fate)
+            yield from (f"    {change_words(change)}" for change in plan.changes)
+        if restarts or fate == "replaced":
+            if plan.together and plan.old_count != plan.new_count:
+                yield f"    count: {plan.old_count} -> {plan.new_count}, and a gang starts as one"
+            if plan.is_job:
+                yield "    nodes that have finished run again"
+        yield from address_lines(plan, fate)
 
 
 def change_words(change: plans.ValueChange) -> str:
@@ -70,7 +92,7 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
         return replace(report, valid=False, faults=faults)
     was = before.shape if before else ClusterShape(after.shape.run_id, 0, ())
     shape = shape_file.next_generation(was, after) if before else after.shape
-    groups, nodes = _groups(was, shape, _SHORT if after.is_short else {})
+    groups, nodes = _groups(was, shape, _SHORT if after.is_short else _ALWAYS_SHORT)
     groups = with_named_nodes(groups, nodes, shape)
     settings = _settings(before, after) if before else ()
     providers = (before or after).providers.keys()
@@ -87,6 +109,7 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
         settings=settings,
         refused_providers=tuple(sorted({group.provider for group in shape.groups} - providers)),
         waves=_waves(groups, nodes),
+        restarted=sum(group.restarted for group in groups),
     )
 
 
@@ -119,23 +142,45 @@ def _groups(
         was = before.get(name) or replace(after[name], count=0)
         becomes = after.get(name) or replace(was, count=0)
         stay = min(was.count, becomes.count)
-        changes = _changes(replace(was, count=becomes.count), becomes, short) if stay else ()
-        anew = any(_key_of(change).replaces for change in changes)
-        both: plans.NodeChange = "replaced" if anew else "kept"
+        changes = _changes(_spelt_out(was), _spelt_out(becomes), short) if stay else ()
+        effect = _effect(was, becomes) if stay else SpecChange.NONE
+        both: plans.NodeChange = "replaced" if effect is SpecChange.NEW_MACHINE else "kept"
+        restarted = stay if effect is SpecChange.NEW_LIFE else 0
         more, fewer = becomes.count - stay, was.count - stay
         fates = [both] * stay + ["added"] * more + ["removed"] * fewer
         counts = was.count if name in before else None, becomes.count if name in after else None
         others = removed if name not in before else ()
         same = (each.group_id for each in others if replace(each, group_id=name) == becomes)
         of_each = plans.ChangeCounts(**Counter[str](fates))
-        planned = plans.GroupPlan(name, *counts, of_each, changes, next(same, None))
-        groups.append(replace(planned, max_unavailable=becomes.max_unavailable))
-        nodes += [plans.NodePlan(f"{name}-{n}", name, fate) for n, fate in enumerate(fates)]
+        lifecycle = becomes.boot.lifecycle or _NO_LIFECYCLE
+        planned = plans.GroupPlan(
+            name, *counts, of_each, changes, next(same, None),
+            max_unavailable=becomes.max_unavailable, restarted=restarted,
+            changed_in_place=effect is SpecChange.IN_PLACE, is_job=lifecycle.is_job,
+            together=lifecycle.together, parallel=becomes.parallel, after=becomes.after,
+        )  # fmt: skip
+        groups.append(planned)
+        nodes += [
+            plans.NodePlan(f"{name}-{n}", name, fate, n < restarted) for n, fate in enumerate(fates)
+        ]
     return tuple(groups), tuple(nodes)
 
 
-def _key_of(change: plans.ValueChange) -> Key:
-    return GROUP_KEYS[change.path.partition(".")[0].partition("[")[0]]
+def _effect(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> SpecChange:
+    """What happens to the nodes that both groups have."""
+    [was], [becomes] = (expand_node_group(replace(group, count=1)) for group in (old, new))
+    effect, lifecycle = change_between(was, becomes), new.boot.lifecycle
+    goes_on = effect in {SpecChange.NONE, SpecChange.IN_PLACE}
+    if goes_on and lifecycle and lifecycle.together and old.count != new.count:
+        stays = lifecycle.restart_on == "same-machine"
+        return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
+    return effect
+
+
+def _spelt_out(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
+    """The group for `_changes`: without its count, and with the defaults of its lifecycle."""
+    lifecycle = asdict(group.boot.lifecycle or _NO_LIFECYCLE)
+    return replace(group, count=0, boot=replace(group.boot, lifecycle=lifecycle))
 
 
 def _waves(
@@ -144,12 +189,15 @@ def _waves(
     """Return the steps in order."""
     waves = create_waves(groups, nodes)
     gone = [node.node for node in nodes if node.change in {"removed", "replaced"}]
-    first, *later = (
-        {"action": "create_lease", "nodes": [node for node in waves if waves[node] == wave]}
-        for wave in range(max([1, *waves.values()]) + 1)
-    )
-    every = ({"action": "destroy_lease", "nodes": gone}, first), *((step,) for step in later)
-    return tuple({"steps": steps, "held_back": ()} for steps in every)
+    restarted = {node.node for node in nodes if node.restarted}
+    every: list[list[dict[str, object]]] = []
+    for wave in range(max([1, *waves.values()]) + 1):
+        its = [node for node in waves if waves[node] == wave]
+        every.append([{"action": "create_lease", "nodes": [n for n in its if n not in restarted]}])
+        if again := [node for node in its if node in restarted]:
+            every[-1].append({"action": "restart_command", "nodes": again})
+    every[0].insert(0, {"action": "destroy_lease", "nodes": gone})
+    return tuple({"steps": tuple(steps), "held_back": ()} for steps in every)
 
 
 def _settings(old: LoadedShape, new: LoadedShape) -> tuple[plans.ValueChange, ...]:
@@ -186,7 +234,7 @@ def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[plans.V
                 del one[place]
     return tuple(
         plans.ValueChange(
-            format_path((*short.get(place[:2], place[:2]), *place[2:])),
+            format_path(_as_written(place, short)),
             was := value_without_secrets(before, place),
             becomes := value_without_secrets(after, place),
             hidden=(was, becomes) != (before.get(place), after.get(place)),
@@ -195,6 +243,11 @@ def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[plans.V
         for place in after | before
         if before.get(place) != after.get(place) and old != new
     )
+
+
+def _as_written(place: Path, short: dict[Path, Path]) -> Path:
+    forms = ((*short[place[:n]], *place[n:]) for n in (2, 3) if place[:n] in short)
+    return next(forms, place)
 
 
 def _values(table: object, place: Path = ()) -> Iterator[tuple[Path, Any]]:

@@ -7,10 +7,10 @@ from functools import cached_property, lru_cache
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.shapes.faults import Caution, Fault, format_path
+from cluster_reconciler.actors.shapes.faults import TOGETHER, Caution, Fault, Notice, format_path
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import hidden_as_in, line_without_secrets
-from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.executors.text import printable, quoted
 
 _without_secrets = lru_cache(maxsize=64)(line_without_secrets)
 _KEY_ALONE = r"""^(?:- )?["']?([\w-]+)["']?:$"""
@@ -61,8 +61,7 @@ class Document(Struct, dict=True):
         # A file with a thousand faults is probably no shape file.
         if len(self.faults) >= 1000 or line in self.unread:
             return
-        faulty = ({each.nearest, *each.path.split(".")} for each in self.faults)
-        if than and not all(map({*than}.isdisjoint, faulty)):
+        if than and self.has_fault_in(than):
             return
         source = None
         if line and column:
@@ -75,6 +74,15 @@ class Document(Struct, dict=True):
                 source = shown[max(column - 500, 0) : column + 500] or None
         fault = Fault(self.file, expected, found, where, line, column=column, source=source, **more)
         self.faults.append(fault)
+
+    def conflict(self, path: Path, cause: str, remedy: str, nearest: str | None = None) -> None:
+        """Add a fault for a key that does not go together with others."""
+        self.fault(path, TOGETHER, printable(cause), nearest=nearest, hint=printable(remedy))
+
+    def has_fault_in(self, keys: Sequence[str]) -> bool:
+        """Whether one of these keys has a fault or is misspelt, in any table."""
+        faulty = ({each.nearest, *each.path.split(".")} for each in self.faults)
+        return not all(map({*keys}.isdisjoint, faulty))
 
     def has_fault(self, path: Path) -> bool:
         """Whether a fault was found at this path or below it."""
@@ -103,6 +111,21 @@ class Document(Struct, dict=True):
         _, where, line, column = self._place(path)
         if line not in self.unread:
             self.cautions.append(Caution(self.file, text, where, line, column))
+
+    def notice(self, path: Path, text: str) -> None:
+        """Add a warning at this path that does not fail `--strict`."""
+        _, where, line, column = self._place(path)
+        if line not in self.unread:
+            self.cautions.append(Notice(self.file, text, where, line, column))
+
+    def has_digits(self, path: Path, number: int) -> bool:
+        """Whether the value at this path is written as Python prints it, unlike 0x10 or 1_000."""
+        if number.bit_length() > 200:
+            return False
+        written = re.compile(r"[^:=\n]*[:=]\s*(-?\d+)(?![\w.])").match(
+            self.text, self._place(path)[0]
+        )
+        return not self.text or bool(written and written[1] == str(number))
 
     def caution_at(self, at: int, text: str) -> None:
         """Add a warning at this position of the text."""

@@ -9,6 +9,9 @@ from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.executors.text import printable, quoted, shortened
 from cluster_reconciler.messages import ShapeError
 
+TOGETHER = "keys that go together"
+"""What is expected where each value is right by itself.  Then `found` is a whole sentence."""
+
 
 class Fault(Struct, frozen=True, gc=False):
     """One thing that must be changed before the file can be used."""
@@ -31,7 +34,8 @@ class Fault(Struct, frozen=True, gc=False):
 
     def __str__(self) -> str:
         meant = f" (did you mean {quoted(self.nearest)}?)" if self.nearest else ""
-        what = f"expected {self.expected}, found {self.found}{meant}"
+        wanted = "" if self.expected == TOGETHER else f"expected {self.expected}, found "
+        what = f"{wanted}{self.found}{meant}"
         return f"{_place(self)}: {what}{f'; {self.hint}' if self.hint else ''}"
 
 
@@ -46,6 +50,16 @@ class Caution(Struct, frozen=True, gc=False):
 
     def __str__(self) -> str:
         return f"{_place(self)}: warning: {self.text}"
+
+
+class Notice(Caution, frozen=True, gc=False):
+    """A warning about something that may well be meant.  It does not fail `--strict`."""
+
+    is_notice: bool = True
+    """For readers of JSON."""
+
+    def __str__(self) -> str:
+        return f"{_place(self)}: notice: {self.text}"
 
 
 class ShapeFileError(ShapeError):

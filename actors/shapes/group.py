@@ -12,10 +12,12 @@ from msgspec import Struct
 from msgspec.structs import fields, replace
 
 from cluster_reconciler.actors.shapes.checked import Checked
+from cluster_reconciler.actors.shapes.copy_rules import judge_copies
 from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError, format_path
 from cluster_reconciler.actors.shapes.group_keys import GroupKeys
 from cluster_reconciler.actors.shapes.group_spec import spec_of
+from cluster_reconciler.actors.shapes.job_rules import judge_jobs
 from cluster_reconciler.actors.shapes.rules import judge_groups
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
@@ -59,6 +61,8 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     document.tree = _as_written({"groups": {name: keys}}, (), document.places)
     checked = Checked(document)
     judge_groups(document, checked)
+    judge_jobs(document, checked, is_whole=False)
+    judge_copies(document, checked, starts=False)
     cautions = [_in_the_call(each, name) for each in document.cautions]
     if document.faults:
         faults = (replace(f, found=line_without_secrets(f.found, "")) for f in document.faults)

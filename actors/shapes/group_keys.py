@@ -80,8 +80,12 @@ class GroupKeys(TypedDict, total=False):
     ]
     args: Annotated[Texts, Key("Arguments to append to the command.", to="boot.args")]
     env: Annotated[
-        dict[str, str] | Mapping[str, PathText],
-        Key('Variables of the command.  "env:NAME" and "file:PATH" name a secret.', to="boot.env"),
+        dict[str, str] | Mapping[str, PathText | int],
+        Key(
+            'Variables of the command.  "env:NAME" and "file:PATH" name a secret, "plain-env:NAME" '
+            'passes a variable on unmasked, and what follows "literal:" stays as it is.',
+            to="boot.env",
+        ),
     ]
     verify: Annotated[Texts, Key("Commands that must succeed first.", to="boot.verify_commands")]
     ready: Annotated[
@@ -138,6 +142,7 @@ class GroupKeys(TypedDict, total=False):
             'How often a job with restart = "on-failure" is tried again.  Default: 3.',
             bounds=(0, 1_000_000),
             to="boot.lifecycle.retries",
+            replaces=False,
         ),
     ]
     setup: Annotated[
@@ -167,6 +172,7 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "Files, folders and globs in the working folder, fetched before the machine goes.",
             to="boot.lifecycle.outputs",
+            replaces=False,
         ),
     ]
     outputs_to: Annotated[
@@ -174,6 +180,7 @@ class GroupKeys(TypedDict, total=False):
         Key(
             f"The folder that gets each node's outputs in a subfolder.  Default: {OUTPUTS_TO}.",
             to="boot.lifecycle.outputs_to",
+            replaces=False,
             is_path=True,
         ),
     ]
@@ -182,6 +189,7 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "After so long without progress, a machine goes without its outputs.  Default: 1h.",
             to="boot.lifecycle.fetch_timeout",
+            replaces=False,
             expected=partial(expected_time, "fetch_timeout"),
         ),
     ]

@@ -9,6 +9,7 @@ from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS
 from cluster_reconciler.actors.shapes.group_spec import MOUNTS, OPTIONS, long_form
+from cluster_reconciler.actors.shapes.stages import stages_of
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, Path
@@ -24,6 +25,7 @@ def judge_providers(document: Document, checked: Checked) -> None:
     users: dict[str, dict[Path, GroupTable]] = {name: {} for name in checked.providers}
     for path, group in checked.groups.items():
         users[group.provider][path] = group
+    stages = stages_of(checked.groups)
     first: dict[tuple[str, str], Path] = {}
     for name, entry in (checked.file.providers | checked.providers).items():  # In the file's order.
         groups, kind = users[name], kinds.kind_of(entry.kind)
@@ -42,7 +44,7 @@ def judge_providers(document: Document, checked: Checked) -> None:
                 if same != path:
                     found = f"{quoted(value)}, as on line {document.line_of(same)}"
                     document.fault(path, f"a {key.name} of its own", found)
-        kind.check(document, Usage(entry.kind, place, entry.settings, groups))
+        kind.check(document, Usage(entry.kind, place, entry.settings, groups, stages))
         for extra, library in kind.extras.items():
             _judge_extra(document, place, extra, library)
 
@@ -89,6 +91,8 @@ def judge_kind_keys(
     for name in group.short:
         if name not in GROUP_KEYS and name not in kind.group_keys:
             hint = f"{kinds.for_kind(name)}: give the group such a provider, or remove the key"
+            if name == "workdir":
+                hint = "only nodes of this machine can run in your folder; write copy instead"
             document.fault(
                 (*path, name), f"a key for kind {provider.kind}", quoted(name), hint=hint
             )

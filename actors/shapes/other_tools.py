@@ -37,6 +37,15 @@ NAMES = TABLES | _by_word({
     "disk_gb": "disk disk_size",
     "provider_labels": "labels tags",
     "hosts": "worker_ips hostnames",
+    "outputs": "artifacts results",
+    "setup": "setup_commands initialization_commands head_setup_commands worker_setup_commands "
+             "init_commands before_script ExecStartPre",
+    "restart": "restart_policy restartPolicy autorestart Restart",
+    "retries": "max_retries max_restarts startretries backoffLimit",
+    "time_limit": "max_duration activeDeadlineSeconds walltime RuntimeMaxSec",
+    "parallel": "parallelism max_parallel max-parallel concurrency",
+    "together": "gang gang_scheduling",
+    "after": "needs dependency dependencies",
 })  # fmt: skip
 
 NAMES_IN: dict[type, dict[str, str]] = {
@@ -56,21 +65,14 @@ NAMES_IN: dict[type, dict[str, str]] = {
 }  # fmt: skip
 """Names that hold only in one table."""
 
-_RESTARTS = "a node is always restarted when its command ends; [retry] sets the backoff"
+_RESTARTS = "a group's restart and retries say when a command runs again; [retry] sets the backoff"
 
 HINTS = _by_word({
-    "files are not fetched from nodes; let the command save them outside the node's folder":
-        "outputs artifacts results",
-    "put commands that must succeed before the node starts into a group's verify":
-        "setup setup_commands initialization_commands head_setup_commands worker_setup_commands "
-        "init_commands before_script ExecStartPre",
     "write one group for the head and one for the workers, each with its command":
         "head_start_ray_commands worker_start_ray_commands head_node_type head_node worker_nodes",
-    'a group\'s copy sends a folder to other machines; or begin the command with "cd FOLDER &&"':
-        "workdir",
-    'begin the command with "cd FOLDER &&"':
+    "a group's workdir is where local nodes start, and its copy gives each node a folder's files":
         "working_dir workingDir directory cwd WorkingDirectory",
-    "a group's copy sends a folder to other machines, and mounts shares one with a container":
+    "a group's copy sends a folder to each node, and mounts shares one with a container":
         "file_mounts files repos cluster_synced_files",
     "a group of containers has cpus, memory and gpus; for other machines see [groups.NAME.shape]":
         "resources node_config",
@@ -86,17 +88,17 @@ HINTS = _by_word({
     "a group of containers joins one existing network, which it names in network": "networks",
     "a group of containers publishes ports with ports": "expose",
     "nodes are named after their group; remove this key": "container_name hostname",
-    'to wait for a node, ask for its address: env = { DB = "address:db-0" }':
-        "depends_on links after needs",
+    'to wait for a job to succeed, write after = ["prepare"]; to wait for a service, ask for its '
+    'address: env = { DB = "address:db-0" }': "depends_on links",
+    'a job is a group with restart = "on-failure" or "never"; each of its count nodes runs once':
+        "completions array",
     'write each variable in a group\'s env; a value "env:NAME" or "file:PATH" names a secret':
         "env_file secrets EnvironmentFile",
-    _RESTARTS:
-        "restart restart_policy restartPolicy autorestart Restart retries max_retries max_restarts "
-        "startretries backoffLimit job_recovery",
+    _RESTARTS: "job_recovery",
     "there is no autoscaling; set a group's count, and change it with `scale`":
         "max_workers min_replicas max_replicas scaling autoscaling upscaling_speed",
-    "nodes have no time limit, and run until `down`; remove this key":
-        "max_duration time_limit idle_duration idle_timeout_minutes autostop activeDeadlineSeconds",
+    "a job gives its machines back when it ends, and time_limit ends a command; remove this key":
+        "idle_duration idle_timeout_minutes autostop",
 })  # fmt: skip
 
 HINTS_IN: dict[type, dict[str, str]] = {

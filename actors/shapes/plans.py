@@ -6,12 +6,14 @@ Programs rely on it: fields may be added, but not renamed or removed.
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
 
 Scalar = str | int | float | bool | None
 """A value of a shape file.  None if there is none."""
 NodeChange = Literal["kept", "added", "removed", "replaced"]
+"""What happens to a node's machine.  The command of a kept node may be restarted."""
 
 
 class ChangeCounts(Struct, frozen=True):
@@ -35,7 +37,7 @@ class PlanSummary(ChangeCounts, frozen=True):
 
 
 class ValueChange(Struct, frozen=True, gc=False):
-    """A changed value.  If it belongs to a group, its nodes are replaced."""
+    """A changed value.  If it belongs to a group, the group's plan tells its effect."""
 
     path: str
     old: Scalar
@@ -61,6 +63,14 @@ class GroupPlan(Struct, frozen=True):
     """Those of them that may get another address.  Then its kept nodes are restarted."""
     max_unavailable: int | None = None
     """How many of its nodes are replaced at a time.  None: all at once."""
+    restarted: int = 0
+    """How many of its kept nodes start their command again, on the same machine."""
+    changed_in_place: bool = False
+    """Its commands go on with other `retries`, `outputs` or the like."""
+    is_job: bool = False
+    together: bool = False
+    parallel: int | None = None
+    after: tuple[str, ...] = ()
 
 
 class NodePlan(Struct, frozen=True, gc=False):
@@ -69,6 +79,8 @@ class NodePlan(Struct, frozen=True, gc=False):
     node: str
     group_id: str
     change: NodeChange
+    restarted: bool = False
+    """It keeps its machine, and starts its command again."""
 
 
 class WaitingNode(Struct, frozen=True, gc=False):
@@ -106,3 +118,14 @@ class PlanReport(Struct, frozen=True):
     waves_complete: bool = True
     waiting: tuple[WaitingNode, ...] = ()
     """Known only with --trace."""
+    restarted: int = 0
+    """How many of the kept nodes start their command again, on the same machine."""
+
+    @property
+    def summary(self) -> str:
+        """The counts as text, in which a restarted node is not called kept."""
+        others = replace(self.counts, kept=self.counts.kept - self.restarted)
+        if not self.restarted:
+            return str(others)
+        restarted = f"{self.restarted} restarted"
+        return restarted if others == ChangeCounts() else f"{others}, {restarted}"

@@ -37,12 +37,16 @@ def judge_readiness(document: Document, checked: Checked) -> None:
                 document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
             continue
         first = ports.setdefault(ready.port, group)
-        if group.count > 1:
-            text = f"{group.count} nodes on this machine cannot all have port {ready.port}"
+        if group.at_once > 1:
+            text = f"{group.at_once} nodes on this machine cannot all have port {ready.port}"
             document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
-        elif first is not group:
+        elif first is not group and not _take_turns(first, group):
             text = f"group {quoted(first.group_id)} has port {ready.port} on this machine too"
             document.caution((*place, "port"), f"{text}; choose another one")
+
+
+def _take_turns(one: GroupTable, other: GroupTable) -> bool:
+    return one.group_id in other.after or other.group_id in one.after
 
 
 def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:

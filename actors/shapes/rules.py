@@ -10,15 +10,17 @@ from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import ODD_SPACE, Document, name_of
 from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS
 from cluster_reconciler.actors.shapes.group_spec import EMPTY, long_form
+from cluster_reconciler.actors.shapes.job_rules import judge_jobs
 from cluster_reconciler.actors.shapes.kind_rules import judge_kind_keys, judge_providers
 from cluster_reconciler.actors.shapes.ready_rules import judge_readiness
+from cluster_reconciler.actors.shapes.shell_rules import judge_shell
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, full_reference
 from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
-from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.executors.text import printable, quoted, shortened
 from cluster_reconciler.messages.shape import NODES_MAX, OF_ITS_SHAPE
 
 _PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
@@ -27,6 +29,8 @@ _ADDRESS = 'host:port with a port up to 65535, such as "127.0.0.1:0" or "[::1]:0
 _REFERENCE = 'a reference to a secret: "env:NAME" or "file:PATH"'
 _WRITTEN_OUT = f"this looks like a secret in plain text; put into env {_REFERENCE}"
 _ENV = "below a [[groups]] this is its env; for a group named env write one more [[groups]]"
+_EXPANDED = {"command", "output", "setup", "outputs_to"}
+"""Keys in which ~ is expanded, or is no path."""
 _UNSET = GroupTable(count=0)
 
 
@@ -42,6 +46,7 @@ def judge(document: Document, checked: Checked) -> None:
             expected, found = "the run_id of the file, or none", str(group.run_id)
             document.fault((*path, "run_id"), expected, found, than=["run_id"])
     judge_addresses(document, checked)
+    judge_jobs(document, checked, is_whole=True)
     total = sum(group.count for group in checked.groups.values())
     if total > NODES_MAX:
         document.fault(("groups",), f"at most {NODES_MAX} nodes together", str(total))
@@ -56,6 +61,7 @@ def judge_groups(document: Document, checked: Checked) -> None:
         if isinstance(path[-1], int) and {*group.short.get("env", ())} & {"command", "count"}:
             document.caution((*path, "env"), _ENV)
         _judge_join_after(document, path, group)
+        judge_shell(document, path, group)
     _judge_names(document, checked.texts["group_id"])
     first: dict[str, Path] = {}
     for path, name in checked.texts["group_id"].items():
@@ -96,39 +102,78 @@ def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
             document.fault(path, _VARIABLE_NAME, quoted(str(name)), nearest=near or None)
         if "\0" in text:
             document.fault(path, "a text without NUL", "the character U+0000")
-        elif secret_references.is_reference(text) if in_env else name == "join_token_ref" and text:
+        elif in_env and secret_references.is_read(text):
             _judge_reference(document, path, text)
+        elif not in_env and name == "join_token_ref" and text:
+            _judge_secret(document, path, text)
         elif value_without_secrets(texts, path) != text:
             document.caution(path, _WRITTEN_OUT)
-        elif ("boot" in path and above[-1] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
-            continue  # Released files, which may have passed `--strict`, get no new warnings.
-        elif not text.isprintable() and (odd := re.search(ODD_SPACE, text)):
-            at = document.places.get(path, 0)
-            document.places[path] = max(at, document.text.find(odd[0], at))
-            document.caution(path, f"there is a {name_of(odd[0])} in it")
-        elif name not in {"command", "output", "setup", "outputs_to"} and HOME.match(text):
-            document.caution(path, "~ and $HOME stay as they are here; write the full path")
+        elif not _has_odd_characters(document, path, text) and in_env:
+            _judge_plain_value(document, path, text)
+
+
+def _has_odd_characters(document: Document, path: Path, text: str) -> bool:
+    """Warn about them.  Released files, which may have passed `--strict`, get no new warnings."""
+    if ("boot" in path and path[-2] != "ready") or SHORT_FORMS.keys().isdisjoint(path):
+        return False
+    if not text.isprintable() and (odd := re.search(ODD_SPACE, text)):
+        at = document.places.get(path, 0)
+        document.places[path] = max(at, document.text.find(odd[0], at))
+        document.caution(path, f"there is a {name_of(odd[0])} in it")
+        return True
+    is_entry = path[-2:-1] in {("outputs",), ("after",)} and isinstance(path[-1], int)
+    if path[-1] not in _EXPANDED and not is_entry and HOME.match(text):
+        document.caution(path, "~ and $HOME stay as they are here; write the full path")
+        return True
+    return False
+
+
+def _judge_plain_value(document: Document, path: Path, text: str) -> None:
+    """A value of `env` that is passed on as it is, though its author may expect otherwise."""
+    if text.startswith(secret_references.LITERAL):
+        return
+    if secret_references.begins_like_reference(text):
+        cause = "this names no variable or file, so it is passed on as text"
+        document.notice(path, f"{cause}; {secret_references.AS_TEXT}")
+    elif "$" in text and (found := re.search(r"\$(?:\{([A-Za-z_]\w*)|([A-Z_][A-Z0-9_]+\b))", text)):
+        name = shortened(found[1] or found[2])
+        remedy = f"to get the node's value, begin the command with `export {path[-1]}=...;`"
+        if text in {f"${name}", f"${{{name}}}"} and not name.startswith("CLUSTER_RECONCILER_"):
+            remedy += f'; to pass on your own, write "{secret_references.PLAIN_ENV}{name}"'
+        document.notice(path, printable(f"${name} stays as it is here; {remedy}"))
 
 
 def _judge_arguments(document: Document, texts: Mapping[Path, str]) -> None:
     for path, text in texts.items():
-        if secret_references.is_reference(text):
+        if secret_references.is_read(text):
             _judge_reference(document, path, text)
+        elif secret_references.begins_like_reference(text):
+            _judge_secret(document, path, text)
         elif value_without_secrets(texts, path) != text:
             document.caution(path, f"this looks like a secret in plain text; write {_REFERENCE}")
 
 
+def _judge_secret(document: Document, place: Path, text: str) -> None:
+    if secret_references.is_reference(text):
+        _judge_reference(document, place, text)
+    else:  # Not quoted: it may be the secret itself.
+        hint = None if place[-1] == "join_token_ref" else secret_references.AS_TEXT
+        document.fault(place, _REFERENCE, "a string that names none", hint=hint)
+
+
 def _judge_reference(document: Document, place: Path, text: str) -> None:
-    if not (secret_references.is_reference(text) and secret_references.may_resolve(text)):
-        # Not quoted: it may be the secret itself.
-        document.fault(place, _REFERENCE, "a string that names none")
-        return
     full = full_reference(document.file, text)
+    may_be_text = place[-1] != "join_token_ref" and secret_references.is_reference(text)
+    hint = f"; {secret_references.AS_TEXT}" if may_be_text else ""
     try:
-        secret_references.resolve(full)
+        value = secret_references.resolve(full)
     except secret_references.ReferenceUnresolved as unresolved:
         reason = unresolved.reason.replace(full, text)
-        document.caution(place, f"leads to nothing here and now: {reason}")
+        document.caution(place, f"leads to nothing here and now: {reason}{hint}")
+        return
+    is_uri = text.startswith("file:") and str(place[-1]).upper().endswith(("URI", "URL"))
+    if is_uri and not re.match(r"[\w+.-]+:", value):
+        document.notice(place, f"this stands for the content of that file, which is no URI{hint}")
 
 
 def _judge_join_after(document: Document, path: Path, group: GroupTable) -> None:

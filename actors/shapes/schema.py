@@ -15,6 +15,8 @@ Schema = dict[str, Any]
 
 _DURATION = {"type": ["string", "number"], "examples": ["500ms", "10s", "1h30m", 2.5]}
 _SCALARS = {bool: "boolean", int: "integer", float: "number", str: "string"}
+_REPLACES = "A change replaces the nodes."
+_RESTARTS = 'A change restarts the nodes, on new machines unless restart_on is "same-machine".'
 
 
 def json_schema() -> Schema:
@@ -27,6 +29,7 @@ def json_schema() -> Schema:
     # Side by side, because for `anyOf` an editor does not name the key with the fault.
     file["properties"]["groups"].update(type=["object", "array"], items=_reference("Group"))
     file["patternProperties"] = {OWN_KEY.pattern: {}}
+    tables["Lifecycle"]["description"] = "The long form of a group's restart, setup and so on."
     tables["ReadyCheck"]["type"] = ["object", "null"]  # In YAML, null undoes a merged check.
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **top, "$defs": tables}
 
@@ -36,7 +39,9 @@ def _add_group(tables: Schema) -> None:
     group = _add_table("Group", "`[groups.NAME]`, or an entry of `[[groups]]`.", keys, tables)
     for name, key in keys.items():
         if key.replaces:
-            group["properties"][name]["description"] = f"{key.help}  A change replaces the nodes."
+            is_kept = name in {"mounts", "restart_on"} or not key.to.startswith("boot.")
+            effect = _REPLACES if is_kept and name != "copy" else _RESTARTS
+            group["properties"][name]["description"] = f"{key.help}  {effect}"
 
 
 def _add_providers(tables: Schema) -> None:
@@ -72,6 +77,10 @@ def _of_key(key: Key, tables: Schema) -> Schema:
     others = [
         name for form, name in ((type(None), "null"), (int, "integer")) if form in key.types[1:]
     ]
+    if get_origin(key.types[0]) is tuple and str in key.types:
+        others.append("string")
+    if key.name == "env":
+        schema["additionalProperties"]["type"] = ["string", "integer"]
     if others and key.types[0] is not timedelta:
         schema["type"] = [schema.get("type", "object"), *others]
     if key.help:

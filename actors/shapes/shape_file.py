@@ -10,6 +10,7 @@ from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.checked import Checked
+from cluster_reconciler.actors.shapes.copy_rules import judge_copies
 from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError
 from cluster_reconciler.actors.shapes.group_keys import SHORT_FORMS
@@ -94,6 +95,7 @@ def load(file: str, *, starts: bool = False) -> Loading:
     if document.tree is not None:
         checked = Checked(document)
         judge(document, checked)
+        judge_copies(document, checked, starts=starts)
         loaded = _loaded(document, checked, starts=starts) if not document.faults else None
     # A fault in a YAML alias is found wherever the alias is used: report it once.
     faults = {(each.line, each.column, each.found): each for each in reversed(document.faults)}

@@ -1,4 +1,4 @@
-"""What a plan can say about nodes that name other nodes.  It cannot know their addresses."""
+"""What a plan can say about nodes that wait for others.  It cannot know their addresses."""
 
 from collections.abc import Iterator, Sequence
 
@@ -32,21 +32,34 @@ def with_named_nodes(
 
 
 def create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dict[str, int]:
-    """Return the wave, from 0, in which each new machine is made: after the node's old machine is
-    gone, and after the machines of the nodes that it names."""
-    waves = {n.node: int(n.change == "replaced") for n in nodes if n.change in _NEW}
-    names = {group.group_id: group.waits_for for group in groups}
-    pairs = [(n, o) for n in waves for o in names[group_of(n)] if o != n and o in waves]
-    while later := {n: waves[other] + 1 for n, other in pairs if waves[n] <= waves[other]}:
+    """Return the wave, from 0, in which each new machine is made or a command is restarted: after
+    the node's old machine is gone, after the nodes that it names, and after the jobs in `after`."""
+    starting = [node for node in nodes if node.change in _NEW or node.restarted]
+    waves = {node.node: int(node.change == "replaced") for node in starting}
+    plans = {group.group_id: group for group in groups}
+    pairs = [(n, o) for n in waves for o in plans[group_of(n)].waits_for if o != n and o in waves]
+    steps = [node for node in starting if plans[node.group_id].after]
+    while True:
+        later = {n: waves[other] + 1 for n, other in pairs if waves[n] <= waves[other]}
+        last: dict[str, int] = {}
+        for node in starting if steps else ():
+            last[node.group_id] = max(last.get(node.group_id, 0), waves[node.node])
+        for node in steps:
+            wave = max(last.get(job, -1) for job in plans[node.group_id].after) + 1
+            if wave > later.get(node.node, waves[node.node]):
+                later[node.node] = wave
+        if not later:
+            return waves
         waves |= later
-    return waves
 
 
 def address_lines(group: GroupPlan, fate: NodeChange) -> Iterator[str]:
-    """Say what the named nodes mean for the group's nodes with this change."""
+    """Say what the named nodes and jobs mean for the group's nodes with this change."""
     if fate in _NEW and group.waits_for:
         yield printable(f"    started after {', '.join(group.waits_for)}")
-    if fate == "kept" and group.may_restart_with:
+    if (fate in _NEW or (fate == "kept" and group.restarted)) and group.after:
+        yield printable(f"    started after the success of {', '.join(group.after)}")
+    if fate == "kept" and not group.restarted and group.may_restart_with:
         names = " or ".join(group.may_restart_with)
         # With the group, because `up --watch` leaves out the line of kept nodes above it.
         yield printable(f"    group {group.group_id} restarts if {names} gets another address")

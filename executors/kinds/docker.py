@@ -126,8 +126,8 @@ class _Docker(Kind):
             if not (has_image or findings.was_tried("image", path, usage.place)):
                 hint = 'write one here or in its provider, such as image = "python:3.12"'
                 findings.fault(path, "an image", "none", hint=hint)
-            _check_fixed_ports(findings, path, group.short, group.count)
-        others = sum(group.count for group in usage.groups.values() if "ports" not in group.short)
+            _check_fixed_ports(findings, path, group.short, group.at_once)
+        others = usage.most_at_once(lambda group: "ports" not in group.short)
         _check_fixed_ports(findings, usage.place, usage.settings, others)
 
     def unread(self, part: str) -> str:
@@ -135,7 +135,7 @@ class _Docker(Kind):
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         network = group.short.get("network") or group.shape.options.get("network")
-        return (network or settings.get("network")) == "host" and group.count > 1
+        return (network or settings.get("network")) == "host" and group.at_once > 1
 
 
 def _check_fixed_ports(findings: Findings, place: Path, table: Values, nodes: int) -> None:

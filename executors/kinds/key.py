@@ -38,6 +38,9 @@ class Findings(Protocol):
     def fault(self, path: Path, expected: str, found: str, *, hint: str | None = None) -> None:
         """Add a fault."""
 
+    def conflict(self, path: Path, cause: str, remedy: str) -> None:
+        """Add a fault for a key that does not go together with others."""
+
     def caution(self, path: Path, text: str) -> None:
         """Add a warning."""
 
@@ -67,7 +70,7 @@ class Key(Struct, frozen=True):
     to: str = ""
     """The part of the group's spec that it is short for, such as "shape.options.gpus"."""
     replaces: bool = True
-    """Whether a change replaces the group's nodes."""
+    """Whether a change replaces or restarts the group's nodes."""
 
     # Only for settings of a provider:
     required: tuple[str, str] | None = None

@@ -1,7 +1,8 @@
 """What shape files and the service need to know about a kind of provider."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.kinds.key import Findings, Keys, Path
 from cluster_reconciler.executors.text import quoted
-from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages import Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.addresses import is_host
 
 if TYPE_CHECKING:
@@ -24,6 +25,15 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
 
     short: dict[str, Any] = {}
 
+    @property
+    def at_once(self) -> int:
+        """How many of its nodes may have a machine at the same time."""
+        return min(self.count, self.parallel or self.count)
+
+    def of_lifecycle(self, key: str) -> Any:  # noqa: ANN401
+        """The value of a field of `Lifecycle`, in whichever form it is written."""
+        return self.short.get(key, getattr(self.boot.lifecycle or Lifecycle(), key))
+
 
 class Usage(Struct, frozen=True):
     """A provider in a file, and the groups that use it."""
@@ -33,6 +43,20 @@ class Usage(Struct, frozen=True):
     settings: Values
     """Also the defaults for its groups."""
     groups: Mapping[Path, GroupTable]
+    stages: Mapping[Path, int] = {}
+    """For each group, the length of the longest chain of jobs that it waits for."""
+
+    def most_at_once(self, counts: Callable[[GroupTable], bool] = lambda _: True) -> int:
+        """The nodes of its busiest stage: the jobs of that stage, and the services so far."""
+        jobs, services = Counter[int](), Counter[int]()
+        for path, group in self.groups.items():
+            nodes = services if group.of_lifecycle("restart") == "always" else jobs
+            nodes[self.stages.get(path, 0)] += group.at_once * counts(group)
+        most = running = 0
+        for stage in sorted({*jobs, *services}):
+            running += services[stage]
+            most = max(most, running + jobs[stage])
+        return most
 
 
 class Request(Struct, frozen=True):

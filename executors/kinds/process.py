@@ -63,11 +63,12 @@ class _Process(Kind):
     ) -> None:
         given = {**settings, **group.shape.options, **group.short}
         if given.get("copy") and given.get("workdir"):
-            hint = "workdir runs in the folder itself, and copy gives each node its own; keep one"
+            cause = "workdir runs the nodes in the folder itself, and copy gives each its own"
+            hint = "remove one of them"
             if inherited := {"copy", "workdir"} - {*group.short, *group.shape.options}:
                 hint += f', or undo that of the provider with {min(inherited)} = ""'
             key = "workdir" if "workdir" in group.short else "copy"
-            findings.fault((*place, key), "workdir or copy", "both", hint=hint)
+            findings.conflict((*place, key), cause, hint)
 
     def unread(self, part: str) -> str:
         return "a process provider does not read this: its nodes are this machine as it is"

@@ -8,6 +8,8 @@ from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, U
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.text import quoted
 
+_MORE_ROOM = "add hosts, or raise slots"
+
 
 def _check_hosts(findings: Findings, place: Path, hosts: tuple[str, ...]) -> None:
     from cluster_reconciler.executors.providers.remote.host_names import parse_host
@@ -47,10 +49,24 @@ class _Ssh(Kind):
         return SshProvider(**request.common(), **request.settings)
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        nodes = sum(group.count for group in usage.groups.values())
         room = len(usage.settings.get("hosts", ())) * usage.settings.get("slots", 1)
-        if nodes > room > 0 and not findings.has_fault(usage.place):
-            text = f"these hosts have room for {room} of {nodes} nodes; add hosts, or raise slots"
+        if not room or findings.has_fault(usage.place):
+            return
+        too_large = {path: group for path, group in usage.groups.items() if group.at_once > room}
+        has_room = f"but these hosts have room for {room}"
+        for path, group in too_large.items():
+            if group.of_lifecycle("together"):
+                cause = f"a gang needs all its {group.count} nodes at once, {has_room}"
+                findings.conflict((*path, "count"), cause, f"lower count, {_MORE_ROOM}")
+            elif group.parallel:
+                cause = f"{group.at_once} nodes are to run at once, {has_room}"
+                findings.conflict((*path, "parallel"), cause, f"lower parallel, {_MORE_ROOM}")
+        if any(group.parallel or group.of_lifecycle("together") for group in too_large.values()):
+            return
+        if (nodes := usage.most_at_once()) > room:
+            has_jobs = any(g.of_lifecycle("restart") != "always" for g in usage.groups.values())
+            remedy = f"give the jobs parallel or after, {_MORE_ROOM}" if has_jobs else _MORE_ROOM
+            text = f"these hosts have room for {room} of {nodes} nodes; {remedy}"
             findings.caution((*usage.place, "hosts"), text)
 
     def unread(self, part: str) -> str:
@@ -59,7 +75,7 @@ class _Ssh(Kind):
         return "an ssh provider does not read this: its nodes are its hosts as they are"
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
-        return settings.get("slots", 1) > 1 and group.count > len(settings.get("hosts", ()))
+        return settings.get("slots", 1) > 1 and group.at_once > len(settings.get("hosts", ()))
 
 
 KIND = _Ssh()

@@ -2,6 +2,8 @@
 
 They are read when a bootstrap starts.  Their values must not appear in any message, log, error or
 repr.  An error names the reference.
+
+Two more forms are no secrets: `plain-env:NAME` is a variable, and `literal:TEXT` is that text.
 """
 
 import math
@@ -15,6 +17,10 @@ from cluster_reconciler.messages.addresses import named_node
 
 FILE_BYTES_MAX = 64 * 1024
 """A larger file is probably a wrong path."""
+
+LITERAL = "literal:"
+PLAIN_ENV = "plain-env:"
+AS_TEXT = f'if it is meant as text, put "{LITERAL}" before it'
 
 MASK = "***"
 MASKED_LENGTH_MIN = 4
@@ -39,18 +45,25 @@ class HiddenValues(dict[str, str]):
 
 
 def is_reference(value: str) -> bool:
-    """Whether the value refers to a secret."""
-    return value.startswith(("env:", "file:"))
+    """Whether the value refers to a secret.  `env:prod,team:ml` names no variable: it is text."""
+    return value.startswith(("env:", "file:")) and is_read(value)
 
 
-def may_resolve(reference: str) -> bool:
-    """Whether the reference could be read on some machine."""
-    kind, _, name = reference.partition(":")
-    return bool(name) and "\0" not in name and not (kind == "env" and "=" in name)
+def is_read(value: str) -> bool:
+    """Whether the value names a variable or a file, be it a secret or not."""
+    kind, _, name = value.partition(":")
+    if kind == "file":
+        return bool(name) and "\0" not in name
+    return kind in {"env", "plain-env"} and bool(re.fullmatch(r"[\w.-]+", name))
+
+
+def begins_like_reference(value: str) -> bool:
+    """Whether a reader may take it for one."""
+    return value.startswith(("env:", "file:", PLAIN_ENV))
 
 
 def resolve(value: str, environ: Mapping[str, str] | None = None) -> str:
-    """The secret that a reference names.  Any other value is returned unchanged.
+    """What a reference names.  Any other value is returned as it is, but without `literal:`.
 
     A line end at the end of a file is not part of the secret.  `environ` is the process's own if
     None.
@@ -58,12 +71,12 @@ def resolve(value: str, environ: Mapping[str, str] | None = None) -> str:
     Raises:
         ReferenceUnresolved: the variable is not set, or the file cannot be read.
     """
-    if value.startswith("env:"):
-        found = _from_environment(value, os.environ if environ is None else environ)
-    elif value.startswith("file:"):
+    if not is_read(value):
+        return value.removeprefix(LITERAL)
+    if value.startswith("file:"):
         found = _from_file(value)
     else:
-        return value
+        found = _from_environment(value, os.environ if environ is None else environ)
     if "\0" in found:
         raise ReferenceUnresolved(f"{value}: its value holds a NUL character, no variable can")
     return found
@@ -80,7 +93,8 @@ def resolve_env(env: Mapping[str, str], environ: Mapping[str, str] | None = None
         try:
             values[name] = resolve(value, environ)
         except ReferenceUnresolved as unresolved:
-            faults.append(f"env {name} = {unresolved.reason}")
+            hint = f"; {AS_TEXT}" if value.startswith("file:") else ""
+            faults.append(f"env {name} = {unresolved.reason}{hint}")
     if faults:
         raise ReferenceUnresolved("; ".join(faults))
     return values
@@ -100,9 +114,7 @@ def mask(text: str, secrets: Iterable[str]) -> str:
 
 
 def _from_environment(reference: str, environ: Mapping[str, str]) -> str:
-    name = reference.removeprefix("env:")
-    if not name or "=" in name or "\0" in name:
-        raise ReferenceUnresolved(f"{reference!r}: expected env:NAME with the name of a variable")
+    name = reference.partition(":")[2]
     found = environ.get(name)
     if found is None:
         raise ReferenceUnresolved(
@@ -113,8 +125,6 @@ def _from_environment(reference: str, environ: Mapping[str, str]) -> str:
 
 def _from_file(reference: str) -> str:
     path = reference.removeprefix("file:")
-    if not path:
-        raise ReferenceUnresolved(f"{reference!r}: expected file:PATH with the path of a file")
     try:
         # Not blocking: to open a pipe without a writer would wait for ever.
         descriptor = os.open(Path(path).expanduser(), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -171,8 +181,9 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
 
     `name` is the variable's name.  It reveals passwords that match no pattern.
     """
-    if not literal or is_reference(literal) or named_node(literal):
+    if literal in {"", LITERAL} or is_read(literal) or named_node(literal):
         return False
+    literal = literal.removeprefix(LITERAL)
     if _TELLING_VALUE.search(literal):
         return True
     if name and _TELLING_NAME.search(name.replace("-", "_")):

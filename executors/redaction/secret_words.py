@@ -88,7 +88,8 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
 def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
     """What looks like a secret in the commands and arguments."""
     check = boot.ready.command if boot.ready is not None else ""
-    commands = (*boot.verify_commands, boot.start_swactor_command, check)
+    setup = boot.lifecycle.setup if boot.lifecycle is not None else ""
+    commands = (*boot.verify_commands, boot.start_swactor_command, check, setup)
     told = [
         *((command, without_secrets(command)) for command in commands),
         *zip(boot.args, words_without_secrets(boot.args), strict=True),

@@ -24,11 +24,12 @@ def _here(tmp_path, monkeypatch):
     ],
 )
 def test_init_writes_a_valid_file_whose_command_runs_where_it_was_typed(
-    tmp_path, capsys, words, command
+    capsys, words, command
 ):
     assert main(["init", *words]) == 0
     [group] = tomllib.loads(Path("cluster.toml").read_text())["groups"].values()
-    assert group["command"] == f"cd {tmp_path} && {command}"
+    assert group["command"] == command
+    assert (group["workdir"], group["restart_on"]) == (".", "same-machine")
     assert main(["validate"]) == 0
     assert main(["plan"]) == 0
     assert "cluster.toml: valid" in capsys.readouterr().out

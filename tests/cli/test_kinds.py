@@ -18,7 +18,7 @@ from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, declared
-from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages import Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
 from tests.cli.shape_file_kit import read, told
 
 
@@ -151,7 +151,11 @@ def test_a_provider_that_version_0_2_stored_equals_that_of_its_file():
 
 
 def test_a_key_replaces_nodes_exactly_if_it_reaches_their_spec():
+    marked = Lifecycle(*Lifecycle.__struct_fields__).of_the_command()
+    in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
+
     assert GROUP_KEYS.keys() >= {*RunNodeGroupSpec.__struct_fields__}
     for key in (GROUP_KEYS | kinds.all_group_keys()).values():
         assert key.help
-        assert key.replaces == (key.destination[0] in LogicalNodeSpec.__struct_fields__), key.name
+        is_of_nodes = key.destination[0] in LogicalNodeSpec.__struct_fields__
+        assert key.replaces == (is_of_nodes and key.name not in in_place), key.name

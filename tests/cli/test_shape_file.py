@@ -216,7 +216,8 @@ options = { join_after = "0.5", cwd = "/", join_afer = "1s" }
 host_path = "/data"
 container_path = "/mnt"
 [groups.swarm_join]"""
-UNREAD = "a process provider reads only options.join_after: its nodes are this machine as it is"
+AS_TEXT = 'if it is meant as text, put "literal:" before it'
+UNREAD = "a process provider does not read this: its nodes are this machine as it is"
 NOWHERE = "leads to nothing here and now"
 
 CAUTIONS = {
@@ -225,7 +226,7 @@ CAUTIONS = {
         '9: groups[0].boot.env.API_KEY: this looks like a secret in plain text; put into env a reference to a secret: "env:NAME" or "file:PATH"'),
     "references_that_lead_nowhere": (
         SOUND.replace("env:MY_API_KEY", "file:/no/such/file").replace("env:TOKEN", "env:UNSET"),
-        f"9: groups[0].boot.env.API_KEY: {NOWHERE}: file:/no/such/file: cannot be read: No such file or directory",
+        f"9: groups[0].boot.env.API_KEY: {NOWHERE}: file:/no/such/file: cannot be read: No such file or directory; {AS_TEXT}",
         f"11: groups[0].swarm_join.join_token_ref: {NOWHERE}: env:UNSET: the variable UNSET is not set where the reconciler runs; set it there"),
     "wishes_that_the_provider_does_not_read": (SOUND.replace("[groups.swarm_join]", WISHES),
         f"11: groups[0].shape.gpu_name: {UNREAD}",
@@ -325,12 +326,13 @@ def test_both_forms_stand_in_one_file():
 
 def test_a_fault_is_told_in_the_form_that_it_was_written_in():
     text = (
-        IN_SHORT.replace("3", "-3").replace('"hello"', "5") + "[groups.worker.boot]\nargs = ['x']"
+        IN_SHORT.replace("3", "-3").replace('"hello"', "true")
+        + "[groups.worker.boot]\nargs = ['x']"
     )
     assert told(text) == [
         "2:1: groups.worker.count: expected an integer from 0 to 1000000, found -3",
         "4:1: groups.worker.args: expected it here or as boot.args, found both",
-        "6:9: groups.worker.env.GREETING: expected a string, found 5; put it in quotes",
+        "6:9: groups.worker.env.GREETING: expected a string, found true; put it in quotes",
     ]
 
 

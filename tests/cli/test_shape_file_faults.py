@@ -61,8 +61,8 @@ IN_TOML = {
     "token_that_is_not_quoted_back": (
         f'{TOML}[groups.swarm_join]\njoin_token_ref = "ghp_0123456789abcdef"\n',
         f"8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that names none"),
-    "reference_to_nothing": (f'{BOOT}env = {{ A = "env:" }}\n',
-        f'8:9: groups[0].boot.env.A: {REFERENCE}, found a string that names none'),
+    "reference_to_nothing": (f'{TOML}[groups.swarm_join]\njoin_token_ref = "env:"\n',
+        f'8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that names none'),
     "key_twice": (f"{TOML}count = 2\n", f"7:1: groups[0].count: {AGAIN} 5; remove one"),
     "table_twice": (f"{TOML}[retry]\nseed = 1\n[retry]\n", f"9:1: retry: {AGAIN} 7; remove one"),
     "table_in_an_inline_table": (f"{TOML}boot = {{}}\n[groups.boot.env]\n",

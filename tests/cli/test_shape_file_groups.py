@@ -73,7 +73,7 @@ def test_a_secret_that_is_only_in_the_current_folder_is_found(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("suffix", "text"),
     [
-        ("toml", "[groups.w.env]\nDB_PASSWORD = 8839201775\n"),
+        ("toml", "[groups.w.env]\nDB_PASSWORD = +8839201775\n"),
         ("toml", '[groups.w.env]\n"DB_PASSWORD=8839201775" = "1"\n'),
         ("toml", "[groups.w]\nargs = ['--password', 8839201775]\n"),
         ("yaml", "groups: {w: {env: {DB_PASSWORD=8839201775}}}\n"),

@@ -178,7 +178,7 @@ def test_a_comma_too_many_is_told_after_a_broken_value():
     ("suffix", "old", "new"),
     [
         ("toml", '"hello"', '{ TOKEN = "hunter2" }'),
-        ("toml", 'GREETING = "hello"', 'TOKEN = """a\nhunter2""", A = 3'),
+        ("toml", 'GREETING = "hello"', 'TOKEN = """a\nhunter2""", A = true'),
         ("yaml", "env: {GREETING: 'hello'}", "env:\n      DB_PASSWORD:hunter2\n      A: b"),
         ("yaml", "env: {GREETING: 'hello'}", "env:\n      TOKEN:\n        @hunter2"),
     ],

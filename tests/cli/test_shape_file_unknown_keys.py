@@ -10,7 +10,11 @@ from tests.cli.shape_file_kit import read, told
 @pytest.mark.parametrize(
     ("lines", "text"),
     [
-        ('outputs = ["model.pt"]', "files are not fetched"),
+        ('artifacts = ["model.pt"]\noutputs_to = "here"', 'did you mean "outputs"?'),
+        ('restartPolicy = "Never"\nparallel = 2', 'did you mean "restart"?'),
+        ("backoffLimit = 2", 'did you mean "retries"?'),
+        ('depends_on = ["a"]', 'write after = ["prepare"]'),
+        ('cwd = "a"', "a group's workdir"),
         ('volumes = ["a:/a"]', 'did you mean "mounts"?'),
         ('mount = ["a"]', 'did you mean "mounts"?'),
         ('commands = ["a", "b"]', 'did you mean "command"?'),

@@ -37,10 +37,20 @@ def test_every_reference_that_cannot_be_read_is_named_and_no_value_is_shown():
     assert "the-secret" not in said
 
 
-@pytest.mark.parametrize("reference", ["env:", "env:A=B", "file:", "file:\0"])
-def test_a_reference_without_a_usable_name_is_refused(reference):
-    with pytest.raises(ReferenceUnresolved):
-        resolve(reference, {})
+@pytest.mark.parametrize("text", ["env:", "env:A=B", "env:prod,team:ml", "file:", "plain-env:"])
+def test_what_cannot_be_a_reference_is_text(text):
+    assert resolve(text, {}) == text
+
+
+def test_literal_and_plain_values_are_not_masked_unless_they_look_like_secrets():
+    env = {"URI": "literal:file:./runs", "MODEL": "plain-env:M", "PASSWORD": "literal:env:hunter2"}
+
+    values = resolve_env(env, {"M": "bert"})
+
+    assert values == {"URI": "file:./runs", "MODEL": "bert", "PASSWORD": "env:hunter2"}
+    assert secrets_of(BootSpec(env=env), values) == ("env:hunter2",)
+    with pytest.raises(ReferenceUnresolved, match='put "literal:" before it'):
+        resolve_env({"URI": "file:./absent"}, {})
 
 
 @pytest.mark.parametrize("name", ["", "pipe", "huge", "bytes", "nul"])

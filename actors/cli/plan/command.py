@@ -41,7 +41,7 @@ def plan(options: Options, output: Output) -> int:
 
 
 def _lines(report: plans.PlanReport) -> Iterator[str]:
-    yield f"run {report.name or report.run_id}: {report.counts}"
+    yield f"run {report.name or report.run_id}: {report.summary}"
     yield from node_lines(report)
     for node in report.waiting:
         yield printable(f"! {node.node}: {node.cause}; waits for {node.waits_for}")

@@ -1,0 +1,105 @@
+"""Checks how the keys of jobs, gangs and outputs go together."""
+
+import os
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.shapes.checked import Checked
+from cluster_reconciler.actors.shapes.document import Document
+from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, LIFECYCLE_KEYS
+from cluster_reconciler.actors.shapes.group_spec import lifecycle_of
+from cluster_reconciler.executors.kinds.key import Path, entries
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.kinds.paths import HOME, full_path
+from cluster_reconciler.executors.text import nearest, quoted
+from cluster_reconciler.messages.conflicts import Conflict, conflicts_in
+from cluster_reconciler.messages.lifecycle import why_no_output
+
+_DECISIVE = ("restart", "together", "command", "start_swactor_command", "outputs", "group_id")
+"""A key with a fault looks as if it were left out, and conflicts would follow from that."""
+
+
+def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
+    """Add the faults and warnings.  `is_whole`: there are no groups besides these."""
+    if not any(map(_has_such_keys, checked.groups.values())):
+        return
+    is_clear, had_faults = not document.has_fault_in(_DECISIVE), bool(document.faults)
+    for path, group in checked.groups.items():
+        _judge_values(document, path, group)
+        for key, cause, remedy in _idle_keys(document, path, group) if is_clear else ():
+            document.conflict(_place(document, path, key), cause, remedy)
+    paths = {group.group_id: path for path, group in checked.groups.items()}
+    groups = [_as_it_runs(document.file, group) for group in checked.groups.values()]
+    for conflict in conflicts_in(groups) if is_clear else ():
+        path = paths[conflict.group]
+        group, place = checked.groups[path], _place(document, path, conflict.key)
+        if conflict.key == "after":
+            is_own = is_whole or group.group_id in group.after
+            # A circle of addresses has its fault already, as has an entry that is no text.
+            if not is_own or (had_faults and (not group.after or "" in group.after)):
+                continue
+        document.conflict(place, conflict.cause, conflict.remedy, _meant(conflict, group, checked))
+
+
+def _has_such_keys(group: GroupTable) -> bool:
+    is_short = not LIFECYCLE_KEYS.keys().isdisjoint(group.short)
+    return bool(is_short or group.boot.lifecycle or group.after or group.parallel)
+
+
+def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
+    """The group with those short forms in place that `conflicts_in` reads."""
+    boot = replace(
+        group.boot,
+        start_swactor_command=group.short.get("command") or group.boot.start_swactor_command,
+        env=group.short.get("env") or group.boot.env,
+        lifecycle=lifecycle_of(file, group),
+    )
+    return replace(group, boot=boot)
+
+
+def _place(document: Document, path: Path, key: str) -> Path:
+    long = (*path, *GROUP_KEYS[key].destination)
+    return long if long in document.places else (*path, key)
+
+
+def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | None:
+    if conflict.key != "after":
+        return None
+    names = {each.group_id for each in checked.groups.values()}
+    unknown = (n for n in group.after if n not in names and f" {n}," in conflict.cause)
+    return next((nearest(name, names - {group.group_id}) for name in unknown), None)
+
+
+def _judge_values(document: Document, path: Path, group: GroupTable) -> None:
+    outputs = group.of_lifecycle("outputs")
+    for place, text in entries(document, _place(document, path, "outputs"), outputs):
+        if why := why_no_output(HOME.sub("~/", text)):
+            hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
+            document.fault(place, "a path in the node's working folder", quoted(text), hint=hint)
+    folder, place = group.of_lifecycle("outputs_to"), _place(document, path, "outputs_to")
+    if outputs and os.path.isfile(full_path(document.file, folder or "outputs")):
+        found = f"the file {quoted(folder or 'outputs')}"
+        hint = "move that file away, or name another folder in outputs_to"
+        document.fault(place, "a folder for the outputs", found, hint=hint)
+    if group.of_lifecycle("together") and (*path, "repair_share") in document.places:
+        text = "this has no effect on a gang, which restarts as one; remove it"
+        document.caution((*path, "repair_share"), text)
+
+
+def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[str, str, str]]:
+    """The keys that are written and can have no effect.  A spec does not tell what was written."""
+
+    def is_written(key: str) -> bool:
+        place = _place(document, path, key)
+        return place in document.places and not document.has_fault(place)
+
+    restart = group.of_lifecycle("restart")
+    if restart != "on-failure" and is_written("retries"):
+        how = "is never tried again" if restart == "never" else "restarts without a limit"
+        cause = f'with restart = "{restart}" the command {how}'
+        yield "retries", cause, 'write restart = "on-failure", or remove retries'
+    for key in ("outputs_to", "fetch_timeout"):
+        if not group.of_lifecycle("outputs") and group.of_lifecycle(key) and is_written(key):
+            remedy = f'name them, such as outputs = ["model.pt"], or remove {key}'
+            yield key, "this group has no outputs to fetch", remedy
