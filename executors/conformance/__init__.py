@@ -11,7 +11,13 @@ Without pytest, call `check` for each name in `LAWS`.
 from collections.abc import Callable, Mapping
 from unittest import SkipTest
 
-from cluster_reconciler.executors.conformance import machine_laws, node_laws, takeover_laws
+from cluster_reconciler.executors.conformance import (
+    life_laws,
+    machine_laws,
+    node_laws,
+    output_laws,
+    takeover_laws,
+)
 from cluster_reconciler.executors.conformance.cleanup import clean_up
 from cluster_reconciler.executors.conformance.subject import LawBroken, Maker, Subject
 from cluster_reconciler.executors.conformance.trial import Trial
@@ -21,7 +27,7 @@ __all__ = ["LAWS", "LawBroken", "ProviderLaws", "Subject", "check"]
 
 LAWS: Mapping[str, Callable[[Trial], None]] = {
     name.removeprefix("law_"): law
-    for module in (machine_laws, node_laws, takeover_laws)
+    for module in (machine_laws, node_laws, takeover_laws, life_laws, output_laws)
     for name, law in vars(module).items()
     if name.startswith("law_")
 }

@@ -9,7 +9,13 @@ from typing import Any
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
 from cluster_reconciler.executors.operations.checked_provider import WrongType, checked, said
 from cluster_reconciler.executors.provider import ListedLease
-from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseCreated
+from cluster_reconciler.messages import (
+    EndpointLookup,
+    FetchAnswer,
+    LeaseAbsent,
+    LeaseCreated,
+    LifeEnd,
+)
 
 _ANSWERS: dict[str, type | UnionType] = {
     "create_lease": LeaseCreated,
@@ -20,6 +26,8 @@ _ANSWERS: dict[str, type | UnionType] = {
     "accept_convergence": NoneType,
     "cancel_bootstrap": NoneType,
     "destroy_lease": bool,
+    "stop_command": LifeEnd | None,
+    "fetch_outputs": FetchAnswer,
 }
 
 

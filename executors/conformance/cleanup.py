@@ -13,9 +13,13 @@ from cluster_reconciler.messages import AttemptIdentity
 def clean_up(trial: Trial, *, has_passed: bool) -> str:
     """Returns what a person must see to; nothing if all is gone."""
     trial.provider = trial.open[0]  # The oldest object has the sessions.
-    for node in trial.nodes:
+    for lease, life in trial.lives.values():
         with suppress(LawBroken):
-            trial.cancel(node)
+            trial.stop(lease, life)
+    for node in trial.nodes:
+        if node.identity not in trial.lives:  # The session of a life is never cancelled.
+            with suppress(LawBroken):
+                trial.cancel(node)
         node.close()
     trial.nodes.clear()
     faults = _destroy_all(trial)

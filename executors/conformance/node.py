@@ -12,12 +12,15 @@ from cluster_reconciler.messages import (
     BootstrapClosed,
     BootstrapFailed,
     BootstrapSessionId,
+    CommandEnded,
     SwactorJoined,
 )
 from cluster_reconciler.messages.observations import shell_code
 
 FRAME_BYTES_MAX = 64 * 1024
 WELCOME = b'{"type": "welcome", "heartbeat_s": 1.0}'
+
+_End = BootstrapClosed | BootstrapFailed | CommandEnded
 
 
 class Node:
@@ -51,9 +54,9 @@ class Node:
         """Its joins, by either way."""
         return [one for one in self.reports if isinstance(one, SwactorJoined)]
 
-    def ends(self) -> list[BootstrapClosed | BootstrapFailed]:
+    def ends(self) -> list[_End]:
         """The reports that its session has ended."""
-        return [one for one in self.reports if isinstance(one, BootstrapClosed | BootstrapFailed)]
+        return [one for one in self.reports if isinstance(one, _End)]
 
     def exit_codes(self) -> set[int | None]:
         """What those reports give."""

@@ -84,7 +84,7 @@ def law_a_failed_check_stops_the_start(trial: Trial) -> None:
 def law_a_node_joins_only_when_ready(trial: Trial) -> None:
     """Otherwise a node that does not work is shown as ready."""
     node = trial.node(trial.boot(f"echo started; {STAY}", ready=ReadyCheck(command="exit 1")))
-    _line(trial, node, "started")
+    line_of(trial, node, "started")
     trial.subject.sleep(trial.subject.quiet_time)
     require(not node.joins(), "the node has joined although the check in boot.ready fails")
 
@@ -117,14 +117,14 @@ def law_variables_arrive_unchanged(trial: Trial) -> None:
     command = f'echo "length ${{#LAW_SECRET}}"; printf "got %s\\n" "$LAW_TEXT"; {STAY}'
     lease = trial.machine(boot=trial.boot(command, env={"LAW_TEXT": AWKWARD, **REFERENCE}))
     node = trial.start(lease, _secret())
-    got = _line(trial, node, "got ")
+    got = line_of(trial, node, "got ")
     require(got == AWKWARD, f"the value {AWKWARD!r} has arrived as {got!r}")
-    require(_line(trial, node, "length ") == "32", "the value of a secret has not arrived")
+    require(line_of(trial, node, "length ") == "32", "the value of a secret has not arrived")
 
 
 def law_arguments_arrive_unchanged(trial: Trial) -> None:
     """boot.args are appended to the command, each quoted as one word."""
-    got = _line(trial, trial.node(trial.boot('printf "got %s\\n"', args=(AWKWARD,))), "got ")
+    got = line_of(trial, trial.node(trial.boot('printf "got %s\\n"', args=(AWKWARD,))), "got ")
     require(got == AWKWARD, f"the argument {AWKWARD!r} has arrived as {got!r}")
 
 
@@ -214,14 +214,14 @@ def law_cancel_ends_every_process(trial: Trial) -> None:
     """A process that is left keeps its ports and files from the next node."""
     _, node = _with_child(trial)
     trial.cancel(node)
-    require(not _child_runs(trial), "a child of the command runs after cancel_bootstrap")
+    require(not child_runs(trial), "a child of the command runs after cancel_bootstrap")
 
 
 def law_a_node_that_ignores_term_is_killed(trial: Trial) -> None:
     """After boot.stop_time a node gets KILL.  Otherwise its cleanup never ends."""
     _, node = _with_child(trial, "trap '' TERM; ")
     trial.cancel(node)
-    trial.until(lambda: not _child_runs(trial), "the node runs after cancel_bootstrap")
+    trial.until(lambda: not child_runs(trial), "the node runs after cancel_bootstrap")
 
 
 def law_destroy_ends_every_process(trial: Trial) -> None:
@@ -229,7 +229,7 @@ def law_destroy_ends_every_process(trial: Trial) -> None:
     lease, node = _with_child(trial)
     trial.hand_over(node)
     trial.destroy(lease)
-    require(not _child_runs(trial), "a child of the command runs after destroy_lease")
+    require(not child_runs(trial), "a child of the command runs after destroy_lease")
 
 
 def law_a_secret_is_in_no_error(trial: Trial) -> None:
@@ -300,31 +300,35 @@ def _joins_before_its_end(trial: Trial, node: Node) -> bool:
     return not node.ends()
 
 
-def _line(trial: Trial, node: Node, start: str) -> str:
+def line_of(trial: Trial, node: Node, start: str) -> str:
     """Wait for a line with this start, and return its rest."""
     missed = f"output has not got the line {start!r} that the command prints"
     return trial.until(lambda: node.printed(start), missed)[0].removeprefix(start)
 
 
-def _with_child(trial: Trial, before: str = "") -> tuple[Lease, Node]:
-    """Start a node whose child can be seen without asking the provider."""
+def child_command(trial: Trial) -> str:
+    """A command whose child can be seen without asking the provider."""
     # The shell removes the quotes, so only the child has the whole word in its command line.
-    child = f"/bin/sh -c 'echo started && {STAY} && :' {trial.word}'-child'"
-    lease = trial.machine(boot=trial.boot(f"{before}{child} & wait", env=REFERENCE))
+    return f"/bin/sh -c 'echo started && {STAY} && :' {trial.word}'-child' & wait"
+
+
+def _with_child(trial: Trial, before: str = "") -> tuple[Lease, Node]:
+    lease = trial.machine(boot=trial.boot(before + child_command(trial), env=REFERENCE))
     node = trial.start(lease, _secret())
-    _line(trial, node, "started")
-    if not _child_runs(trial):
+    line_of(trial, node, "started")
+    if not child_runs(trial):
         raise SkipTest("the node's processes cannot be seen from here; give Subject a has_process")
     return lease, node
 
 
-def _child_runs(trial: Trial) -> bool:
+def child_runs(trial: Trial) -> bool:
+    """Whether the child of `child_command` runs."""
     return trial.subject.has_process(f"{trial.word}-child")
 
 
 def _require_running(trial: Trial, node: Node, after: str) -> None:
     trial.subject.sleep(trial.subject.quiet_time)
-    require(_child_runs(trial), f"the node has ended after {after}")
+    require(child_runs(trial), f"the node has ended after {after}")
     require(not node.is_lost(), f"the node counts as lost after {after}: {node.losses}")
 
 

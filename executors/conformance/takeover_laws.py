@@ -26,7 +26,7 @@ def law_an_expected_machine_may_be_gone(trial: Trial) -> None:
     lease = trial.machine()
     trial.destroy(lease)
     trial.unlisted(lease)
-    _restart(trial, lease)
+    trial.take_over(lease)
     trial.until(lambda: not trial.entries(lease.identity), "a destroyed machine is listed again")
 
 
@@ -52,7 +52,7 @@ def law_an_ended_command_is_not_run_again(trial: Trial) -> None:
     _need_lasting_nodes(trial)
     boot = trial.boot('printf "got %s\\n" "$LAW_TEXT"; exit 3')
     lease, first = trial.exited(boot, {"LAW_TEXT": "first"})
-    _restart(trial, lease)
+    trial.take_over(lease)
     if not (entries := trial.entries(lease.identity)):
         raise SkipTest("a new object does not list the machine, so nothing is started on it")
     try:
@@ -77,18 +77,12 @@ def _need_lasting_nodes(trial: Trial) -> None:
         raise SkipTest("its nodes end with the provider; make it with an `unattended` of a minute")
 
 
-def _restart(trial: Trial, lease: Lease) -> None:
-    trial.use_new_object(close_old=True)
-    spec = trial.spec(lease.identity, lease.boot)
-    trial.call("expect", lease.identity, spec, lease.facts.lease_id)
-
-
 def _left_running(trial: Trial) -> Lease:
     """`context.env` is no part of `boot`, so it can tell two starts apart."""
     _need_lasting_nodes(trial)
     lease = trial.machine(boot=trial.boot(f'printf "got %s\\n" "$LAW_TEXT"; {STAY}'))
     trial.joined(trial.start(lease, {"LAW_TEXT": "first"}))
-    _restart(trial, lease)
+    trial.take_over(lease)
     if not trial.entries(lease.identity):
         raise SkipTest("a new object does not list the machine; mend that first")
     return lease

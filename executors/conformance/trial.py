@@ -15,7 +15,7 @@ from cluster_reconciler.executors.conformance.calls import Call
 from cluster_reconciler.executors.conformance.node import Node
 from cluster_reconciler.executors.conformance.subject import LawBroken, Subject, require
 from cluster_reconciler.executors.machines import Machines
-from cluster_reconciler.executors.provider import ListedLease, Provider
+from cluster_reconciler.executors.provider import KeepsNodes, ListedLease, Provider
 from cluster_reconciler.executors.providers.remote import MachinesProvider
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -24,6 +24,8 @@ from cluster_reconciler.messages import (
     BootstrapSessionSpec,
     Endpoint,
     LeaseFacts,
+    LifeEnd,
+    LifeSpec,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
@@ -74,6 +76,8 @@ class Trial:
         self.orders: list[tuple[AttemptIdentity, Call]] = []
         self.destroyed: set[tuple[AttemptIdentity, str]] = set()
         self.nodes: list[Node] = []
+        self.lives: dict[AttemptIdentity, tuple[Lease, int]] = {}
+        """The latest life that was started on each machine."""
         self.made = subject.make()
         """The first object, as the fixture gave it."""
         self.provider = _as_provider(self.made)
@@ -95,6 +99,13 @@ class Trial:
         if close_old:
             self.closed.append(self.open.pop(-2))
             Call(self.subject, "close", old.close).answer()
+
+    def take_over(self, lease: Lease) -> None:
+        """Go on as the next process would, which knows of this machine."""
+        self.use_new_object(close_old=True)
+        if isinstance(self.provider, KeepsNodes):
+            spec = self.spec(lease.identity, lease.boot)
+            self.call("expect", lease.identity, spec, lease.facts.lease_id)
 
     def reworded(self, text: str) -> str:
         """The author of a `Machines` knows only its four methods."""
@@ -209,7 +220,11 @@ class Trial:
         return replace(BOOT, start_swactor_command=command, **fields)
 
     def start(
-        self, lease: Lease, env: dict[str, str] | None = None, endpoint: Endpoint | None = None
+        self,
+        lease: Lease,
+        env: dict[str, str] | None = None,
+        endpoint: Endpoint | None = None,
+        life: LifeSpec | None = None,
     ) -> Node:
         """Start a session.  `env` has the values of the secrets."""
         identity, endpoint = lease.identity, endpoint or self.endpoint(lease)
@@ -218,8 +233,16 @@ class Trial:
         self.nodes.append(node)
         join = SwarmJoinSpec(node.context.ticket.address, "", identity.node)
         spec = BootstrapSessionSpec(
-            identity.run_id, identity.node, lease.facts.lease_id, endpoint, lease.boot, join
+            identity.run_id,
+            identity.node,
+            lease.facts.lease_id,
+            endpoint,
+            lease.boot,
+            join,
+            life=life,
         )
+        if life is not None:
+            self.lives[identity] = lease, life.number
         self.call("start_bootstrap", spec, node.context)
         return node
 
@@ -261,6 +284,10 @@ class Trial:
     def cancel(self, node: Node) -> None:
         """Cancel the session."""
         self.call("cancel_bootstrap", node.identity, node.session)
+
+    def stop(self, lease: Lease, life: int) -> LifeEnd | None:
+        """Stop the machine's lives up to this one."""
+        return cast("LifeEnd | None", self.call("stop_command", lease.identity, lease.facts, life))
 
 
 def _as_provider(made: object) -> Provider:

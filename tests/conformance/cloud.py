@@ -230,14 +230,14 @@ BROKEN = {}
 """For each law, a provider that breaks it."""
 
 
-def breaks(law, method):
+def breaks(law, method, lawful=Lawful):
     """Make a provider whose method is `fault(provider, lawful method, *arguments)`."""
 
     def add(fault):
         def faulty(self, *arguments):
-            return fault(self, getattr(Lawful, method).__get__(self), *arguments)
+            return fault(self, getattr(lawful, method).__get__(self), *arguments)
 
         assert law not in BROKEN
-        BROKEN[law] = type(fault.__name__, (Lawful,), {method: faulty})
+        BROKEN[law] = type(fault.__name__, (lawful,), {method: faulty})
 
     return add

@@ -9,7 +9,8 @@ from loguru import logger
 
 from cluster_reconciler.executors.conformance import LAWS, LawBroken, check
 from tests.conformance import broken_machines, broken_nodes, subjects  # noqa: F401  they fill BROKEN
-from tests.conformance.cloud import BROKEN, Cloud, Lawful
+from tests.conformance.cloud import BROKEN, Cloud
+from tests.conformance.lives import WithLives
 
 TAGS = "list_compares_every_tag"
 """Only a `Machines` can break this law."""
@@ -32,7 +33,12 @@ def catching(subject):
 def show(folder):
     row, wrong = "{:49}{:9}{:9}{:10}{}".format, 0
     print(row("law", "process", "memory", "Machines", "simulated"))
-    ours = subjects.process(folder), subjects.memory(), subjects.machines(), Cloud().subject(Lawful)
+    ours = (
+        subjects.process(folder),
+        subjects.memory(),
+        subjects.machines(),
+        Cloud().subject(WithLives),
+    )
     for law in LAWS:
         outcomes = [outcome(law, subject) for subject in ours]
         wrong += outcomes.count("BROKEN")

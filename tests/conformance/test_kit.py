@@ -11,15 +11,23 @@ from cluster_reconciler.executors.conformance import LAWS, LawBroken, calls, che
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import AttemptIdentity
 from tests.conformance.cloud import Cloud, Lawful
+from tests.conformance.lives import WithLives
 from tests.conformance.matrix import BROKEN, TAGS, outcome
 
 ADOPTED = "a_lost_reply_is_adopted"
 
 
 def test_a_lawful_provider_keeps_every_law_that_another_breaks():
-    held = {law for law in LAWS if outcome(law, Cloud().subject(Lawful)) == "holds"}
+    held = {law for law in LAWS if outcome(law, Cloud().subject(WithLives)) == "holds"}
 
     assert held == BROKEN.keys() == LAWS.keys() - {TAGS}
+
+
+def test_a_provider_without_lives_and_outputs_skips_their_laws_and_makes_no_machine():
+    cloud, laws = Cloud(), [law for law, one in BROKEN.items() if issubclass(one, WithLives)]
+
+    assert {outcome(law, cloud.subject(Lawful)) for law in laws} == {"skipped"}
+    assert not cloud.ever
 
 
 @pytest.mark.parametrize("law", BROKEN)

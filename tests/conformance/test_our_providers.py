@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler import ProcessProvider
-from cluster_reconciler.executors.conformance import ProviderLaws, check
+from cluster_reconciler.executors.conformance import ProviderLaws, Subject, check
 from tests.conformance import subjects
 
 
@@ -13,8 +13,14 @@ class TestProcess(ProviderLaws):
         return subjects.process(tmp_path)
 
 
-def test_a_local_command_that_has_ended_is_not_run_again(tmp_path):
-    check("an_ended_command_is_not_run_again", lambda: ProcessProvider(tmp_path, unattended=60))
+@pytest.mark.parametrize(
+    "law", ["an_ended_command_is_not_run_again", "a_running_life_is_taken_over"]
+)
+def test_a_local_command_is_not_run_again_by_the_next_process(tmp_path, law):
+    def make():
+        return ProcessProvider(tmp_path, join_after=0.02, unattended=60)
+
+    check(law, Subject(make, quiet_time=0.2))
 
 
 class TestMemory(ProviderLaws):
