@@ -2,20 +2,33 @@
 
 The agent lives as long as that connection.  It takes places, starts keepers, and passes their
 reports on.  Keepers outlive it, and the next agent attaches to them.  See `protocol.py`.
+
+Outputs do not take this way: an agent on another connection gets `send` as its only request.
 """
 
 from __future__ import annotations
 
 import base64
 import os
+import select
 import signal
 import socket
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import IO, Any, Callable, Dict, NoReturn
 
 from cluster_reconciler.executors.node.connections import Connection
+from cluster_reconciler.executors.node.files import (
+    match_outputs,
+    note_fetched,
+    note_start,
+    note_unfetched,
+    tar_of,
+    unpack,
+    unpacked,
+)
 from cluster_reconciler.executors.node.keeper import STATE_FILE
+from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life, unread_output
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.main import close_inherited
@@ -29,6 +42,8 @@ UNSENT_BYTES_MAX = 256 * 1024
 """With so much unsent, keepers are not read.  Their output waits with them."""
 OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")
 """Variables that are wrong for a node, which outlives the login and has another folder."""
+MANIFEST, FAILED = b"outputs: ", "cannot send: "
+"""They begin the line before a tar stream, and the line on standard error after a fault."""
 
 
 def main() -> NoReturn:
@@ -82,25 +97,44 @@ class Agent:
         self._reconciler.close()
 
     def on_list(self, _request: Message) -> Message:
-        """Say which places there are."""
-        return {"places": self._places.listing()}
+        """Say which places there are, and how the nodes of the dead ones have ended."""
+        places = self._places.listing()
+        dead = (name for name, place in places.items() if not place["alive"])
+        return {"places": places, "ends": {one: self._places.read(one, STATE_FILE) for one in dead}}
 
     def on_claim(self, request: Message) -> Message:
         """See `Places.claim`."""
         return {"slot": self._places.claim(request["name"], request["tags"], request["slots"])}
 
     def on_attach(self, request: Message) -> Message:
-        """Attach to the node's keeper if one runs, and say what its folder knows."""
-        name, places = request["name"], self._places
+        """Attach to the node's keeper if one runs, and say what its folder knows.
+
+        For a life, `verdict` is that of `life.decide`, or "wait" while a keeper starts or ends.
+        """
+        name, places, life = request["name"], self._places, request.get("life")
+        folder, verdict = places.folder(name), None
+        is_busy = life is not None and places.has_keeper(name)
         keeper, start = places.connect(name), places.read(name, START_FILE)
-        fits = start.get("digest") in {None, request["digest"]}
-        if keeper is not None and not fits:
-            keeper.close()  # Its reports would show the node as ready.
-        elif keeper is not None:
-            limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
-            self._relay(name, keeper.detach()).send(encoded(request["hello"]) + encoded(limit))
-        state = places.read(name, STATE_FILE)
-        return {"runs": keeper is not None, "fits": fits, "start": start, "state": state}
+        with keeper or nullcontext():
+            fits = start.get("digest") in {None, request["digest"]}
+            if life is not None:
+                fence(folder, request["fence"])
+                found = decide(folder, life["number"], life["digest"], runs=keeper is not None)
+                verdict = "wait" if is_busy and keeper is None else found
+                fits = verdict == "attach"
+                if isinstance(verdict, dict) and verdict["cause"] != "outdated":
+                    self._pass_on_unread(request, verdict["life"])
+            is_known = start.get("protocol", 1) <= request["protocol"]
+            # The reports of another command would show the node as ready.
+            if keeper is not None and fits and is_known:
+                limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
+                relay = self._relay(name, keeper.detach(), request["key"])
+                relay.send(encoded(request["hello"]) + encoded(limit))
+        return {
+            "runs": keeper is not None, "fits": fits, "start": start, "verdict": verdict,
+            "state": places.read(name, STATE_FILE), "has_lived": places.has_lived(name),
+            "code": unpacked(folder), "inputs": unpacked(folder, "inputs"),
+        }  # fmt: skip
 
     def on_start(self, request: Message) -> None:
         """Start a keeper.  The answer comes when it can be reached, and so can be stopped."""
@@ -108,7 +142,9 @@ class Agent:
         login = {key: text for key, text in os.environ.items() if not key.startswith(OF_THE_LOGIN)}
         spec.update(folder=self._places.folder(name), env={**login, **spec["env"]})
         self._places.write(name, START_FILE, request["start"])
-        keeper = self._relay(name, _fork(keeper_main))
+        logs = [path for paths in spec["sources"].values() for path in paths]
+        note_start(spec["folder"], request["outputs"], is_setup=request["is_setup"], logs=logs)
+        keeper = self._relay(name, _fork(keeper_main), request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
 
@@ -126,44 +162,79 @@ class Agent:
     def on_unpack(self, request: Message) -> None:
         """Unpack an archive into the folder in which the node's command starts."""
         import mmap  # noqa: PLC0415 - as above
-        import tarfile  # noqa: PLC0415 - as above
 
         descriptor = self._archives[request["archive"]].fileno()
-        work = os.path.join(self._places.folder(request["name"]), "work")
+        name, places = request["name"], self._places
 
-        def unpack() -> None:
+        def in_child() -> None:
             # Children that read the descriptor would share its position.
             file: Any = mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
-            with self._places.in_use(request["name"]), tarfile.open(
-                fileobj=file, mode="r|gz"
-            ) as archive:
-                # It is the user's own folder, and its links may lead anywhere.
-                archive.extraction_filter = lambda member, _path: member
-                archive.extractall(work)  # noqa: S202
+            with places.in_use(name):
+                folder = places.folder(name)
+                unpack(file, folder, places.work(name), request["version"], request["kind"])
 
-        self._in_child(request, unpack, descriptor)
+        self._in_child(request, in_child, descriptor)
 
     def on_stop(self, request: Message) -> None:
-        """See `Places.stop`."""
-        self._in_child(request, self._begin_stop(request))
+        """See `Places.stop`.  With `fence`, no life up to that number starts afterwards, and the
+        answer has the end of the latest one."""
+        folder = self._places.folder(request["name"])
+        if "fence" in request:
+            if not request["is_shared"]:  # A rented machine has no folder before its first start.
+                os.makedirs(self._places.root, 0o700, exist_ok=True)
+                os.makedirs(folder, 0o700, exist_ok=True)
+            fence(folder, request["fence"])
+        stop = self._begin_stop(request)
+
+        def in_child() -> Message:
+            stop()
+            return {"end": end_of(folder)} if "fence" in request else {}
+
+        self._in_child(request, in_child)
 
     def on_remove(self, request: Message) -> None:
-        """Stop the node and remove its place.  `left` says why its folder has stayed."""
+        """Stop the node, then see `Places.remove`.  `left` says why its folder has stayed."""
         name, stop = request["name"], self._begin_stop(request)
 
         def remove() -> Message:
             stop()
             try:
-                self._places.remove(name)
+                if request.get("fetched"):
+                    note_fetched(self._places.folder(name), request["fetched"])
+                return self._places.remove(name, keep=request.get("is_shared", True))
             except OSError as error:
                 cause = error.strerror or error
                 return {"left": f"{self._places.folder(name)} cannot be removed: {cause}"}
-            return {}
 
         self._places.release(name)
         self._in_child(request, remove)
 
+    def on_fetched(self, request: Message) -> Message:
+        """Note that the outputs are safe, for whoever removes the place."""
+        note_fetched(self._places.folder(request["name"]), request["paths"])
+        return {}
+
+    def on_send(self, request: Message) -> NoReturn:
+        """Write a line that describes the outputs, then their tar stream from `skip` on."""
+        self._places.root, name = request["root"], request["name"]
+        try:
+            _send_outputs(self._places.folder(name), self._places.work(name), request)
+        except (OSError, ImportError, RecursionError) as error:
+            os.write(2, f"\n{FAILED}{error}\n".encode("utf-8", "replace"))
+        os._exit(0)
+
     # -- what they share --------------------------------------------------------------------------
+
+    def _pass_on_unread(self, request: Message, number: int) -> None:
+        """The last output of a life that has ended with nobody attached."""
+        folder, heard = self._places.folder(request["name"]), request["hello"]["position"]
+        record = read_life(folder)
+        for report in unread_output(folder) if record and record["number"] == number else ():
+            known = max(0, heard - report["position"])
+            if lines := report["text"].split("\n")[known:]:
+                report.update(node=request["name"], key=request["key"], text="\n".join(lines))
+                report.update(position=report["position"] + known, number=report["number"] + known)
+                self._reconciler.send(encoded(report))
 
     def _begin_stop(self, request: Message) -> Callable[[], None]:
         """Returns the part that blocks.  An attached keeper is reached also without its folder."""
@@ -196,10 +267,12 @@ class Agent:
         connection.silence, connection.line_max = NEVER, LINE_BYTES_MAX
         return connection
 
-    def _relay(self, name: str, descriptor: int) -> Connection:
+    def _relay(self, name: str, descriptor: int, key: str) -> Connection:
+        """`key` names the session, because late reports of one life must not count for the next."""
+
         def pass_on(keeper: Connection, report: Message) -> None:
             self._answer(self._awaited.pop(keeper, None), {})
-            self._reconciler.send(encoded({"node": name, **report}))
+            self._reconciler.send(encoded({"node": name, "key": key, **report}))
 
         if name in self._keepers:
             self._keepers[name].close()
@@ -231,6 +304,37 @@ class Agent:
                 del self._keepers[name]
                 self._reconciler.send(encoded({"node": name, "t": "closed"}))
         return NEVER
+
+
+def _send_outputs(folder: str, work: str, request: Message) -> None:
+    import hashlib  # noqa: PLC0415 - each keeper would carry it
+    import threading  # noqa: PLC0415 - as above
+
+    def write(data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            # After a cut link nobody reads, and sshd may not notice that for hours.
+            if not select.select([], [1], [], 6 * request["silence"])[1]:
+                os._exit(0)
+            with suppress(BlockingIOError):
+                rest = rest[os.write(1, rest) :]
+
+    def beat() -> None:
+        while not is_listed.wait(request["silence"] / 5):
+            write(b"\n")
+
+    with suppress(OSError):  # The group's `outputs` may have changed since the start.
+        note_unfetched(folder, request["paths"])
+    is_listed, beating = threading.Event(), threading.Thread(target=beat, daemon=True)
+    beating.start()
+    outputs = match_outputs(work, request["paths"])
+    listing = hashlib.sha256(encoded(outputs.entries)).hexdigest()
+    is_listed.set()
+    beating.join()
+    manifest = {"size": outputs.size, "missing": outputs.missing, "listing": listing}
+    write(b"\n" + MANIFEST + encoded(manifest))
+    for piece in tar_of(outputs, request["skip"]):
+        write(piece)
 
 
 def _fork(work: Callable[[], object]) -> int:

@@ -177,13 +177,21 @@ def _content(path: str, start: int, end: int) -> Iterator[bytes]:
             yield piece
 
 
-def note_start(folder: str, outputs: Sequence[str], *, is_setup: bool = False) -> None:
-    """Call it before each start of a command, after its code is unpacked."""
+def note_start(
+    folder: str, outputs: Sequence[str], *, is_setup: bool = False, logs: Sequence[str] = ()
+) -> None:
+    """Call it before each start of a command, after its code is unpacked.  `logs`: files that are
+    read as its output, and so are not lost with the folder."""
+    note_unfetched(folder, outputs)
+    if not is_setup and not os.path.exists(os.path.join(folder, BEGUN)):
+        _replace(folder, BEGUN, os.fsencode("\0".join(logs)))
+
+
+def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
+    """These are the declared outputs now, and they are not safe yet."""
     record = json.dumps({"paths": list(outputs), "fetched": False}).encode()
     if record != _read(folder, OUTPUTS_FILE):
         _replace(folder, OUTPUTS_FILE, record, sync=bool(outputs))
-    if not is_setup and not os.path.exists(os.path.join(folder, BEGUN)):
-        _replace(folder, BEGUN, b"")
 
 
 def note_fetched(folder: str, outputs: Sequence[str]) -> None:
@@ -214,6 +222,7 @@ def left_behind(folder: str, work: str) -> list[str]:
     with suppress(OSError):
         begun, patterns = os.stat(os.path.join(folder, BEGUN)).st_mtime, _declared(folder)["paths"]
         brought = {*_listed(folder, "code"), *_listed(folder, "inputs")}
+        brought.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
         for _, entry in zip(range(100_000), _own_files(work)):
             path = os.path.relpath(entry.path, work)
             is_new = path not in brought and entry.stat().st_mtime >= begun

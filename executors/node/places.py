@@ -6,9 +6,11 @@
     ROOT/NAME/held        locked by each agent that wants the place
     ROOT/NAME/busy        locked while files are unpacked or removed
     ROOT/ended/NAME/      the logs of a node that has failed
+    ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it
 
 A place is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash or a
-reboot frees the slot without anybody's help.
+reboot frees the slot without anybody's help.  A place with the record of a life (see `life.py`) is
+alive until it is removed, because its next life, its result and its outputs need it.
 """
 
 from __future__ import annotations
@@ -27,14 +29,16 @@ from typing import TYPE_CHECKING, Any, Iterator
 
 from cluster_reconciler.executors.node.connections import SOCKET
 from cluster_reconciler.executors.node.containment import KILL_S
+from cluster_reconciler.executors.node.files import has_unfetched, left_behind
 from cluster_reconciler.executors.node.keeper import STATE_FILE
+from cluster_reconciler.executors.node.life import LIFE_FILE
 from cluster_reconciler.executors.node.logs import encoded, write_file
 from cluster_reconciler.executors.node.machine import marked
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Place
 
-PLACE_FILE, START_FILE, ENDED = "place.json", "start.json", "ended"
+PLACE_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
 ENDED_MAX = 20
 LOCK_S = 2.0
 """The agent answers nothing while it waits for ROOT/lock."""
@@ -56,6 +60,22 @@ class Places:
     def folder(self, name: str) -> str:
         """The path of a place."""
         return os.path.join(self.root, name)
+
+    def work(self, name: str) -> str:
+        """The folder in which its commands start."""
+        return os.path.join(self.root, name, "work")
+
+    def has_lived(self, name: str) -> bool:
+        """Whether a life has begun there."""
+        return os.path.lexists(os.path.join(self.root, name, LIFE_FILE))
+
+    def has_keeper(self, name: str) -> bool:
+        """Whether a keeper has the folder's lock.  It has before it listens, and until its end."""
+        try:
+            os.close(_lock(os.path.join(self.root, name, "lock"), fcntl.LOCK_EX | fcntl.LOCK_NB))
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     def read(self, name: str, file: str) -> dict[str, Any]:
         """One of its records; empty if it is missing or damaged."""
@@ -123,9 +143,12 @@ class Places:
         `stop_time` counts if the folder has none.  `has_term`: its keeper was told to stop it.
         """
         kill_at = time.monotonic() + self.read(name, START_FILE).get("stop_time", stop_time) + 2.0
-        while (keeper := self.connect(name)) is not None:
+        while (keeper := self.connect(name)) or (self.has_lived(name) and self.has_keeper(name)):
             if time.monotonic() > kill_at + KILL_S:
                 raise OSError("the node's keeper does not end")
+            if keeper is None:  # It is just starting or ending.
+                time.sleep(0.005)
+                continue
             has_term = True
             with keeper, suppress(OSError):
                 _signal(keeper, signal.SIGKILL if time.monotonic() > kill_at else signal.SIGCONT)
@@ -135,25 +158,45 @@ class Places:
             has_term |= not os.path.isdir(self.folder(name))  # A keeper stops by itself then.
             _end_marked(self.folder(name), kill_at, has_term=has_term)
 
-    def remove(self, name: str) -> None:
-        """Remove the place of a stopped node.  If it has failed, its logs are kept."""
+    def remove(self, name: str, *, keep: bool = True) -> dict[str, Any]:
+        """Remove the place of a stopped node.  If it has failed, its logs are kept.
+
+        `keep`: also a working folder with outputs that were not fetched.  The answer has its new
+        path as `kept`, or else, as `lost`, some of the files that the command has made.
+        """
         folder, ended = self.folder(name), os.path.join(self.root, ENDED, name)
-        if self.read(name, STATE_FILE).get("reason"):
+        state = self.read(name, STATE_FILE)
+        answer: dict[str, Any] = {}
+        if state.get("reason") and state.get("end", {}).get("code") != 0:
             with suppress(OSError):
                 os.makedirs(ended, 0o700, exist_ok=True)
                 for log in (one for one in os.listdir(folder) if one.endswith(".log")):
                     os.replace(os.path.join(folder, log), os.path.join(ended, log))
         with suppress(FileNotFoundError), self.in_use(name):
-            _remove_tree(os.path.join(folder, "work"))  # Its record goes last.
+            if keep and has_unfetched(folder, self.work(name)):
+                answer["kept"] = self._keep(name)
+            answer["lost"] = left_behind(folder, self.work(name))
+            _remove_tree(self.work(name))  # Its record goes last.
             os.unlink(os.path.join(folder, PLACE_FILE))
         _remove_tree(folder)
         with suppress(OSError):
             self._sweep()
+        return answer
+
+    def _keep(self, name: str) -> str:
+        """It is moved, because a later run may give a place the same name."""
+        os.makedirs(self.folder(KEPT), 0o700, exist_ok=True)
+        stem = os.path.join(self.root, KEPT, name)
+        names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
+        path = next(itertools.filterfalse(os.path.lexists, names))
+        os.rename(self.work(name), path)
+        return path
 
     def _sweep(self) -> None:
         old = time.time() - KEPT_S
         for name, place in self.listing().items():
-            if not place["alive"] and os.stat(self.folder(name)).st_mtime < old:
+            is_old = not place["alive"] and os.stat(self.folder(name)).st_mtime < old
+            if is_old and not has_unfetched(self.folder(name), self.work(name)):
                 _remove_tree(self.folder(name))
         ended = sorted((one.stat().st_mtime, one.path) for one in os.scandir(self.folder(ENDED)))
         for index, (changed, path) in enumerate(reversed(ended)):
@@ -196,6 +239,8 @@ class Places:
         }
 
     def _is_alive(self, name: str) -> bool:
+        if self.has_lived(name):
+            return True
         path = os.path.join(self.root, name, "held")
         mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS locks only what may be written.
         try:

@@ -1,6 +1,5 @@
 """What `copy` sends, and faults of the folders on a host."""
 
-import asyncio
 import fcntl
 import os
 import shutil
@@ -12,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from cluster_reconciler import ProviderError, ReadyCheck
+from cluster_reconciler.executors import code
 from cluster_reconciler.executors.node import places
 from cluster_reconciler.executors.providers.remote import node
-from cluster_reconciler.executors.providers.remote.archive import Archives
 from tests.process.process_kit import wait_until
 from tests.ssh.hosts import run
 from tests.ssh.ssh_kit import await_commands, workers
@@ -39,11 +38,11 @@ def test_copy_leaves_out_what_git_ignores(tmp_path):
         ["git", "ls-files", "-o", "--exclude-standard"], cwd=app, text=True
     )
 
-    files = filter(os.path.isfile, asyncio.run(Archives().of(str(app))).files)
+    files = {path for path in code.paths_in(app) if (app / path).is_file()}
 
-    assert {os.path.relpath(path, app) for path in files} == set(wanted.split())
+    assert files == set(wanted.split())
     with pytest.raises(ProviderError, match="git ignores all files"):
-        asyncio.run(Archives().of(str(app / "f")))
+        code.paths_in(app / "f")
 
 
 def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):

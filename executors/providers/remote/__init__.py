@@ -3,6 +3,8 @@
     provider.py   the `Provider`, called by the executors' threads
     hosts.py      a list of SSH hosts as a kind of machine
     node.py       one node: its start, its reports, its end
+    archive.py    its code and inputs, on their way there
+    download.py   its outputs, on their way back
     link.py       the one connection to a machine, made again when it breaks
     channel.py    a program on a machine, and why there is none; ssh.py starts one by SSH
 

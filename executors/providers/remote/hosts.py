@@ -16,6 +16,7 @@ from cluster_reconciler.executors.machines import Machine, SshAddress
 from cluster_reconciler.executors.node.logs import replace_file
 from cluster_reconciler.executors.node.protocol import Place
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.keeper_reports import end_in
 from cluster_reconciler.executors.providers.common.ownership import NODE
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
@@ -73,6 +74,7 @@ class SshProvider(MachinesProvider):
             self._hosts, kind=kind, copy=copy, python=python, ssh_config=ssh_config,
             state_dir=state_dir, lost_after=lost_after, unattended=unattended, run_name=run_name,
         )  # fmt: skip
+        self._hosts.lists_exits = bool(self.unattended)
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Also read for how long nodes of earlier processes go on: a silent host cannot tell."""
@@ -144,6 +146,9 @@ class Hosts:
     ) -> None:
         self.failures: Counter[tuple[str, str]] = Counter()
         """By node and host."""
+        self.lists_exits = False
+        """Whether a place is alive while the exit of its command is still to be reported."""
+        self._exited: dict[Link, set[str]] = {}
         self.names = set(map(host_text, addresses))
         self._addresses, self._slots, self._links = addresses, slots, links
         self._places: dict[Link, dict[str, Place]] = {}
@@ -215,9 +220,12 @@ class Hosts:
         """Read its places again, and return whether that has worked."""
         with suppress(ProviderError, TimeoutError):
             async with asyncio.timeout(LISTING_S):
-                places = (await link.ask("list"))["places"]
+                listed = await link.ask("list")
                 if link in self._places:
-                    self._places[link] = places
+                    self._places[link] = listed["places"]
+                    self._exited[link] = {
+                        name for name, end in listed["ends"].items() if _has_exited(end)
+                    }
                 self._seen.add(link)
                 return True
         return False
@@ -230,13 +238,17 @@ class Hosts:
         found = {
             # A host may be in the list under two names.
             (link.machine.get("boot", link), link.machine.get("root"), name): Machine(
-                f"{link.name}/{name}", name, place["tags"], place["alive"] or not link.up.is_set()
+                f"{link.name}/{name}", name, place["tags"], self._is_alive(link, name)
             )
             for link, places in self._places.items()
             for name, place in places.items()
             if name not in link.abandoned
         }
         return [*found.values()]
+
+    def _is_alive(self, link: Link, name: str) -> bool:
+        has_news = self.lists_exits and name in self._exited.get(link, ())
+        return self._places[link][name]["alive"] or has_news or not link.up.is_set()
 
     async def _create(self, name: str, tags: dict[str, str]) -> str:
         await self._await_start()
@@ -301,8 +313,13 @@ class Hosts:
                 places.pop(name, None)
                 if host not in self.names and not self._expected[link] & places.keys():
                     del self._places[link]
+                    self._exited.pop(link, None)
                     await self._links().give_back(link)
                 return
+
+
+def _has_exited(state: Mapping[str, object]) -> bool:
+    return (end := end_in(state)) is not None and end.exit_code is not None
 
 
 def _some(texts: Sequence[str], between: str = ". ") -> str:

@@ -9,6 +9,7 @@ import itertools
 import os
 import re
 import shlex
+import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
@@ -44,6 +45,8 @@ probably dead then; if it is not, this is enough to connect again."""
 PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 4.0, 300.0
 """Between two tries.  Hosts ban those who often fail to log in."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
+LOGINS_MAX = 4
+"""For downloads, at once.  By default sshd begins to drop logins when ten are under way."""
 _CHECK = "check the machine and its network"
 
 
@@ -78,7 +81,9 @@ class Link:
         self.address, self.settings, self._changed = address, settings, changed
         self.heard = asyncio.Event()
         """Its sshd has answered once."""
-        self.name, self._open = _opener(address, settings, self.heard.set)
+        self.name, self._open, self.open_another = _openers(address, settings, self.heard.set)
+        """`open_another` starts Python on a connection for a download, on any event loop."""
+        self.logins = threading.Semaphore(LOGINS_MAX)
         self.silence = PING_S * PINGS_MAX
         self.up, self.tried = asyncio.Event(), asyncio.Event()
         self.down_since = monotonic()
@@ -89,7 +94,7 @@ class Link:
         """By place: who gets its keeper's reports, and `closed` when they end."""
         self.abandoned: set[str] = set()
         """Places that are removed as soon as the machine answers."""
-        self.archives: dict[str, object] = {}
+        self.archives: dict[str, str] = {}
         """The version of each folder that the present agent has."""
         self.copying = asyncio.Lock()
         self._channel: Channel | None = None
@@ -132,6 +137,15 @@ class Link:
         self.abandoned.add(name)
         if self.up.is_set():
             self._send({"t": "remove", "id": name, "name": name})
+
+    def warn_of_kept(self, removed: Message) -> None:
+        """Say where the working folder is, if the removal of a place has kept it."""
+        if "kept" in removed:
+            logger.warning(
+                "{}: outputs were not fetched, so their working folder is kept as {}; "
+                "copy what you need, then remove it",
+                self.name, removed["kept"],
+            )  # fmt: skip
 
     async def close(self) -> None:
         """In the foreground this kills the nodes that still run."""
@@ -269,6 +283,7 @@ class Link:
                 self.abandon(name)
         elif message["id"] in self.abandoned:
             self.abandoned.remove(message["id"])
+            self.warn_of_kept(message)
         elif message["id"] is not None and not self._asked[message["id"]].done():
             self._asked[message["id"]].set_result(message)
 
@@ -282,17 +297,23 @@ _WORK = {
 }
 
 
-def _opener(
+Opener = Callable[[], AbstractAsyncContextManager[Channel]]
+
+
+def _openers(
     address: Address, settings: Settings, heard: Callable[[], None]
-) -> tuple[str, Callable[[], AbstractAsyncContextManager[Channel]]]:
-    """The machine's name, and the function that starts Python there."""
+) -> tuple[str, Opener, Opener]:
+    """The machine's name, and the functions that start Python there: for the link, and for a
+    download."""
     line = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
     if isinstance(address, CommandAddress):
-        return address.peer_host, partial(by_command, (*address.words, "/bin/sh", "-c", line))
+        opener = partial(by_command, (*address.words, "/bin/sh", "-c", line))
+        return address.peer_host, opener, opener
     require("ssh")
     from cluster_reconciler.executors.providers.remote.ssh import Dialer  # noqa: PLC0415 - an extra
 
-    return host_text(address), partial(Dialer(address, settings.ssh_config, heard).run, line)
+    dialer = Dialer(address, settings.ssh_config, heard)
+    return host_text(address), partial(dialer.run, line), partial(dialer.for_downloads().run, line)
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:

@@ -1,47 +1,67 @@
 """One node on a machine: starts it or attaches to it, follows it through outages, and ends it.
 
 A node never runs twice.  While its machine is silent, it is given up only when its keeper, which
-hears nothing either, has certainly stopped it.
+hears nothing either, has certainly stopped it.  The same holds for each life of a node.
 """
 
 import asyncio
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from time import monotonic
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.code import fingerprint_in
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node.protocol import Hello, Spec
+from cluster_reconciler.executors.node.places import KEPT
+from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.keeper_reports import (
     KeeperReports,
     end_in,
+    life_end,
     why_gone,
 )
 from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, End
-from cluster_reconciler.executors.providers.remote.archive import Archives
+from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.executors.providers.remote.archive import Archive, Archives, saved_archive
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links
-from cluster_reconciler.messages import AttemptIdentity, Disposition
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapSessionSpec,
+    Disposition,
+    EndCause,
+    LifeEnd,
+    NotFetched,
+)
 from cluster_reconciler.messages.boot import KILL_TIME
 
 RECONNECT_S = 3.0
 """How long a stop waits for a connection that is just being made."""
+STARTS_MAX = 3
+"""How often a keeper is started for a life that it does not begin."""
+LATER_RELEASE = "a later release has started it; use that release"
 
 
 class Session(KeeperReports):
     """One start of a node."""
 
     def __init__(
-        self, context: BootstrapContext, host: str, spec: Spec, digest: str, copy: str
+        self,
+        context: BootstrapContext,
+        host: str,
+        asked: BootstrapSessionSpec,
+        spec: Spec,
+        copy: str,
     ) -> None:
-        super().__init__(context, host)
-        self.spec, self.digest, self.copy = spec, digest, copy
+        super().__init__(context, host, asked.life.number if asked.life else None)
+        self.asked, self.spec, self.digest, self.copy = asked, spec, digest_of(asked.boot), copy
+        self.starts = 0
         self.key = uuid.uuid4().hex
         """Stands in the node's folder, so a start whose answer was lost is not made again."""
 
@@ -71,6 +91,8 @@ class Node:
         """Without `earlier` this process has made its machine, so nothing runs there yet."""
         self.link, self.name = link, name
         self.session: Session | None = None
+        self.code = ""
+        """The fingerprint of the code that it was given."""
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
         self._archives, self._may_run = archives, earlier is not None
         self._stop_time = earlier.stop_time if earlier else 0.0
@@ -79,42 +101,99 @@ class Node:
         self._starting = asyncio.Lock()
         self._detached = asyncio.Event()
         self._refusal: str | None = None
+        self._fence, self._has_lived, self._has_stopped = 0, False, False
+        self._fetched: Sequence[str] = ()
         self._takes_over = earlier is not None
         """Whether what its folder holds is from an earlier process, and is still to be reported."""
 
     async def start(self, session: Session) -> None:
         """Returns at once.  All that follows is reported."""
-        if self.session is not None and self._may_run and self.session.end is None:
+        if session.life is not None:
+            await self._stop_following()  # The machine's record decides what becomes of it.
+        elif self.session is not None and self._may_run and self.session.end is None:
             raise ProviderError(f"the command of {self._identity} still runs: cancel it first")
         self._takes_over &= self.session is None
         self.session, self._refusal = session, None
+        self._fetched = ()
         self._stop_time = max(self._stop_time, session.spec["stop_time"])
         self.link.listeners[self.name] = self._take
         self._following = asyncio.create_task(self._follow(session))
 
-    async def end(self, *, remove: bool) -> None:
-        """End its processes, and with `remove` its place too."""
-        if self.session is not None:
-            self.session.asked_to_end = True
-        async with self._starting:
-            if self._following is not None:
-                self._following.cancel()
+    async def cancel(self) -> None:
+        """End its processes."""
+        await self._end("stop")
+
+    async def stop_command(self, life: int) -> LifeEnd | None:
+        """See `RunsLives`."""
+        self._fence = max(self._fence, life)
+        done = await self._end("stop", fence=self._fence)
+        if done is None or done["end"] is None:
+            return None
+        self._has_lived = True
+        return life_end(done["end"])
+
+    async def remove(self) -> list[str]:
+        """End its processes and remove its place.  Returns some files that are lost with it."""
+        if (done := await self._end("remove", fetched=self._fetched)) is None:
+            self.link.abandon(self.name)
+            return []
+        if "left" in done:
+            logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
+        self.link.warn_of_kept(done)
+        return list(done.get("lost", ()))
+
+    async def _end(self, what: str, **fields: object) -> Message | None:
+        """The agent's answer.  None: the machine is silent, and nothing runs there any more."""
+        await self._stop_following()
         self.waits(None)
-        await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
+        await self._await_connection()
+        done = None
         try:
-            what = "remove" if remove else "stop"
-            done = await self.link.ask(what, name=self.name, stop_time=self._stop_time)
-            if "left" in done:
-                logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
+            done = await self.link.ask(
+                what, name=self.name, stop_time=self._stop_time,
+                is_shared=self._slots is not None, **fields,
+            )  # fmt: skip
         except Unreachable as error:
             if self._may_run and (seconds := self._stopped_at() - monotonic()) > 0:
                 self.waits(Wait(f"an answer of {self.link.name}", seconds, unreachable=True))
                 raise Unreachable(
                     f"{error}; the node stops by itself within {_time(seconds)}"
                 ) from None
-            if remove:
-                self.link.abandon(self.name)
         self._may_run = False
+        return done
+
+    async def _stop_following(self) -> None:
+        if self.session is not None:
+            self.session.asked_to_end = True
+        async with self._starting:
+            if self._following is not None:
+                self._following.cancel()
+
+    async def _await_connection(self) -> None:
+        await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
+
+    async def reach_outputs(self) -> NotFetched | None:
+        """None if its machine answers.  Raises while that is silent and may come back."""
+        link = self.link
+        await self._await_connection()
+        if link.up.is_set():
+            return None
+        if self._has_stopped:
+            return NotFetched(f"its machine {link.name} has stopped")
+        if self._slots is None or monotonic() < self._stopped_at():
+            raise Unreachable(f"the outputs cannot be fetched now: {link.trouble()}")
+        root = link.machine.get("root", f"{link.settings.state_dir or 'STATE_DIR'}/host-*")
+        return NotFetched(
+            f"{link.name} has not answered for {_time(monotonic() - link.down_since)}; look there "
+            f"in {root}/{self.name}/work, or later in {root}/{KEPT}/{self.name}"
+        )
+
+    async def note_fetched(self, paths: Sequence[str]) -> None:
+        """Its outputs are safe.  The machine is told now, and again with the removal."""
+        self._fetched = paths
+        with suppress(ProviderError, TimeoutError):
+            async with asyncio.timeout(RECONNECT_S):
+                await self.link.ask("fetched", name=self.name, paths=paths)
 
     async def forget(self) -> None:
         """Its machine is gone."""
@@ -124,9 +203,10 @@ class Node:
 
     async def machine_has_stopped(self) -> None:
         """A listing says so.  It counts if the machine does not answer either."""
-        if self.session is not None and not self.link.up.is_set():
-            self._may_run = False
-            self.session.fail("its machine has stopped")
+        if not self.link.up.is_set():
+            self._may_run, self._has_stopped = False, True
+            if self.session is not None:
+                self.session.fail("its machine has stopped")
 
     def waits(self, wait: Wait | None) -> None:
         """Show this in its status."""
@@ -141,10 +221,13 @@ class Node:
     def _take(self, report: Message) -> None:
         if report["t"] == "closed":
             self._detached.set()
+        elif self.session is None or report["key"] != self.session.key:
+            return
         elif report["t"] in {"refused", "error"}:
             # It may come from a late request on an old connection.  The next attach shows it.
             self._refusal = report.get("reason") or report["error"]
-        elif self.session is not None:
+        else:
+            self._has_lived |= self.session.life is not None and report["t"] == "state"
             self._orphan_after = self.link.settings.orphan_after
             self.session.take(report)
 
@@ -152,14 +235,19 @@ class Node:
         try:
             while session.end is None:
                 await self._await_machine()
-                with suppress(Unreachable):
-                    self._detached.clear()
-                    if not await self._attach(session):
-                        await self._begin(session)
-                    self.waits(None)
-                    if session.end is None:
-                        await self._detached.wait()
-                        await asyncio.sleep(0.05)
+                self._detached.clear()
+                try:
+                    await self._attach_or_begin(session)
+                except Unreachable:
+                    continue
+                except ProviderError as error:
+                    if session.life is None:
+                        raise
+                    session.end_life(LifeEnd(session.life, EndCause.START, str(error)))
+                self.waits(None)
+                if session.end is None:
+                    await self._detached.wait()
+                    await asyncio.sleep(0.05)
         except Exception as error:  # noqa: BLE001 - a node that nobody follows must not stay ready
             session.fail(str(error) if isinstance(error, ProviderError) else repr(error))
         self.waits(None)
@@ -178,53 +266,95 @@ class Node:
         self.waits(Wait(f"an answer of {link.name}", seconds, unreachable=True))
         return seconds
 
-    async def _attach(self, session: Session) -> bool:
-        """False: it has not been started.  If it has ended, the session fails."""
+    async def _attach_or_begin(self, session: Session) -> None:
         link = self.link
         found = await link.ask(
-            "attach", name=self.name, hello=self._hello(session),
-            orphan_after=link.settings.orphan_after, digest=session.digest,
+            "attach", name=self.name, hello=self._hello(session), key=session.key,
+            orphan_after=link.settings.orphan_after, digest=session.digest, protocol=VERSION,
+            life=session.spec.get("life"), fence=self._fence,
         )  # fmt: skip
-        start = found["start"]
-        if found["runs"]:
+        self.code = fingerprint_in(found["code"])
+        self._may_run |= found["runs"]
+        if found["runs"] and found["start"].get("protocol", 1) > VERSION:
+            session.fail(LATER_RELEASE)
+        elif self._is_new(session, found) if session.life is None else self._is_due(session, found):
+            if found["start"]:  # A keeper that was killed has left its processes.
+                await link.ask("stop", name=self.name)
+            await self._begin(session, found)
+
+    def _is_due(self, session: Session, found: Message) -> bool:
+        """Whether the life must be started.  If it has ended, that is reported."""
+        verdict = found["verdict"]
+        if self._has_lived and not found["has_lived"] and not found["runs"]:
+            # It would run a second time, or without its setup.
+            session.fail("its folder was removed")
+        elif verdict == "wait":
             self._may_run = True
+            self._detached.set()
+        elif verdict == "start" and session.starts >= STARTS_MAX:
+            raise ProviderError(self._refusal or why_gone(has_booted=False))
+        elif not isinstance(verdict, str):
+            session.end_life(life_end(verdict))
+        return verdict == "start" and session.end is None
+
+    def _is_new(self, session: Session, found: Message) -> bool:
+        """The same for a node without lives.  If it has ended, the session fails."""
+        link, start = self.link, found["start"]
+        if found["runs"]:
             if not found["fits"]:
                 session.fail(ANOTHER_BOOT)
-            return True
+            return False
         end = end_in(found["state"])
         is_ours = session.was_heard or start.get("key") == session.key
         # A command that was only stopped, as for lack of a reconciler, may use its machine again.
         has_exited = self._takes_over and end is not None and end.exit_code is not None
         if not is_ours and not has_exited:
-            if start:  # A keeper that was killed has left its processes.
-                await link.ask("stop", name=self.name)
-            return False
+            return True
         has_booted = start.get("boot", link.machine["boot"]) != link.machine["boot"]
         end = end or End(self._refusal or why_gone(has_booted=has_booted))
         session.fail(end.reason, end.exit_code)
-        return True
+        return False
 
-    async def _begin(self, session: Session) -> None:
-        link, spec = self.link, session.spec
+    async def _begin(self, session: Session, found: Message) -> None:
+        link, spec, life = self.link, session.spec, session.asked.life
         # Again, because a place without a keeper is free while the connection is broken.
         slot = (await link.ask("claim", name=self.name, tags=self._tags, slots=self._slots))["slot"]
         if slot is None:
-            raise ProviderError("another run has taken its place")
-        if session.copy:
-            self.waits(Wait(f"the packing of {session.copy}"))
-            archive = await self._archives.of(session.copy)
+            session.fail("another run has taken its place")
+            return
+        if archive := await self._code_for(session, found["code"]):
+            await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
+            self.code = fingerprint_in(archive.name)
+        if life is not None and life.inputs and not found["inputs"]:
+            self.waits(Wait("the packing of its inputs"))
+            archive = await self._archives.of_inputs(life.inputs)
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
         own = {"CLUSTER_RECONCILER_SLOT": str(slot), "CLUSTER_RECONCILER_ADDRESS": link.peer_host}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
         start = {
             "key": session.key, "digest": session.digest, "boot": link.machine["boot"],
-            "stop_time": spec["stop_time"],
+            "stop_time": spec["stop_time"], "protocol": VERSION,
         }  # fmt: skip
         async with self._starting:
             self._may_run = True
+            session.starts += 1
             await link.ask(
-                "start", name=self.name, spec=spec, start=start, hello=self._hello(session)
-            )
+                "start", name=self.name, spec=spec, start=start, hello=self._hello(session),
+                is_setup=life is not None and life.is_setup,
+                outputs=lifecycle.outputs if (lifecycle := session.asked.boot.lifecycle) else (),
+            )  # fmt: skip
+
+    async def _code_for(self, session: Session, present: str) -> Archive | None:
+        """None: the machine has the right code, or gets none."""
+        life, lifecycle = session.asked.life, session.asked.boot.lifecycle
+        if life is not None and life.code:
+            is_there = fingerprint_in(life.code) == fingerprint_in(present)
+            return None if is_there else saved_archive(life.code, session.copy)
+        if not session.copy or (life is not None and present):
+            return None
+        self.waits(Wait(f"the packing of {session.copy}"))
+        left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle else ()
+        return await self._archives.of(session.copy, left_out)
 
     def _hello(self, session: Session) -> Hello:
         """One epoch is enough, because the run's lock allows one process at a time."""

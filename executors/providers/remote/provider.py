@@ -20,6 +20,7 @@ from cluster_reconciler.executors.provider import (
     Wait,
 )
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
+from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNER, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.archive import Archives
@@ -27,6 +28,7 @@ from cluster_reconciler.executors.providers.remote.checked_machines import (
     CheckedMachines,
     NoAddressYet,
 )
+from cluster_reconciler.executors.providers.remote.download import Download
 from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node, Session
@@ -39,11 +41,15 @@ from cluster_reconciler.messages import (
     DestroyHandle,
     Disposition,
     EndpointLookup,
+    FetchAnswer,
+    Fetched,
     HostEndpoint,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
+    LifeEnd,
     LogicalNodeSpec,
+    NotFetched,
     ProviderKind,
     RunId,
     SwactorId,
@@ -105,6 +111,7 @@ class MachinesProvider:
         self._ownership = Ownership(self.kind)
         self._links = Links(self._settings, are_booted=self._slots is not None)
         self._archives = Archives()
+        self._fetches, self._lost_files = Fetches(), LostFiles()
         self._orders: dict[AttemptIdentity, _Order] = {}
         self._expected: dict[AttemptIdentity, LogicalNodeSpec | None] = {}
         self._nodes: dict[AttemptIdentity, Node] = {}
@@ -177,9 +184,10 @@ class MachinesProvider:
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Stop the node, then destroy its machine."""
+        self._fetches.cancel(identity)
         try:
             if (node := self._node(identity, handle.lease_id)) is not None:
-                self._links.run(node.end(remove=True))
+                self._lost_files.warn(identity, self._links.run(node.remove()))
         except Exception:
             if self._slots is not None:  # A rented machine must go, whatever happens on it.
                 raise
@@ -266,6 +274,7 @@ class MachinesProvider:
 
     def _forget(self, identity: AttemptIdentity) -> None:
         if (node := self._nodes.pop(identity, None)) is not None:
+            self._fetches.cancel(identity)  # It waits for the link to the old address.
             self._links.run(node.forget())
         else:
             self._links.notices.waits(identity, None)
@@ -280,10 +289,10 @@ class MachinesProvider:
         options = known.shape.options if (known := self._spec(context.identity)) else {}
         join_after = join_after_of(options)
         spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
-        folder = options.get("copy", self._copy)
+        folder = (session.life and session.life.copy) or options.get("copy", self._copy)
         copy = _full(folder) if folder else ""
         _warn_of_loopback(session, node.link)
-        started = Session(context, node.link.name, spec, digest_of(session.boot), copy)
+        started = Session(context, node.link.name, session, spec, copy)
         self._links.run(node.start(started))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
@@ -302,20 +311,54 @@ class MachinesProvider:
         """See `Provider`."""
         session = self._session(identity)
         if session is not None and session.context.session_id == session_id:
-            self._links.run(self._nodes[identity].end(remove=False))
+            self._links.run(self._nodes[identity].cancel())
 
     def _session(self, identity: AttemptIdentity) -> Session | None:
         return node.session if (node := self._nodes.get(identity)) else None
 
+    # -- lives and outputs ------------------------------------------------------------------------
+
+    def stop_command(
+        self, identity: AttemptIdentity, lease: LeaseFacts, life: int
+    ) -> LifeEnd | None:
+        """See `RunsLives`.  While the machine is silent, this raises until its keeper has certainly
+        stopped the command."""
+        node = self._node_unless_gone(identity, lease)
+        return None if node is None else self._links.run(node.stop_command(life))
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """See `FetchesOutputs`.  After a break the fetch goes on where it was."""
+        node = self._node_unless_gone(identity, lease)
+        refusal = node and self._links.run(node.reach_outputs())
+        if node is None or refusal is not None:
+            self._fetches.cancel(identity)
+            return refusal or NotFetched("its machine is gone")
+        answer = self._fetches.poll(
+            identity, folder, lambda transfer: Download(node.link, node.name, paths, transfer).run()
+        )
+        if isinstance(answer, Fetched):
+            self._links.run(node.note_fetched(paths))
+        return answer
+
+    def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:
+        """A machine that has no address may still run.  Raises ProviderError then."""
+        node = self._node(identity, lease.lease_id)
+        if node is None and (found := self._find(identity)) is not None and found.alive:
+            raise ProviderError("its machine has no address now")
+        return node
+
     # -- the rest ---------------------------------------------------------------------------------
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Its machine, and its folder there."""
+        """Its machine, its folder there, and the fingerprint of its code."""
         if (node := self._nodes.get(identity)) is None or not node.link.machine:
             return {}
         link = node.link
         folder = f"{link.machine['root']}/{node.name}"
-        return {"host": link.name, "address": link.peer_host, "directory": folder}
+        code = {"code": node.code} if node.code else {}
+        return {"host": link.name, "address": link.peer_host, "directory": folder, **code}
 
     def list_runs(self) -> Sequence[RunId]:
         """See `ListsRuns`."""
@@ -332,6 +375,7 @@ class MachinesProvider:
 
     def close(self) -> None:
         """The machines stay.  Their nodes go on for `unattended`."""
+        self._fetches.close()
         self._links.close()
         self._machines.close()
 

@@ -48,6 +48,12 @@ class Dialer:
         self._address, self._config, self._heard = address, config, heard
         self._first_keys: list[asyncssh.SSHKey] = []
 
+    def for_downloads(self) -> "Dialer":
+        """One for other threads, which trusts the same first key."""
+        other = Dialer(self._address, self._config, lambda: None)
+        other._first_keys = self._first_keys
+        return other
+
     @asynccontextmanager
     async def run(self, command: str) -> AsyncIterator[Channel]:
         """Run a shell line on a new connection.  Raises Fault."""
