@@ -23,9 +23,7 @@ def _here(tmp_path, monkeypatch):
         (['python -c "print(1)" \\ \x7f\n'], 'python -c "print(1)" \\ \x7f\n'),
     ],
 )
-def test_init_writes_a_valid_file_whose_command_runs_where_it_was_typed(
-    capsys, words, command
-):
+def test_init_writes_a_valid_file_whose_command_runs_where_it_was_typed(capsys, words, command):
     assert main(["init", *words]) == 0
     [group] = tomllib.loads(Path("cluster.toml").read_text())["groups"].values()
     assert group["command"] == command

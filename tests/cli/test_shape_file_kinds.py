@@ -28,7 +28,9 @@ def test_a_group_overrides_the_defaults_of_its_provider():
         ProviderMount("v", "/v"),
     )
     assert loading.cautions == ()
-    assert ["copy", "image", "mounts", *settings.OPTIONS, "ports"] == [*kinds.kind_of("docker").group_keys]
+    assert ["copy", "image", "mounts", *settings.OPTIONS, "ports"] == [
+        *kinds.kind_of("docker").group_keys
+    ]
 
 
 @pytest.mark.parametrize(
