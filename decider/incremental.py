@@ -227,8 +227,9 @@ class IncrementalReconciler:
         # Not by a walk over `_kept`: that also passes the places of all entries that were removed.
         return sum(n in self._kept and n not in self._kept_lives for n in opened) == kept
 
-    def have_finished(self, desired: ExpandedShape) -> bool:
-        """See `Groups.have_finished`.  Call it after `is_converged`."""
+    def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
+        """See `Groups.have_finished`.  Call it after a pass with this shape."""
+        self._groups.update(self._open, observed, desired, self._now)
         return self._groups.have_finished(desired)
 
     def _open_what_is_new(self, observed: ClusterState, desired: ExpandedShape) -> None:

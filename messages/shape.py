@@ -194,8 +194,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
     restart_lives: dict[LogicalNodeId, int] = {}
     """For those of them that have a lifecycle: the life that must end."""
     code: dict[NodeGroupId, str] = {}
-    """The latest snapshot of each group's `copy`.  A cluster fills it in; a change of it alone
-    restarts nothing and needs no new generation."""
+    """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
+    restarts nothing."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -236,9 +236,14 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return {g.group_id: found for g in used if (found := references_in(g.boot.env))}
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
-        """This shape with the other one's stops and restarts."""
+        """This shape with the other one's stops and restarts, and its code where this has none."""
+        code = other.code | self.code if isinstance(self.code, dict) else self.code
         return replace(
-            self, stopped=other.stopped, restarts=other.restarts, restart_lives=other.restart_lives
+            self,
+            stopped=other.stopped,
+            restarts=other.restarts,
+            restart_lives=other.restart_lives,
+            code=code,
         )
 
     def canonical(self) -> "ClusterShape":

@@ -5,8 +5,14 @@ from enum import StrEnum, auto
 from msgspec.structs import replace
 
 from cluster_reconciler.messages.boot import BootSpec
+from cluster_reconciler.messages.ids import NodeGroupId
 from cluster_reconciler.messages.lifecycle import Lifecycle
-from cluster_reconciler.messages.shape import LogicalNodeSpec
+from cluster_reconciler.messages.shape import (
+    ClusterShape,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+    expand_node_group,
+)
 
 COPY = "copy"
 """The key of `shape.options` that names the folder with the node's code."""
@@ -34,6 +40,22 @@ def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
         return SpecChange.IN_PLACE
     stays = was.restart_on == "same-machine" and of_the_machine(old) == of_the_machine(new)
     return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
+
+
+def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
+    """The snapshots of the groups whose command goes on.  A changed one gets the latest code."""
+    before = {group.group_id: group for group in old.groups if group.group_id in old.code}
+    return {
+        group.group_id: old.code[group.group_id]
+        for group in new.groups
+        if group.group_id in before
+        and change_between(_first(before[group.group_id]), _first(group))
+        in {SpecChange.NONE, SpecChange.IN_PLACE}
+    }
+
+
+def _first(group: RunNodeGroupSpec) -> LogicalNodeSpec:
+    return expand_node_group(replace(group, count=1))[0]
 
 
 def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:

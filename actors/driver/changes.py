@@ -10,6 +10,7 @@ from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import (
     BeginDelete,
     ClusterState,
+    EndLife,
     ExpandedShape,
     IncrementalReconciler,
     ReconcilePlan,
@@ -111,6 +112,7 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
         crashed = node.missing is None and (node.trial_time or TRIAL_TIME) > TRIAL_TIME
         return "it ended soon after its last start" if crashed else ""
     ended = retry.last_error == record.failed_reason or retry.last_error_attempt != node.attempt
+    ended = ended or (node.life is not None and node.life.tries > 0)
     if is_outdated(node, state, desired) and (ended or holds_nothing(node)):
         return ""  # Its successor may do better.
     return cause_of(retry.last_error or "") if ended or retry.consecutive_failures >= TRIES else ""
@@ -140,7 +142,9 @@ class ChangeWarnings:
         if not desired.paced:
             return news
         moved = {
-            desired.paced[a.node] for a in plan.actions if type(a) is BeginDelete and a.in_turn
+            desired.paced[action.node]
+            for action in plan.actions
+            if (type(action) is BeginDelete or type(action) is EndLife) and action.in_turn
         }
         self._stalled -= moved
         for group, down in sorted(planning.changes_that_wait().items()):

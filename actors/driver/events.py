@@ -5,17 +5,23 @@ Nothing is logged or sent here.
 """
 
 from datetime import datetime
-from enum import StrEnum, auto
 from typing import final
 
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.changes import ChangeWarnings
+from cluster_reconciler.actors.driver.event_kinds import EventKind as EventKind  # noqa: PLC0414
+from cluster_reconciler.actors.driver.life_events import begins_again, life_events
 from cluster_reconciler.actors.driver.location import host_name
 from cluster_reconciler.actors.driver.reasons import DETAILS_FOLLOW as DETAILS_FOLLOW  # noqa: PLC0414
-from cluster_reconciler.actors.driver.reasons import cause_and_details, in_known_words
+from cluster_reconciler.actors.driver.reasons import (
+    cause_and_details,
+    failure_text,
+    in_known_words,
+    span,
+)
 from cluster_reconciler.actors.driver.reasons import cause_of as cause_of  # noqa: PLC0414
-from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, FailureNote, NodeStatus
+from cluster_reconciler.actors.driver.status import NO_ATTEMPT_ID, FailureNote, NodeStatus
 from cluster_reconciler.actors.system.describe import STAGES, counted
 from cluster_reconciler.decider import (
     ClusterState,
@@ -24,6 +30,7 @@ from cluster_reconciler.decider import (
     ManagedNode,
     ReconcilePlan,
 )
+from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DELETING,
@@ -39,45 +46,16 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     NodeLost,
     NodeObservation,
+    NodeRecord,
 )
 from cluster_reconciler.messages.observations import shell_code
-
-
-class EventKind(StrEnum):
-    """What an event is about."""
-
-    INSERTED = auto()
-    DELETING = auto()
-    DESTROYED = auto()
-    RESTARTED = auto()
-    REAPED = auto()
-    STAGE = auto()
-    READY = auto()
-    FAILED = auto()
-    """The attempt is over."""
-    RETRY = auto()
-    """An effect failed and will be tried again."""
-    REFUSED = auto()
-    """A message was stale or invalid, and was ignored."""
-    GENERATION = auto()
-    CONVERGED = auto()
-    DIVERGED = auto()
-    OUTPUT = auto()
-    """A line of a node's output."""
-    WARNING = auto()
-    DROPPED = auto()
-    """The reader was too slow, and some events are missing here.  The text says how many."""
-    PROGRESS = auto()
-    """A provider tells of slow work, or of the end of a fault."""
-
 
 # Reading a member of an enumeration costs ten times as much as reading a module's name, and these
 # are compared for every change of every node.
 _FAILED, _RETRY = EventKind.FAILED, EventKind.RETRY
 _STAGE, _READY = EventKind.STAGE, EventKind.READY
 _GONE = EventKind.DESTROYED, "nothing of it is left"
-
-_ENDS_OF_COMMANDS = ("exited with ", "was ended by ")
+_WITH_CODE = frozenset({_FAILED, EventKind.SUCCEEDED, EventKind.GIVEN_UP})
 
 NOTED = frozenset({_FAILED, _RETRY})
 """The kinds that a status shows as the node's latest failure."""
@@ -93,7 +71,7 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     attempt: NodeAttemptId | None
     text: str
     exit_code: int | None = None
-    """Of FAILED, if the command's end is the cause.  Signal N is 128 + N, as in a shell."""
+    """Of FAILED and a job's result, if the command's end is the cause.  Signal N is 128 + N."""
     host: str | None = None
     """Of READY, FAILED and RETRY: see `NodeStatus.host`."""
     stream: str | None = None
@@ -136,13 +114,26 @@ def node_events(
         code = shell_code(_exit_code(old, new, cause)) if kind is _FAILED else None
         host = host_name(record) or host_name(was)
         events.append(ClusterEvent(at, kind, node_id, attempt, text, code, host))
-    if record is was:
-        return events
+    if new.life is not old.life and old.life is not None and new.life is not None:
+        end, host = new.life.end, host_name(record) or host_name(was)
+        for kind, text in life_events(new, old.life, new.life, at, restarts):
+            code = end.exit_code if end and kind in _WITH_CODE else None
+            events.append(ClusterEvent(at, kind, node_id, attempt, text, code, host))
+        if old.life.runs and not new.life.runs:
+            return events  # Its stage goes back, which is no news.
+    if record is not was:
+        events += _steps(new, was, at, restarts)
+    return events
+
+
+def _steps(new: ManagedNode, was: NodeRecord, at: datetime, restarts: int) -> list[ClusterEvent]:
+    record, node_id, attempt = new.record, new.record.logical_node_id, new.attempt
+    events = []
     if record.ready and not was.ready:
         at_host = record.connection
         text = f"running at {at_host.host}" if type(at_host) is HostEndpoint else "running"
         text += f" (restart {restarts})" if restarts else ""
-        return [*events, ClusterEvent(at, _READY, node_id, attempt, text, None, host_name(record))]
+        return [ClusterEvent(at, _READY, node_id, attempt, text, None, host_name(record))]
     if record.stage is not was.stage and record.stage is not FAILED:
         kind, text = _GONE if record.stage is DESTROYED else (_STAGE, STAGES[record.stage])
         events.append(ClusterEvent(at, kind, node_id, attempt, text))
@@ -178,7 +169,7 @@ class NodeHistory:
             self.failures.pop(node_id, None)
             self.exit_codes.pop(node_id, None)
             self.restarts.pop(node_id, None)
-        elif old is not None and old.attempt != new.attempt:
+        elif old is not None and (old.attempt != new.attempt or begins_again(old, new)):
             self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
         events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0), cause)
         for event in events:
@@ -206,12 +197,15 @@ def _doubted(reason: str) -> str:
 
 
 def state_word(node: NodeStatus) -> str:
-    """One of starting, running, unreachable, restarting, stopping, stopped or failed."""
+    """One of starting, running, unreachable, restarting, stopping, stopped or failed; or the node's
+    `result` or `phase`."""
+    if word := node.result or (None if node.unreachable else node.phase):
+        return word
     if not node.desired:
         return "stopped" if node.stage is DESTROYED else "stopping"
     if (node.ready or node.unreachable) and node.intent is ACTIVE:
         return "unreachable" if node.unreachable else "running"
-    if node.until is None and node.waits_for and not node.waits_for.endswith(TO_BE_RUNNING):
+    if node.waits_for == NO_ATTEMPT_ID:
         return "failed"  # It will not continue by itself.
     is_replaced = node.intent is DELETING or node.stage is FAILED
     return "restarting" if node.restarts or is_replaced else "starting"
@@ -226,23 +220,17 @@ def _failure(
     old: ManagedNode, new: ManagedNode, at: datetime, restarts: int
 ) -> tuple[EventKind, str] | None:
     if new.record.failed_at is not None and old.record.failed_at is None:
-        cause, details = cause_and_details(new.record.failed_reason or "")
-        what = "" if cause.startswith(_ENDS_OF_COMMANDS) else "failed: "
-        due = new.retry.restart_at
-        after = "" if due is None else f" (restart {restarts + 1} in {_span(due, at)})"
-        return _FAILED, f"{what}{cause}{after}{details}"
-    if new.retry.consecutive_failures > old.retry.consecutive_failures:
+        life = new.life
+        is_last = life is not None and (life.has_succeeded or is_exhausted(new, life))
+        due = None if is_last else new.retry.restart_at
+        return _FAILED, failure_text(new.record.failed_reason or "", due, at, restarts)
+    has_ended = new.life is not None and old.life is not None and new.life.end != old.life.end
+    if new.retry.consecutive_failures > old.retry.consecutive_failures and not has_ended:
         due = new.retry.next_effect_at
-        after = "" if due is None else f", next try in {_span(due, at)}"
+        after = "" if due is None else f", next try in {span(due, at)}"
         cause, details = cause_and_details(new.retry.last_error or "")
         return _RETRY, f"{cause}{after}{details}"
     return None
-
-
-def _span(due: datetime, at: datetime) -> str:
-    """Rather than a time of day: the reader may be in another time zone."""
-    seconds = (due - at).total_seconds()
-    return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:.0f} s"
 
 
 def late_report(reason: str | None) -> str:
@@ -260,12 +248,16 @@ def _nodes_are(shape: ClusterShape) -> str:
     return f"{counted(number, 'node')} {'is' if number == 1 else 'are'}"
 
 
+def _has_jobs(desired: ExpandedShape) -> bool:
+    return any(g.boot.lifecycle and g.boot.lifecycle.is_job for g in desired.lives.values())
+
+
 class ClusterChanges:
     """Finds what a pass has changed for the whole cluster, and reports each change once."""
 
     def __init__(self) -> None:
         self._converged = False
-        self._exhausted = False
+        self._exhausted = self._finished = False
         self._warnings = ChangeWarnings()
         self._waiting: set[NodeGroupId] = set()
 
@@ -292,8 +284,12 @@ class ClusterChanges:
                 text = f"many nodes of {group} were lost: some restart later, by its repair_share"
                 news.append((EventKind.WARNING, text))
         if converged and not before:
-            text = f"{_nodes_are(shape)} running"
+            text = f"{_nodes_are(shape)} running{', queued or done' * _has_jobs(desired)}"
             news.append((EventKind.CONVERGED, f"{text} (generation {shape.generation})"))
+        if desired.lives or self._finished:
+            finished, self._finished = self._finished, planning.have_finished(state, desired)
+            if self._finished and not finished:
+                news.append((EventKind.FINISHED, "all jobs have ended"))
         if before and not converged:
             text = "checking, starting or stopping nodes"
             news.append((EventKind.DIVERGED, f"{text} (generation {shape.generation})"))

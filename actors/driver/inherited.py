@@ -9,7 +9,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.decider import BeginDelete, ManagedNode, RetryPolicy, later, transitions
+from cluster_reconciler.decider import (
+    BeginDelete,
+    Life,
+    ManagedNode,
+    MarkDestroyed,
+    RetryPolicy,
+    later,
+    transitions,
+)
 from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, RetryState
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, OperationId
 from cluster_reconciler.messages.addresses import Addresses
@@ -27,6 +35,9 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     """See `ManagedNode.attach_until`.  None: it was not ready."""
     started_at: datetime | None = None
     trial_time: timedelta | None = None
+    life: Life | None = None
+    is_gone: bool = False
+    """Its machine is destroyed.  It is here for its result, or its tries."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -43,7 +54,11 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
         wanted = driver.desired.nodes.get(node_id)
         # The decider is faster with the shape's own object.
         spec = wanted if wanted is not None and wanted == one.spec else one.spec
-        driver.state.nodes[node_id] = _first_node(one, spec, now, retry)
+        node = _first_node(one, spec, now, retry)
+        if node.life is not None and node.life.runs:
+            inputs = driver.desired.inputs.get(spec.group_id, ())
+            node = replace(node, life=replace(node.life, inputs=inputs))
+        driver.state.nodes[node_id] = node
     driver.restarts.update(inherited.restarts)
 
 
@@ -58,9 +73,14 @@ def _first_node(
         next_operation_sequence=FIRST_SEQUENCE + 1,
         retry=RetryState(ambiguous_operation=create, ambiguous_since=now),
         trial_time=one.trial_time,
+        life=one.life or fresh.life,
     )
     if one.ending:
-        ending = transitions.apply(node, BeginDelete(spec.logical_node_id, one.attempt), now, retry)
+        about = spec.logical_node_id, one.attempt
+        node = replace(node, retry=RetryState()) if one.is_gone else node
+        ending = transitions.apply(node, BeginDelete(*about), now, retry)
+        if one.is_gone:
+            ending = transitions.apply(ending, MarkDestroyed(*about), now, retry)
         assert ending is not None, "only a Reap removes a node"
         return ending
     until = None if one.attach_time is None else later(now, one.attach_time)

@@ -8,10 +8,24 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.system.text import listed
-from cluster_reconciler.decider import ClusterState, ExpandedShape, expand_shape
+from cluster_reconciler.decider import (
+    ClusterState,
+    ExpandedShape,
+    JobResult,
+    Life,
+    ManagedNode,
+    expand_shape,
+)
 from cluster_reconciler.decider.changes import is_unavailable
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, OrderNodes, ShapeError
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeGroupId,
+    OrderNodes,
+    ShapeError,
+)
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.shape import with_their_gangs
 
 
 def ordered(
@@ -20,25 +34,42 @@ def ordered(
     """The shape after the order, and the text of its event.  Raises ShapeError."""
     if not order.names:
         raise ShapeError(f"nothing to {order.verb}: name a node or a group")
-    stopped = set(desired.stopped)
-    restarts = {
-        node_id: attempt
-        for node_id, attempt in desired.shape.restarts.items()
-        if (node := state.nodes.get(node_id))
-        and (node.attempt == attempt or is_unavailable(node, state, desired, now))
-    }
+    shape = replace(desired.shape, code=desired.shape.code | order.code)
+    stopped, asked = set(desired.stopped), set[LogicalNodeId]()
     for name in order.names:
-        nodes = _nodes_called(name, desired)
+        nodes = with_their_gangs(_nodes_called(name, desired), shape)
         if order.verb == "stop":
             stopped |= nodes
         elif order.verb == "start":
             stopped -= nodes
-        elif nodes and nodes <= stopped:
+        elif order.verb == "restart" and nodes and nodes <= stopped:
             raise ShapeError(f"{name} is stopped, so it cannot be restarted; start it")
         else:
-            restarts |= {n: state.nodes[n].attempt for n in sorted(nodes) if n in state.nodes}
-    shape = replace(desired.shape, stopped=tuple(stopped), restarts=restarts)
+            present = nodes & state.nodes.keys()
+            asked |= {n for n in present if _is_meant(order, state.nodes[n], shape)}
+    restarts = {
+        node_id: attempt
+        for node_id, attempt in shape.restarts.items()
+        if (node := state.nodes.get(node_id))
+        and (node.attempt == attempt or is_unavailable(node, state, desired, now))
+    }
+    lives = dict(shape.restart_lives)
+    for node_id in sorted(with_their_gangs(asked, shape) & state.nodes.keys()):
+        restarts[node_id] = state.nodes[node_id].attempt
+        if (life := state.nodes[node_id].life) is not None:
+            lives[node_id] = life.number
+    shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
     return expand_shape(shape, desired), f"asked to {order.verb} {listed(order.names)}"
+
+
+def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:
+    life = node.life or Life()
+    if order.verb == "rerun":
+        return life.outcome is JobResult.FAILED
+    if order.verb == "update":
+        is_done = life.outcome is JobResult.SUCCEEDED or (life.has_succeeded and not life.result)
+        return not is_done and life.code not in {"", shape.code.get(node.record.group_id)}
+    return True
 
 
 def _nodes_called(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:

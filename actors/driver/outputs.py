@@ -7,7 +7,7 @@ from typing import final
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.events import ClusterEvent
-from cluster_reconciler.decider import BeginDelete, ManagedNode, MarkDestroyed, NodeAction
+from cluster_reconciler.decider import BeginDelete, EndLife, ManagedNode, MarkDestroyed, NodeAction
 from cluster_reconciler.messages import (
     AttemptIdentity,
     DeadlineDue,
@@ -141,8 +141,8 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
     """What the executors can let go of after this action.  `node`: as it is now."""
-    if type(action) is BeginDelete and node.pending is not None:
-        # It must not begin now: it could make a machine that then has to be destroyed.
+    if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
+        # It must not begin now: it could make a machine, or start a command, only to end it.
         return [Withdraw(action.node, node.pending.id)]
     if type(action) is MarkDestroyed:
         return [Retire(AttemptIdentity(node.record.run_id, action.node, node.attempt))]

@@ -13,7 +13,9 @@ from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.messages import BootstrapStage, OperationKind, ReadyCheck, RetryPolicy
 from cluster_reconciler.messages.boot import KILL_TIME, time_to_verify
 
-_STOPS = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.DESTROY_LEASE})
+_STOPS = frozenset(
+    {OperationKind.CANCEL_BOOTSTRAP, OperationKind.STOP_COMMAND, OperationKind.DESTROY_LEASE}
+)
 
 
 def wait_to_start(
@@ -39,7 +41,8 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
     boot, facts, pending = node.record.desired.boot, node.record.bootstrap, node.pending
     if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
         return None
-    if facts is None or facts.last_stage is BootstrapStage.CANCELLED:
+    was_cancelled = facts is None or facts.last_stage is BootstrapStage.CANCELLED
+    if was_cancelled if node.life is None else not node.life.may_run:
         return None
     end_of = partial(_end, pending.deadline, retry.operation_timeout, stop_allowance(node))
     return end_of(boot.stop_time, now) or end_of(boot.stop_time + KILL_TIME, now)

@@ -14,6 +14,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.decider import (
+    END_OF_TIME,
     ClusterState,
     ExpandedShape,
     IncrementalReconciler,
@@ -22,6 +23,7 @@ from cluster_reconciler.decider import (
     is_overdue,
     reconcile,
 )
+from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.reconcile import in_flight
 from cluster_reconciler.messages import LogicalNodeId
 
@@ -103,6 +105,12 @@ class Planning(IncrementalReconciler):
         if found is not None and found != converged:
             self._distrust(f"converged is {found}; of all nodes it is {converged}")
         return converged
+
+    def have_finished(self, observed: ClusterState, desired: ExpandedShape) -> bool:
+        """See `IncrementalReconciler.have_finished`."""
+        if self._trusted:
+            return super().have_finished(observed, desired)
+        return Groups.of(observed, desired, END_OF_TIME).have_finished(desired)
 
     def _hold_to(
         self, full: ReconcilePlan, plan: ReconcilePlan, state: ClusterState, now: datetime

@@ -1,12 +1,14 @@
 """Puts the reasons of failures and waits into the words that people know."""
 
 import re
+from datetime import datetime
 from functools import lru_cache
 
 from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES
 
 DETAILS_FOLLOW = "; its command: "
 """In the reason for the end of a command: behind it stand the command and its last output."""
+_ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "`setup` ")
 _SHOWN = {
     # Who has noticed the end; the cause follows.
     "the node is lost: ": "",
@@ -41,6 +43,20 @@ def cause_and_details(reason: str) -> tuple[str, str]:
     """The cause in the words that people know, and the command with its output, if any."""
     cause, follow, details = reason.partition(DETAILS_FOLLOW)
     return in_known_words(cause), follow + details
+
+
+def failure_text(reason: str, restart_at: datetime | None, at: datetime, restarts: int) -> str:
+    """The event of a failed attempt or life.  `restart_at` is None if there is no further try."""
+    cause, details = cause_and_details(reason)
+    what = "" if cause.startswith(_ENDS_OF_COMMANDS) else "failed: "
+    after = "" if restart_at is None else f" (restart {restarts + 1} in {span(restart_at, at)})"
+    return f"{what}{cause}{after}{details}"
+
+
+def span(due: datetime, at: datetime) -> str:
+    """Rather than a time of day: the reader may be in another time zone."""
+    seconds = (due - at).total_seconds()
+    return f"{seconds:.2g} s" if seconds < 10 else f"{seconds:.0f} s"
 
 
 @lru_cache(maxsize=1024)

@@ -7,12 +7,14 @@ Every waiting node says what it waits for and until when, and the counts add up 
 from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime, timedelta
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver import location
 from cluster_reconciler.actors.driver.changes import Changes, Stall
+from cluster_reconciler.actors.driver.life_status import Lives, Wait
 from cluster_reconciler.actors.driver.own_waits import end_of_stop_time, wait_to_start
 from cluster_reconciler.decider import (
     ClusterState,
@@ -24,7 +26,7 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.node import is_steady, row_of
-from cluster_reconciler.decider.state import is_lost
+from cluster_reconciler.decider.state import needs_repair
 from cluster_reconciler.decider.steps import is_in_doubt
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -97,10 +99,23 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """What other nodes get for `address:NODE`."""
     ports: tuple[str, ...] = ()
     """Its ready port, such as "80", and published ports, such as "0.0.0.0:8080->80/tcp"."""
+    is_job: bool = False
+    result: Literal["succeeded", "failed", "skipped"] | None = None
+    """Of a job, once its outputs are fetched and its machine is gone."""
+    verdict: str | None = None
+    """Why it has failed, or is skipped."""
+    phase: Literal["queued", "setup", "finishing"] | None = None
+    duration: timedelta | None = None
+    """For how long its command ran, until the next one starts.  Only with a lifecycle."""
+    outputs: str | None = None
+    """The folder that its outputs were fetched to."""
+    missing_outputs: tuple[str, ...] = ()
+    has_old_code: bool = False
+    """Its group has a later snapshot of `copy`."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
-    """`wanted` is the sum of ready, starting, replacing, backing_off and missing."""
+    """`wanted` is the sum of all others except `leaving`."""
 
     wanted: int
     ready: int
@@ -114,10 +129,13 @@ class StatusCounts(Struct, frozen=True, gc=False):
     """Wanted, and not inserted yet."""
     leaving: int
     """Not wanted, and not gone yet."""
-
-
-_Wait = tuple[str | None, datetime | None]
-"""`NodeStatus.waits_for` and `until`."""
+    queued: int = 0
+    """It waits for `after` or `parallel`, without a machine."""
+    finishing: int = 0
+    """A job whose command has ended for good, and whose machine is not gone yet."""
+    succeeded: int = 0
+    failed: int = 0
+    skipped: int = 0
 
 
 class ClusterStatus(Struct, frozen=True, gc=False):
@@ -139,6 +157,10 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """How long nodes go on without a reconciler: the least that their providers name, if any."""
     stalled: tuple[Stall, ...] = ()
     """The changes and restarts that wait for a node that fails.  Each is also a warning."""
+    finished: bool = False
+    """There are jobs, and each has its result."""
+    failure: str | None = None
+    """The first cause for which a job has failed."""
 
 
 _OPERATIONS = {
@@ -148,6 +170,8 @@ _OPERATIONS = {
     OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED: "its hand-over",
     OperationKind.CANCEL_BOOTSTRAP: "the end of its command",
     OperationKind.DESTROY_LEASE: "the end of its machine",
+    OperationKind.STOP_COMMAND: "the end of its command",
+    OperationKind.FETCH_OUTPUTS: "the fetch of its outputs",
 }
 TO_BE_RUNNING = " to be running"
 _LOOK_FOR_MISSING = "a direct look at its machine, which may be gone"
@@ -175,7 +199,7 @@ def cluster_status(
     exhausted = plan is not None and plan.allocator_exhausted
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
-    changes = Changes(state, desired, now)
+    changes, lives = Changes(state, desired, now), Lives(state, desired, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
@@ -189,14 +213,14 @@ def cluster_status(
             return _missing(spec, note, now, exhausted)
         if node_id in changes.spared:
             spec = node.record.desired
-        if node_id in held and is_lost(node):
-            wait: _Wait = _turn_for_repair(repairs[node.record.group_id]), requeue_at
+        if node_id in held and needs_repair(node):
+            wait: Wait = _turn_for_repair(repairs[node.record.group_id]), requeue_at
         elif desired.references and (named := awaited(node, state, desired)):
             names = (f"{n} (stopped)" if n in desired.stopped else n for n in named)
             wait = " and ".join(names) + TO_BE_RUNNING, None
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = changes.waits[node.record.group_id], None
-        elif node_id in held:
+        elif node_id in held and node.record.stage is not NodeStage.DESTROYED:
             wait = "its turn under its provider's limit", requeue_at
         else:
             wait = _wait(node, spec, now, exhausted, retry)
@@ -205,6 +229,8 @@ def cluster_status(
 
     ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
     nodes = tuple(status_of(node_id) for node_id in ids)
+    if lives.groups:
+        nodes = tuple(_with_life(n, lives) if n.node in lives.groups else n for n in nodes)
     if desired.stopped:
         nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
     return ClusterStatus(
@@ -218,7 +244,17 @@ def cluster_status(
         requeue_at=requeue_at,
         warnings=warnings + changes.warnings,
         stalled=changes.stalled,
+        finished=lives.groups.have_finished(desired),
+        failure=lives.first_failure(),
     )
+
+
+def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
+    node = replace(node, **lives.fields(node.node, node.group))
+    wait = lives.wait(node.node, node.group)
+    if wait is None or (wait[0] is None and (node.waits_for or "").endswith(TO_BE_RUNNING)):
+        return node
+    return replace(node, waits_for=wait[0], until=wait[1])
 
 
 def _turn_for_repair(others: int) -> str:
@@ -233,7 +269,8 @@ def _natural(node_id: LogicalNodeId) -> tuple[str, int, str]:
     return (group, int(index) if index.isdecimal() else 0, node_id)
 
 
-_NO_ATTEMPT_ID: _Wait = "an attempt id, and this run has used up all of them", None
+NO_ATTEMPT_ID = "an attempt id, and this run has used up all of them"
+_NO_ATTEMPT_ID: Wait = NO_ATTEMPT_ID, None
 
 
 def _missing(
@@ -251,7 +288,7 @@ def _node_status(
     node_id: LogicalNodeId,
     node: ManagedNode,
     spec: LogicalNodeSpec | None,
-    wait: _Wait,
+    wait: Wait,
     failure: FailureNote | None,
     *,
     restarts: int,
@@ -291,9 +328,11 @@ def _wait(
     now: datetime,
     exhausted: bool,
     retry: RetryPolicy,
-) -> _Wait:
+) -> Wait:
     if spec is not None and is_steady(node, spec):
         return None, None  # The table below says the same, but takes longer.
+    if node.life is not None and node.record.stage is not NodeStage.DESTROYED:
+        spec = spec and node.record.desired  # Its own rules deal with another spec.
     record, row = node.record, row_of(node, spec, now)
     until = row.decide(node, spec, now).requeue_at
     match row.name:
@@ -325,16 +364,23 @@ def _wait(
 
 
 def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
-    places = [_place(node) for node in nodes if node.desired or node.attempt is not None]
+    places = [_place(node) for node in nodes if node.desired or _is_leaving(node)]
     counted = {name: places.count(name) for name in StatusCounts.__struct_fields__}
     counted["wanted"] = sum(node.desired for node in nodes)
     return StatusCounts(**counted)
+
+
+def _is_leaving(node: NodeStatus) -> bool:
+    """A stopped job keeps its result without a machine."""
+    return node.attempt is not None and not (node.is_job and node.stage is NodeStage.DESTROYED)
 
 
 def _place(node: NodeStatus) -> str:
     """The name of the count that the node belongs to."""
     if not node.desired:
         return "leaving"
+    if word := node.result or (node.phase if node.phase != "setup" else None):
+        return word
     if node.attempt is None:
         return "missing"
     if node.stage is NodeStage.DESTROYED:

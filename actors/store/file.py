@@ -1,7 +1,7 @@
 """The file in which a run keeps what the next process needs to take over.
 
 It is one JSON object: a version, a checksum and the `Stored`.  A new field with a default needs no
-new version.
+new version, unless an older release would do harm without it.
 """
 
 import fcntl
@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -25,11 +26,13 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
+    NodeGroupId,
     ShapeError,
 )
 from cluster_reconciler.messages.addresses import Addresses
 
-VERSION = 1
+VERSION = 2
+"""Of files with lives.  The others are written as version 1, which every release reads."""
 
 
 class StoreRefused(PicklableError):
@@ -62,6 +65,8 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     addresses: Addresses = ()
     started_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
     trial_time: timedelta | None = None
+    life: Life | None = None
+    """Without its peers, and without what only matters to the process that runs."""
 
 
 class Stored(Struct, frozen=True):
@@ -79,6 +84,10 @@ class Stored(Struct, frozen=True):
     restarts: dict[LogicalNodeId, int] = {}
     notes: dict[str, Any] = {}
     """See `RunStore.note`."""
+    resting: tuple[StoredAttempt, ...] = ()
+    """Destroyed attempts of nodes with lives: a job's result, or the tries that it has used."""
+    peers: dict[NodeGroupId, tuple[str, ...]] = {}
+    """Of the gangs that run.  With each member they would take room by the square of its size."""
 
     def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
         """What the attempt was made for."""
@@ -103,7 +112,9 @@ class _File(_Versioned):
 def encoded(stored: Stored) -> bytes:
     """The content of the file."""
     run = msgspec.json.encode(stored)
-    return msgspec.json.encode(_File(VERSION, crc32(run), msgspec.Raw(run))) + b"\n"
+    boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
+    version = VERSION if any(boot.lifecycle or boot.shell for boot in boots) else 1
+    return msgspec.json.encode(_File(version, crc32(run), msgspec.Raw(run))) + b"\n"
 
 
 def decoded(content: bytes, name: object) -> Stored:
@@ -118,7 +129,7 @@ def decoded(content: bytes, name: object) -> Stored:
         stored.shape.canonical()
     except (msgspec.MsgspecError, UnicodeError, RecursionError, ShapeError) as error:
         raise StoreRefused(f"{name} is damaged: {error}") from None
-    if any(attempt.spec not in stored.specs for attempt in stored.attempts):
+    if any(attempt.spec not in stored.specs for attempt in (*stored.attempts, *stored.resting)):
         raise StoreRefused(f"{name} is damaged: it lacks the description of a node")
     return stored
 

@@ -12,10 +12,10 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.driver.inherited import Inherited, InheritedNode
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
 from cluster_reconciler.actors.system.describe import counted
-from cluster_reconciler.decider import expand_shape
+from cluster_reconciler.decider import ExpandedShape, Life, expand_shape
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.executors.provider import LeaseState, ListedLease
-from cluster_reconciler.executors.providers.digest import VERSION, digest_of
+from cluster_reconciler.executors.providers.digest import OF_THE_MACHINE, VERSION, digest_of
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,
@@ -28,14 +28,14 @@ from cluster_reconciler.messages import (
     RoleId,
 )
 from cluster_reconciler.messages.ids import surplus_id
+from cluster_reconciler.messages.lives import ANY_LIFE
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between, code_that_stays
 
 RESERVED_IDS = 1_000
 """So many attempt ids are skipped where the file may lack the latest attempts."""
 
 ATTACH_MAX = timedelta(hours=1)
 """However long `unattended` is, a node that cannot be attached is replaced after this."""
-
-_Specs = Mapping[LogicalNodeId, LogicalNodeSpec]
 
 
 class Listing(Struct, frozen=True):
@@ -111,8 +111,11 @@ def first_state(
     """`listings`: of every provider.  `refused`: there was a file that cannot be used."""
     if stored is not None and not (shape.stopped or shape.restarts):
         shape = shape.with_orders_of(stored.shape).canonical()
-    wanted = expand_shape(shape).nodes
-    every = list(_earlier(stored or Stored(shape), listings, wanted))
+    if stored is not None:
+        shape = replace(shape, code=code_that_stays(stored.shape, shape))
+    expanded = expand_shape(shape)
+    wanted = expanded.nodes
+    every = list(_earlier(stored or Stored(shape), listings, expanded))
     every.sort(key=lambda one: (one.node.ending, -one.identity.attempt))
     slots: dict[LogicalNodeId, InheritedNode] = {}
     taken: dict[NodeAttemptId, Earlier] = {}
@@ -122,7 +125,9 @@ def first_state(
     for one in (one for one in every if one.identity not in beyond):
         node, node_id = one.node, one.identity.node
         listing, slot = listings.get(node.spec.provider), node_id
-        if listing is not None:
+        if node.is_gone:
+            slots.setdefault(slot, node)
+        elif listing is not None:
             if node.attempt in taken or not 0 < node.attempt < ATTEMPT_ID_MAX:
                 continue  # No state can hold it.  The regular listings name its machine.
             if slot in slots:
@@ -140,7 +145,7 @@ def first_state(
         NodeAttemptId(min(max(first, stored.next_attempt if stored else 1), ATTEMPT_ID_MAX)),
         Inherited(tuple(slots.values()), restarts),
         tuple(taken.values()),
-        tuple(one for one in every if one.node.spec.provider not in listings),
+        tuple(one for one in every if not (one.node.spec.provider in listings or one.node.is_gone)),
         Found(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),
     )
 
@@ -153,11 +158,13 @@ def _fate(one: Earlier, listing: Listing | None, wanted: LogicalNodeSpec | None)
         return "gone"
     if wanted is None:
         return "removed"
-    return "replaced" if one.node.ending or one.node.spec != wanted else "kept"
+    stays = change_between(one.node.spec, wanted) in {SpecChange.NONE, SpecChange.IN_PLACE}
+    has_result = one.node.life is not None and one.node.life.result is not None
+    return "kept" if stays and (has_result or not one.node.ending) else "replaced"
 
 
 def _earlier(
-    stored: Stored, listings: Mapping[ProviderKind, Listing], wanted: _Specs
+    stored: Stored, listings: Mapping[ProviderKind, Listing], desired: ExpandedShape
 ) -> Iterator[Earlier]:
     """First the attempts of the file, then those that only a listing has."""
     listed: dict[tuple[ProviderKind, AttemptIdentity], list[ListedLease]] = {}
@@ -173,8 +180,29 @@ def _earlier(
             known = replace(entry, lease=None, ending=True)  # The id is another machine's now.
         elif stored.draining:
             known = replace(entry, ending=True)
+        if known.life is not None and known.life.runs and not known.life.is_setup:
+            life = replace(known.life, peers=stored.peers.get(spec.group_id, ()))
+            known = replace(known, life=life)
         yield _joined(identity, spec, known, machines, listings.get(spec.provider))
-    before = stored.shape.expand() if listed else {}
+    for entry in stored.resting:
+        identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
+        spec = stored.spec_of(entry)
+        machines = listed.pop((spec.provider, identity), [])
+        one = _joined(identity, spec, entry, machines, listings.get(spec.provider))
+        yield replace(one, node=replace(one.node, ending=True, is_gone=not machines))
+    if listed:
+        yield from _only_listed(stored, listed, listings, desired)
+
+
+def _only_listed(
+    stored: Stored,
+    listed: Mapping[tuple[ProviderKind, AttemptIdentity], list[ListedLease]],
+    listings: Mapping[ProviderKind, Listing],
+    desired: ExpandedShape,
+) -> Iterator[Earlier]:
+    before, wanted = stored.shape.expand(), desired.nodes
+    # A listing that lags must not bring back an attempt from before a job's result.
+    latest = {one.node: one.attempt for one in (*stored.attempts, *stored.resting) if one.life}
     for (kind, identity), machines in listed.items():
         specs = [some[identity.node] for some in (wanted, before) if identity.node in some]
         fits = next((s for s in specs if s.provider == kind and _fits(machines[0], s)), None)
@@ -182,15 +210,29 @@ def _earlier(
         ending = fits is None or (
             fits != wanted.get(identity.node) and fits.group_id in stored.shape.references()
         )
-        assumed = StoredAttempt(identity.node, identity.attempt, 0, ready=True, ending=ending)
+        ending = ending or identity.attempt < latest.get(identity.node, 0)
         spec = fits or unknown_spec(identity, kind)
+        assumed = StoredAttempt(
+            identity.node, identity.attempt, 0, ready=True, ending=ending,
+            life=_assumed_life(spec, desired),
+        )  # fmt: skip
         yield _joined(identity, spec, assumed, machines, listings[kind])
+
+
+def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
+    """Its start attaches to whatever the machine has, or tells that this is another command."""
+    if (lifecycle := spec.boot.lifecycle) is None:
+        return None
+    size = group.count if (group := desired.lives.get(spec.group_id)) else 0
+    return Life(ANY_LIFE, may_run=True, size=size, set_up=lifecycle.setup, has_run=True)
 
 
 def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:
     """A digest that cannot be compared is no change.  The provider compares the command when it
     attaches."""
-    return not machine.digest.startswith(VERSION) or machine.digest == digest_of(spec)
+    return not machine.digest.startswith((VERSION, OF_THE_MACHINE)) or machine.digest == digest_of(
+        spec
+    )
 
 
 def _joined(
@@ -205,11 +247,14 @@ def _joined(
     machine = min(own or machines, key=lambda one: one.state is LeaseState.DEAD, default=None)
     unattended = ATTACH_MAX if listing is None else listing.unattended
     is_dead = machine is not None and machine.state is LeaseState.DEAD
-    ending = entry.ending or is_dead or unattended is None
-    time = min(unattended, ATTACH_MAX) if entry.ready and unattended is not None else None
+    # A machine with lives is of use without a running command: it has files, and perhaps a result.
+    ending = entry.ending or (is_dead and entry.life is None) or unattended is None
+    runs = entry.ready or (entry.life is not None and entry.life.runs)
+    time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
     node = InheritedNode(
-        identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time
-    )
+        identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time,
+        entry.life,
+    )  # fmt: skip
     lease = entry.lease or (machine.lease if machine else None)
     return Earlier(identity, node, lease, machine is not None)
 

@@ -1,13 +1,16 @@
 """Follows the driver's state, and says what the stored file should hold.  Pure."""
 
 from collections.abc import Iterable
+from datetime import timedelta
+
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
 from cluster_reconciler.actors.store.first_state import RESERVED_IDS, FirstState
-from cluster_reconciler.decider import ManagedNode
-from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live
-from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
+from cluster_reconciler.decider import Life, ManagedNode
+from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live, lifecycle_of
+from cluster_reconciler.messages import Fetching, LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.ids import identity_in
 
 
@@ -21,12 +24,15 @@ class RunRecord:
         self._specs: dict[NodeGroupId, dict[int, LogicalNodeSpec]] = {}
         self._keys = 0
         self._attempts: dict[LogicalNodeId, StoredAttempt] = {}
+        self._resting: dict[LogicalNodeId, StoredAttempt] = {}
+        self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._restarts = dict(driver.restarts)
         self._run = driver.desired.shape, driver.draining
         self._without_provider = tuple(
             StoredAttempt(
                 one.identity.node, one.node.attempt, self._key(one.node.spec), one.lease,
                 one.node.attach_time is not None, one.node.ending, one.node.addresses,
+                life=one.node.life,
             )
             for one in first.without_provider
         )  # fmt: skip
@@ -44,25 +50,32 @@ class RunRecord:
             self.version += 1
         for slot in touched:
             node = driver.state.nodes.get(slot)
+            is_gone = node is not None and node.record.stage is DESTROYED
+            rests = is_gone and node is not None and node.life is not None
             # A trial passes to the next attempt: a kill must not let a broken change go on.
-            is_over = node is not None and node.record.stage is DESTROYED and not node.trial_time
+            is_over = is_gone and not rests and node is not None and not node.trial_time
+            kept = self._resting if rests else self._attempts
             entry = None if node is None or is_over else self._entry(slot, node)
             # The next process inserts a destroyed node, which it does not count as a restart.
             restarts = driver.restarts.get(slot, 0) + is_over
-            if entry == self._attempts.get(slot) and restarts == self._restarts.get(slot, 0):
+            before = (
+                kept.get(slot) if entry else self._attempts.get(slot) or self._resting.get(slot)
+            )
+            if entry == before and restarts == self._restarts.get(slot, 0):
                 continue
             self.version += 1
-            for known in (self._attempts, self._restarts, self.versions):
+            for known in (self._attempts, self._resting, self._restarts, self.versions):
                 known.pop(slot, None)
             if entry is not None:
-                self._attempts[slot], self.versions[slot] = entry, self.version
+                kept[slot], self.versions[slot] = entry, self.version
             if restarts:
                 self._restarts[slot] = restarts
 
     def stored(self, *, is_last: bool = False) -> Stored:
         """The content of the file.  `is_last`: this process makes no more attempts."""
         attempts = (*self._attempts.values(), *self._without_provider)
-        used = {attempt.spec for attempt in attempts}
+        resting = tuple(self._resting.values())
+        used = {attempt.spec for attempt in (*attempts, *resting)}
         self._specs = {
             group: kept
             for group, specs in self._specs.items()
@@ -72,11 +85,25 @@ class RunRecord:
         following = self._driver.state.next_attempt_id + (0 if is_last else RESERVED_IDS)
         shape, draining = self._run
         restarts = {} if draining else dict(self._restarts)
-        return Stored(shape, min(following, ATTEMPT_ID_MAX), draining, attempts, specs, restarts)
+        self._peers = {group: hosts for group, hosts in self._peers.items() if group in self._specs}
+        return Stored(
+            shape, min(following, ATTEMPT_ID_MAX), draining, attempts, specs, restarts,
+            resting=resting, peers=dict(self._peers),
+        )  # fmt: skip
+
+    def patience_for(self, slot: LogicalNodeId) -> timedelta | None:
+        """For how long the node's machine stays while its success cannot be stored."""
+        entry, node = self._attempts.get(slot), self._driver.state.nodes.get(slot)
+        if self._run[1] or node is None or entry is None or entry.life is None:
+            return None
+        return lifecycle_of(node).fetch_timeout if entry.life.has_succeeded else None
 
     def _entry(self, slot: LogicalNodeId, node: ManagedNode) -> StoredAttempt:
         record, before = node.record, self._attempts.get(slot)
-        if before is not None and before.attempt == node.attempt:
+        life = node.life
+        if life is not None and life.runs and life.peers:
+            self._peers[record.group_id] = life.peers
+        if before is not None and before.attempt == node.attempt and life is None:
             node_id, key = before.node, before.spec
         else:
             node_id = identity_in(record.run_id, slot, node.attempt).node
@@ -85,7 +112,7 @@ class RunRecord:
         ready = record.ready or node.attach_until is not None
         return StoredAttempt(
             node_id, node.attempt, key, record.lease or found, ready, not is_live(node),
-            node.addresses, node.started_at, node.trial_time,
+            node.addresses, node.started_at, node.trial_time, life and _lasting(life),
         )  # fmt: skip
 
     def _key(self, spec: LogicalNodeSpec) -> int:
@@ -96,3 +123,11 @@ class RunRecord:
         self._keys += 1
         known[self._keys] = shared
         return self._keys
+
+
+def _lasting(life: Life) -> Life:
+    """The next process begins its own waits, and its own fetch."""
+    fetch = None if type(life.fetch) is Fetching else life.fetch
+    return replace(
+        life, next_at=None, peers=(), inputs=(), fetch=fetch, fetched_most=0, stuck_since=None
+    )

@@ -14,8 +14,11 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import RunStore, Stored
 from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.messages import (
     BootstrapConvergenceObserved,
+    DestroyLease,
+    EffectError,
     LogicalNodeId,
     LookupEndpoint,
     PlannedEffect,
@@ -50,6 +53,7 @@ class StoreWriter:
         self._written, self._awaited = 0, record.version
         """Versions of the record."""
         self._is_failing = self._is_closed = False
+        self._failing_since = monotonic()
         self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
 
     def start(self) -> None:
@@ -67,10 +71,21 @@ class StoreWriter:
                 self._work.notify()
 
     def before(self, effect: PlannedEffect) -> None:
-        """Called in the executor's thread."""
-        if must_be_stored(effect):
-            with self._lock:
-                self._wait_for(self._record.versions.get(effect.node, 0))
+        """Called in the executor's thread.  Raises CallFailed: the effect would destroy the only
+        evidence of a job's success, and a kill would then let the job run again."""
+        if not must_be_stored(effect):
+            return
+        with self._lock:
+            self._wait_for(version := self._record.versions.get(effect.node, 0))
+            if version <= self._written or not isinstance(effect.command, DestroyLease):
+                return
+            patience = self._record.patience_for(effect.node)
+            if (
+                patience is not None
+                and monotonic() - self._failing_since < patience.total_seconds()
+            ):
+                cause = f"its machine stays until its success is stored in {self._store.path}"
+                raise CallFailed(EffectError(f"{cause}; check that disk"))
 
     def flush(self) -> None:
         """Wait until the file has all changes so far."""
@@ -99,7 +114,8 @@ class StoreWriter:
             self._failed(f"the disk has not answered within {WAIT_S:g} s")
 
     def _failed(self, why: str) -> None:
-        self._is_failing = True
+        if not self._is_failing:
+            self._is_failing, self._failing_since = True, monotonic()
         self._done.notify_all()
         self._warn(
             f"{self._store.path} cannot be written: {why}; check the disk.  The nodes go on, and "

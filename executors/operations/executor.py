@@ -105,7 +105,8 @@ class Executors:
         self.inherited: dict[NodeAttemptId, LeaseFacts | None] = {}
         """The attempts of an earlier process, with their leases as far as they are known."""
         self.before: Callable[[PlannedEffect], None] = lambda _effect: None
-        """Called in the thread of each operation before it runs.  It may block."""
+        """Called in the thread of each operation before it runs.  It may block, and may
+        refuse the operation with CallFailed."""
         self._session_ids = SessionIds()
         self._changed = threading.Condition(threading.Lock())
         """Its lock guards everything below.  It is notified when an operation ends."""
@@ -347,8 +348,8 @@ class Executors:
             worker.stop()
 
     def _result(self, attempt: Attempt, effect: PlannedEffect) -> ExecutorResult:
-        self.before(effect)
         try:
+            self.before(effect)
             outcome = attempt.carrier.carry_out(effect.command)
         except CallFailed as failed:
             return ExecutorResult(effect.node, effect.operation, error=failed.error)

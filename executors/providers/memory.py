@@ -7,7 +7,8 @@ By default every call succeeds at once, and every node joins at once.  To test f
 - `world` shows which machines and sessions really exist, and which calls were made.
 
 It has no threads and no timers.  A session joins, closes or fails inside the call that starts it,
-or when the test calls `join`, `end_session` or `lose`.  Safe for threads.
+or when the test calls `join`, `end_session` or `lose`.  The command of a group with a lifecycle
+runs until the test calls `exit`.  Safe for threads.
 """
 
 from collections import deque
@@ -21,6 +22,7 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.memory_lives import MemoryLives
 from cluster_reconciler.executors.providers.memory_script import Fate, Hang, Script
 from cluster_reconciler.executors.providers.memory_world import (
     Call,
@@ -38,10 +40,14 @@ from cluster_reconciler.messages import (
     BootstrapSessionSpec,
     BootstrapStage,
     DestroyHandle,
+    EndCause,
     EndpointLookup,
+    FetchAnswer,
+    Fetched,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
+    LifeEnd,
     LogicalNodeSpec,
     ProviderKind,
     RunId,
@@ -92,6 +98,7 @@ class MemoryProvider:
         self._now = now
         self.script = Script()
         self.world = MemoryWorld(self._kind, now, history_max)
+        self.lives = MemoryLives(now, self.world)
         self.auto_join = auto_join
         self.joined = joined
         self.read_lag = timedelta(0)
@@ -156,7 +163,9 @@ class MemoryProvider:
             if self.world.lease(session.lease_id) is None:
                 raise ProviderError(f"there is no lease {session.lease_id}")
             fate, reason = self.script.fate_of(call)
-            self._begin(self.world.start(context), fate, reason)
+            started = self.world.start(context)
+            if session.life is None or self.lives.start(session, context):
+                self._begin(started, fate, reason)
 
         call = self.world.record(CallKind.START_BOOTSTRAP, identity, session)
         return self._play_recorded(call, start)
@@ -169,6 +178,7 @@ class MemoryProvider:
             if session is None or self._now() - session.started_at < self.read_lag:
                 return None
             _repeat_end(session)
+            self.lives.repeat_end(identity)
             return session.session_id
 
         return self._play(CallKind.FIND_BOOTSTRAP, identity, None, find)
@@ -217,6 +227,33 @@ class MemoryProvider:
 
         return self._play(CallKind.LIST_LEASES, None, run_id, listed)
 
+    def stop_command(
+        self, identity: AttemptIdentity, lease: LeaseFacts, life: int
+    ) -> LifeEnd | None:
+        """See `RunsLives`."""
+
+        def stop() -> LifeEnd | None:
+            if self.world.lease(lease.lease_id) is None:
+                raise ProviderError(f"there is no lease {lease.lease_id}")
+            if (session := self.world.session(identity)) is not None:
+                self.world.end(session, "cancelled")
+            return self.lives.stop(identity, life)
+
+        return self._play(CallKind.STOP_COMMAND, identity, life, stop)
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """See `FetchesOutputs`.  Each path counts as one file, and nothing is written."""
+
+        def fetch() -> FetchAnswer:
+            if self.world.lease(lease.lease_id) is None:
+                raise ProviderError(f"there is no lease {lease.lease_id}")
+            self.lives.fetched.append(identity)
+            return Fetched(files=len(paths))
+
+        return self._play(CallKind.FETCH_OUTPUTS, identity, folder, fetch)
+
     def close(self) -> None:
         """See `Provider`.  Calls that hang are released."""
         self.closed = True
@@ -251,6 +288,10 @@ class MemoryProvider:
             return False
         session.context.lost(reason)
         return True
+
+    def exit(self, identity: AttemptIdentity, code: int = 0) -> bool:
+        """Let the attempt's running life exit with this code.  False if none runs."""
+        return self.lives.end(identity, EndCause.EXIT, f"exited with code {code}", code)
 
     def remove(self, identity: AttemptIdentity) -> bool:
         """Delete the attempt's machines without a report, as a person might by hand.  False if

@@ -265,6 +265,8 @@ class Script:
         self.accept = Calls(self, CallKind.ACCEPT_CONVERGENCE, CallScript)
         self.cancel = Calls(self, CallKind.CANCEL_BOOTSTRAP, CallScript)
         self.destroy = Calls(self, CallKind.DESTROY_LEASE, DestroyScript)
+        self.stop = Calls(self, CallKind.STOP_COMMAND, CallScript)
+        self.fetch = Calls(self, CallKind.FETCH_OUTPUTS, CallScript)
         self.list = Calls(self, CallKind.LIST_LEASES, ListScript)
 
     def clear(self) -> None:

@@ -35,6 +35,8 @@ class CallKind(StrEnum):
     CANCEL_BOOTSTRAP = auto()
     DESTROY_LEASE = auto()
     LIST_LEASES = auto()
+    STOP_COMMAND = auto()
+    FETCH_OUTPUTS = auto()
 
 
 class Call(Struct, frozen=True):

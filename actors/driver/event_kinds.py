@@ -1,0 +1,38 @@
+"""The kinds of events."""
+
+from enum import StrEnum, auto
+
+
+class EventKind(StrEnum):
+    """What an event is about."""
+
+    INSERTED = auto()
+    DELETING = auto()
+    DESTROYED = auto()
+    RESTARTED = auto()
+    REAPED = auto()
+    STAGE = auto()
+    READY = auto()
+    FAILED = auto()
+    """The attempt is over, or the command of a node that has lives."""
+    RETRY = auto()
+    """An effect failed and will be tried again."""
+    REFUSED = auto()
+    """A message was stale or invalid, and was ignored."""
+    GENERATION = auto()
+    CONVERGED = auto()
+    DIVERGED = auto()
+    OUTPUT = auto()
+    """A line of a node's output."""
+    WARNING = auto()
+    DROPPED = auto()
+    """The reader was too slow, and some events are missing here.  The text says how many."""
+    PROGRESS = auto()
+    """A provider tells of slow work, or of the end of a fault."""
+    SUCCEEDED = auto()
+    """A job has its result, as with GIVEN_UP.  Its outputs are fetched next."""
+    GIVEN_UP = auto()
+    """A job has failed, and no try is left."""
+    FETCHED = auto()
+    FINISHED = auto()
+    """Every job has ended or is skipped."""

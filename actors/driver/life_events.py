@@ -1,0 +1,108 @@
+"""The words for what has happened to a node's life."""
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+
+from cluster_reconciler.actors.driver.event_kinds import EventKind
+from cluster_reconciler.actors.driver.reasons import cause_of, failure_text
+from cluster_reconciler.actors.system.text import counted, listed
+from cluster_reconciler.decider import JobResult, Life, ManagedNode
+from cluster_reconciler.decider.lives.groups import is_exhausted
+from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched
+from cluster_reconciler.messages.lifecycle import folder_name
+
+News = tuple[EventKind, str]
+
+
+def begins_again(old: ManagedNode, new: ManagedNode) -> bool:
+    """Whether the command starts another time on the same machine."""
+    was, now = old.life, new.life
+    if was is None or now is None or not was.has_run:
+        return False
+    return now.runs and not was.runs and not now.is_setup
+
+
+def life_events(
+    node: ManagedNode, was: Life, now: Life, at: datetime, restarts: int
+) -> Iterator[News]:
+    """`node` has the life `now`."""
+    if now.runs and not was.runs:
+        if now.is_setup:
+            yield EventKind.PROGRESS, "running its setup"
+        elif was.has_run:
+            yield EventKind.RESTARTED, f"restarting (restart {restarts})"
+    if now.end is not None and now.end != was.end:
+        yield from _end(node, now, at, restarts)
+    if now.result is not was.result:
+        if now.result is JobResult.SUCCEEDED:
+            yield EventKind.SUCCEEDED, f"succeeded{_after(now.end.ran if now.end else None)}"
+        else:
+            yield EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
+    if now.fetch != was.fetch:
+        yield from _fetch(node, now)
+
+
+def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator[News]:
+    end = life.end
+    assert end is not None, "it has just ended"
+    if end.result is JobResult.SUCCEEDED:
+        if life.is_setup:
+            yield EventKind.PROGRESS, f"its setup is done{_after(end.ran)}"
+    elif life.next_at is not None or end.exit_code is not None:
+        goes_on = is_live(node) and not is_exhausted(node, life)
+        yield (
+            EventKind.FAILED,
+            failure_text(end.reason, life.next_at if goes_on else None, at, restarts),
+        )
+    elif end.cause is EndCause.STOPPED and is_live(node):
+        text = "stopping its command"
+        yield (
+            (EventKind.PROGRESS, f"{text}: {end.reason}") if end.reason else (EventKind.STAGE, text)
+        )
+
+
+def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
+    match life.fetch:
+        case Fetching():
+            yield EventKind.PROGRESS, f"fetching its outputs: {progress_text(life.fetch)}"
+        case Fetched(files, size, missing, earlier):
+            if files:
+                moved = f"; what was there is now in {earlier}" if earlier else ""
+                what = f"{counted(files, 'file')} ({size_text(size)})"
+                yield EventKind.FETCHED, f"fetched {what} to {outputs_folder(node)}{moved}"
+            if missing:
+                yield EventKind.WARNING, f"has no output {listed(missing)}"
+        case NotFetched(reason):
+            yield EventKind.WARNING, lost_outputs(reason)
+
+
+def lost_outputs(reason: str) -> str:
+    """For a `NotFetched`."""
+    return f"its outputs were not fetched: {reason}"
+
+
+def outputs_folder(node: ManagedNode) -> str:
+    """Where the node's outputs go."""
+    return f"{lifecycle_of(node).outputs_to}/{folder_name(node.record.logical_node_id)}"
+
+
+def progress_text(fetch: Fetching) -> str:
+    """Such as "120 MB of 1.0 GB"."""
+    return size_text(fetch.done) + (f" of {size_text(fetch.total)}" if fetch.total else "")
+
+
+def size_text(size: int) -> str:
+    """In the largest unit that fits."""
+    for unit, factor in ("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3):
+        if size >= factor:
+            return f"{size / factor:.{int(size < 10 * factor)}f} {unit}"
+    return counted(size, "byte")
+
+
+def _after(ran: timedelta | None) -> str:
+    if ran is None:
+        return ""
+    seconds = ran.total_seconds()
+    return f" after {format_duration(timedelta(seconds=round(seconds, 1 if seconds < 10 else 0)))}"
