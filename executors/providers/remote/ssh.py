@@ -47,11 +47,12 @@ class Dialer:
         """`config`: a file in place of `~/.ssh/config`.  `heard` is called when sshd answers."""
         self._address, self._config, self._heard = address, config, heard
         self._first_keys: list[asyncssh.SSHKey] = []
+        self._is_bulk = False
 
     def for_downloads(self) -> "Dialer":
         """One for other threads, which trusts the same first key."""
         other = Dialer(self._address, self._config, lambda: None)
-        other._first_keys = self._first_keys
+        other._first_keys, other._is_bulk = self._first_keys, True
         return other
 
     @asynccontextmanager
@@ -82,7 +83,7 @@ class Dialer:
         """asyncssh can jump by itself, but then an error does not say which host it is about."""
         login = _Login(address, self._config, self._first_keys, None if depth else self._heard)
         try:
-            jumps = await asyncio.to_thread(login.prepare)
+            jumps = await asyncio.to_thread(login.prepare, is_bulk=self._is_bulk)
             if depth > JUMPS_MAX:
                 raise ValueError("ProxyJump leads in a circle")
         except (OSError, ValueError) as error:
@@ -135,7 +136,7 @@ class _Login(asyncssh.SSHClient):
         self._is_pinned = bool(address.host_key or address.trust_first_key)
         self._objection: str | None = None
 
-    def prepare(self) -> list[SshAddress]:
+    def prepare(self, *, is_bulk: bool) -> list[SshAddress]:
         """Read settings and keys, and return the jump hosts.  Unlike asyncssh, and like `ssh`, skip
         files that are missing.  Raises OSError or ValueError."""
         read = self._read_settings()
@@ -147,6 +148,9 @@ class _Login(asyncssh.SSHClient):
         self._keys, self._public = _keys(files, _existing(config.get("CertificateFile", ())))
         self._saves_keys = config.get("UserKnownHostsFile") not in ([], ["/dev/null"])
         self._prepare_host_keys(read)
+        if is_bulk:  # Of the allowed ciphers, asyncssh is fastest with AES-GCM.
+            allowed = [name.decode() for name in read.encryption_algs]
+            self._options["encryption_algs"] = sorted(allowed, key=lambda name: "-gcm@" not in name)
         self._only_these = bool(config.get("IdentitiesOnly") or address.key_file)
         agent = (config.get("IdentityAgent", "SSH_AUTH_SOCK") or "").removeprefix("$")
         self._agent = os.path.expanduser(agent) if "/" in agent else os.environ.get(agent, "")
