@@ -1,5 +1,6 @@
 """Lives and outputs on real SSH hosts, and on a machine that is reached by a program."""
 
+import gc
 import json
 import os
 from contextlib import ExitStack
@@ -77,6 +78,18 @@ def test_lives_share_a_folder_get_new_code_and_leave_their_outputs(provider, tmp
     with logged("WARNING") as lines:
         job.destroy()
     assert len(lines) == 1 and "(scrap); to keep such files, name them in `outputs`" in lines[0]
+
+
+def test_a_fetch_that_cannot_write_closes_its_program_and_is_repeated(provider, tmp_path):
+    job, blocked = Job(provider(Here()), ("model",)), write(tmp_path, {"out": ""}) / "out"
+    job.run(1, "truncate -s 5000000 model")
+
+    with pytest.raises(ProviderError, match="cannot be written to"):
+        job.fetch(blocked / "w-0")
+    blocked.unlink()
+
+    assert job.fetch(blocked / "w-0") == Fetched(1, 5_000_000)
+    gc.collect()  # A pipe that is left open fails the test.
 
 
 def test_no_life_runs_twice_whatever_breaks_and_its_place_stays(lab, provider):

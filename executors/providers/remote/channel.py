@@ -71,10 +71,19 @@ async def by_command(words: Sequence[str]) -> AsyncIterator[Channel]:
         yield Channel(stdin.write, stdout, stderr)
     finally:
         stdin.close()
+        ending = asyncio.create_task(_end_of(process, stdout))
         try:
-            await asyncio.wait([asyncio.create_task(process.wait())], timeout=0.5)
+            await asyncio.wait([ending], timeout=0.5)
         finally:
             if process.returncode is None:
                 with suppress(OSError):
                     os.killpg(process.pid, signal.SIGKILL)
-                await asyncio.wait([asyncio.create_task(process.wait())], timeout=0.5)
+                await asyncio.wait([ending], timeout=0.5)
+
+
+async def _end_of(process: asyncio.subprocess.Process, stdout: Readable) -> None:
+    """asyncio closes a pipe only when it has been read to its end."""
+    with suppress(OSError, RuntimeError):  # Its last reader may still be waiting.
+        while await stdout.read(65536):
+            pass
+    await process.wait()
