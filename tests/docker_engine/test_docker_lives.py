@@ -4,12 +4,12 @@ import os
 
 import pytest
 
-from cluster_reconciler import ReadyCheck
+from cluster_reconciler import Cluster, ReadyCheck
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import LeaseState
-from cluster_reconciler.messages import EndCause, LifeSpec, NotFetched
-from tests.docker_engine.docker_kit import IDLE, Lives, Node, seconds
+from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetched
+from tests.docker_engine.docker_kit import IDLE, Lives, Node, seconds, shape
 from tests.docker_engine.engines import root_files, until
 
 POLITE = "trap 'exit 0' TERM; echo on; sleep 1000 & wait"
@@ -61,6 +61,7 @@ def test_lives_share_files_and_no_process(make, engine, warnings, shell):
     assert "(note)" in warnings[1] and "`outputs`" in warnings[1]
 
 
+@pytest.mark.proof
 def test_each_end_has_its_cause_and_leaves_the_container(make, engine):
     node, never = Lives(make()), ReadyCheck(output="never", timeout=seconds(0.1))
     assert node.live(0).end().cause is EndCause.OUTDATED
@@ -177,3 +178,29 @@ def test_without_a_lifecycle_the_next_process_learns_the_code_and_the_end(make, 
     node = Node(make(unattended=600), command, **more)
     assert node.provider.list_leases(1)[0].state is LeaseState.LIVE
     assert 'restart = "on-failure"' in node.start().reason()
+
+
+@pytest.mark.proof
+def test_a_gang_runs_again_in_its_containers_and_its_outputs_come_home(make, engine, tmp_path):
+    lifecycle = Lifecycle(
+        restart="on-failure", setup="echo once >>s", together=True,
+        outputs=("m*",), outputs_to=str(tmp_path / "out"),
+    )  # fmt: skip
+    job = "echo $RANK $(cat s) >m; [ -e /t/failed ] || { : >/t/failed; exit 4; }"
+    provider = make(mounts=[f"{tmp_path}:/t"])
+
+    with Cluster.start(shape(job, count=2, lifecycle=lifecycle), providers=[provider]):
+        until(lambda: len(list(tmp_path.glob("out/web-*"))) == 2 and not engine.containers())
+
+    assert tree(tmp_path / "out") == {"web-0/m": "0 once", "web-1/m": "1 once"}
+
+
+@pytest.mark.proof
+def test_a_life_that_hears_nobody_is_orphaned(make, engine):
+    first = make(unattended=1, lost_after=1)
+    Lives(first).live(1, POLITE).prints("on").provider.close()
+    until(lambda: not engine.containers(ended=False))
+
+    end = Lives(make()).live(1, POLITE).end()
+
+    assert end.cause is EndCause.ORPHANED and "raise lost_after" in end.reason

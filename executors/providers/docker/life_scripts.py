@@ -42,6 +42,7 @@ LISTED_MAX = 3000
 # A signal ends the nap, also one that comes between a look at the files and the nap's start.
 # The fence is read after the stage, and `stop` writes it before it reads the stage.  So one of the
 # two sees the other.
+# An exit counts if it comes before TERM, so no slow write stands between the last look and TERM.
 FIRST_PROCESS = f"""
 cr_wake() {{ cr_woken=1; [ -z "$cr_nap" ] || kill -KILL $cr_nap; }}
 trap 'cr_last_end=stopped; cr_wake' TERM INT
@@ -72,11 +73,12 @@ cr_begin() {{
   cr_job=$!
 }}
 cr_look() {{
-  cr_clock; cr_code=143 cr_ran=-1
+  cr_clock; cr_code=143 cr_ran=-1 cr_exited=
   read cr_since <$cr_dir/since && cr_ran=$((cr_now - cr_since))
   if [ -s $cr_dir/code ] || ! kill -0 $cr_job; then
     read cr_end <$cr_dir/stage || cr_end=running
     read cr_code <$cr_dir/code || cr_code=137
+    cr_exited=1
   elif [ -s $cr_dir/stop ]; then
     read -r cr_end cr_why <$cr_dir/stop
   elif [ $cr_most -gt 0 ] && [ $cr_ran -ge $cr_most ]; then
@@ -96,8 +98,9 @@ cr_outlast() {{
 cr_finish() {{
   echo >$cr_dir/stopping
   cr_say ended $cr_end $cr_code
-  cr_record $cr_end $cr_code $cr_ran "$cr_why"
+  if [ "$cr_exited" ]; then cr_record $cr_end $cr_code $cr_ran; fi
   kill -TERM -1; kill -CONT -1
+  [ "$cr_exited" ] || cr_record $cr_end $cr_code $cr_ran "$cr_why"
   cr_outlast $cr_grace || {{ cr_say killed; kill -KILL -1; cr_outlast 150 || exit 137; }}
   wait
   cr_clear

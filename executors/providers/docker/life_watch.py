@@ -69,4 +69,7 @@ class LifeWatch(Watch):
         found = self._engine.inspect(self.container)
         if not self._stop.is_set():
             session.conclude(found)
-        return None if found is None or session.is_over else self._silence(found, fault)
+        if found is None or session.is_over:
+            self._waits(None)
+            return None
+        return self._silence(found, fault)

@@ -1,7 +1,6 @@
-"""What is done to a container with lives from outside its watch: stop it, or keep it."""
+"""What is done to a container with lives from outside its watch: prepare, stop or keep it."""
 
 import re
-from collections.abc import Sequence
 from contextlib import suppress
 from os import fsdecode
 
@@ -9,13 +8,20 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import covers
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker import life_scripts, record
+from cluster_reconciler.executors.providers.docker.connection import ANSWER_S
 from cluster_reconciler.executors.providers.docker.containers import runs
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine import Json, Refused
+from cluster_reconciler.executors.providers.docker.engine import Json
 from cluster_reconciler.executors.providers.docker.stopping import Stops
 from cluster_reconciler.executors.providers.docker.supply import supplied
 
 LISTING_S = 5.0
+
+
+def prepare(disk: Disk) -> None:
+    """Before the first start, because the container's user may not be able to make `KEPT`."""
+    if disk.note("life") is None:
+        disk.keep(life_scripts.EMPTY_FILES)
 
 
 def halt(disk: Disk, stops: Stops, node: str, fence: int) -> None:
@@ -23,8 +29,8 @@ def halt(disk: Disk, stops: Stops, node: str, fence: int) -> None:
 
     def is_idle() -> bool:
         try:
-            return disk.run(life_scripts.stop(fence)) == b"idle"
-        except Refused:  # The end of a life also ends a shell that is just starting.
+            return disk.run(life_scripts.stop(fence), ANSWER_S) == b"idle"
+        except ProviderError:  # The end of a life also ends a shell that is just starting.
             return False
 
     def stop_time() -> float:
@@ -32,20 +38,10 @@ def halt(disk: Disk, stops: Stops, node: str, fence: int) -> None:
 
     if runs(disk.container) and stops.end_life(node, disk.container, is_idle, stop_time):
         return
-    note = disk.note("fence")
-    if note and int(note.data.split()[0]) < fence:
+    latest, note = record.read(disk), disk.note("fence")
+    fenced = int(found[0]) if note and (found := re.match(rb"\d+", note.data)) else 0
+    if fence > max(fenced, latest.number if latest else 0):
         disk.keep({"fence": b"%d\n" % fence})
-
-
-def owes_outputs(disk: Disk) -> bool:
-    """Whether a life with outputs has begun since the last complete fetch."""
-    return (note := disk.note("owed")) is not None and note.data.startswith(b"yes")
-
-
-def note_fetched(disk: Disk, patterns: Sequence[str]) -> None:
-    """Tell a later process, if the engine's disk has room."""
-    with suppress(ProviderError):
-        disk.keep({"owed": "\0".join(("no \n", *patterns)).encode()})
 
 
 def left_behind(disk: Disk) -> list[str]:

@@ -3,19 +3,21 @@
 import posixpath
 import tarfile
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from http.client import HTTPException, HTTPResponse
-from os import fsdecode
+from os import fsdecode, fsencode
 from shlex import quote
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.node.files import parts_of
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.docker.disk import PIECE_BYTES, Disk
 from cluster_reconciler.executors.providers.docker.engine import NoAnswer, Refused
+from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched
 
 SINGLY_MAX = 32
 """Each request takes a while.  With more matches in a folder, it is read whole and filtered."""
@@ -44,6 +46,56 @@ cr_match() {
 def is_glob(pattern: str) -> bool:
     """Whether only a running container can tell what it matches."""
     return bool(set(pattern) & set("*?["))
+
+
+class Outputs:
+    """The fetches of one provider.  Calls for one attempt must not overlap."""
+
+    def __init__(self) -> None:
+        self._fetches = Fetches()
+        self._disks: dict[AttemptIdentity, Disk] = {}
+        self._is_complete: dict[AttemptIdentity, bool] = {}
+
+    def poll(
+        self,
+        identity: AttemptIdentity,
+        paths: Sequence[str],
+        folder: str,
+        find: Callable[[], Disk | None],
+    ) -> FetchAnswer:
+        """See `FetchesOutputs`.  `find` is called only when a fetch begins, because an engine
+        answers nothing about a container while it sends files from it."""
+        self._is_complete[identity] = False
+        if (disk := self._disks.pop(identity, None) or find()) is None:
+            return NotFetched("its container was removed")
+        answer = self._fetches.poll(identity, folder, lambda to: Fetch(disk, to).bring(paths))
+        if isinstance(answer, Fetched):
+            self._is_complete[identity] = True
+            with suppress(ProviderError):  # Without it, a later process keeps the container.
+                disk.keep({"owed": fsencode("\0".join(("no \n", *paths)))})
+        else:
+            self._disks[identity] = disk
+        return answer
+
+    def are_owed(self, identity: AttemptIdentity, disk: Disk) -> bool:
+        """Whether removing the container may lose outputs.  Raises ProviderError."""
+        if identity in self._is_complete:
+            return not self._is_complete[identity]
+        return (note := disk.note("owed")) is not None and note.data.startswith(b"yes")
+
+    def cancel(self, identity: AttemptIdentity) -> None:
+        """End the fetch, if there is one."""
+        self._fetches.cancel(identity)
+        self._disks.pop(identity, None)
+
+    def forget(self, identity: AttemptIdentity) -> None:
+        """Its container is gone, or gets another life."""
+        self.cancel(identity)
+        self._is_complete.pop(identity, None)
+
+    def close(self) -> None:
+        """End all fetches."""
+        self._fetches.close()
 
 
 class _Part(Struct, frozen=True):

@@ -28,10 +28,10 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
-from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles, Transfer
+from cluster_reconciler.executors.providers.common.outputs import LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.executors.providers.docker import containers, life_scripts, lives, record
+from cluster_reconciler.executors.providers.docker import containers, lives, record
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
@@ -39,7 +39,7 @@ from cluster_reconciler.executors.providers.docker.guard import Guard
 from cluster_reconciler.executors.providers.docker.life_session import LifeSession
 from cluster_reconciler.executors.providers.docker.life_watch import LifeWatch
 from cluster_reconciler.executors.providers.docker.output import has_exited
-from cluster_reconciler.executors.providers.docker.outputs import Fetch, is_glob
+from cluster_reconciler.executors.providers.docker.outputs import Outputs, is_glob
 from cluster_reconciler.executors.providers.docker.pull import Pull
 from cluster_reconciler.executors.providers.docker.session import Session
 from cluster_reconciler.executors.providers.docker.sessions import session_for
@@ -56,14 +56,12 @@ from cluster_reconciler.messages import (
     Disposition,
     EndpointLookup,
     FetchAnswer,
-    Fetched,
     HostEndpoint,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
     LifeEnd,
     LogicalNodeSpec,
-    NotFetched,
     ProviderKind,
     RunId,
     SwactorId,
@@ -121,9 +119,7 @@ class DockerProvider:
         self._pulls: dict[str, Pull] = {}
         self._pending: dict[AttemptIdentity, _Pending] = {}
         self._watches: dict[AttemptIdentity, Watch] = {}
-        self._fetches, self._lost_files = Fetches(), LostFiles()
-        self._is_fetched: dict[AttemptIdentity, bool] = {}
-        self._fetching: dict[AttemptIdentity, Disk] = {}
+        self._outputs, self._lost_files = Outputs(), LostFiles()
         self._closed = False
 
     @property
@@ -216,11 +212,11 @@ class DockerProvider:
         found = self._inspect(identity)
         if found and found["State"]["Status"] in containers.NOT_STARTED:
             if containers.has_lives(found):
-                Disk(self._engine, found).keep(life_scripts.EMPTY_FILES)
+                lives.prepare(Disk(self._engine, found))
             self._engine.call(f"POST /containers/{found['Id']}/start")
             found = self._inspect(identity)
         elif found and containers.has_lives(found) and identity not in self._watches:
-            with suppress(Refused):  # Its record and its files can be read all the same.
+            with suppress(ProviderError):  # Its record and its files can be read all the same.
                 found = self._revived(found)
         if found is None:
             return None
@@ -228,12 +224,15 @@ class DockerProvider:
         machine = self._engine.location.name()  # A lease that version 0.2.0 stored lacks it.
         return HostEndpoint(self._host_of(found), machine, containers.published_ports(found))
 
-    def _revived(self, found: Json) -> Json:
+    def _revived(self, found: Json, if_refused: Disposition = Disposition.ATTEMPT_ENDING) -> Json:
         """Start a container with lives again if it has stopped.  That runs no command."""
-        if not containers.runs(found):
+        if containers.runs(found):
+            return found
+        try:
             self._engine.call(f"POST /containers/{found['Id']}/start")
-            return self._engine.inspect(found["Id"]) or found
-        return found
+        except Refused as refused:
+            raise ProviderError(containers.why_refused(str(refused)), if_refused) from refused
+        return self._engine.inspect(found["Id"]) or found
 
     def _host_of(self, found: Json) -> str:
         return self._address or containers.own_address(found) or self._engine_host()
@@ -294,14 +293,12 @@ class DockerProvider:
         were not fetched is kept."""
         if self._pending.pop(identity, None):
             self._waits(identity, None)
-        self._fetches.cancel(identity)
-        self._fetching.pop(identity, None)
+        self._outputs.cancel(identity)
         found, kept, left = self._inspect(identity), None, []
         if found and containers.has_lives(found) and found["State"]["Status"] != "removing":
             disk = Disk(self._engine, found)
             self._halt(identity, disk, 0)
-            is_fetched = self._is_fetched.get(identity)
-            if is_fetched is False or (not is_fetched and lives.owes_outputs(disk)):
+            if self._outputs.are_owed(identity, disk):
                 kept = disk
             else:
                 left = lives.left_behind(disk)
@@ -310,7 +307,7 @@ class DockerProvider:
         if kept:
             lives.keep(kept, identity.node)
         is_gone = self._remove(identity)
-        self._is_fetched.pop(identity, None)
+        self._outputs.forget(identity)
         self._lost_files.warn(identity, left)
         return is_gone
 
@@ -345,7 +342,7 @@ class DockerProvider:
 
     def _has_an_end_to_tell(self, identity: AttemptIdentity, one: Json) -> bool:
         """Such a container is listed as live, so that the next start reports its end."""
-        if one["State"] not in {"exited", "stopped"}:
+        if one["State"] in {"removing", "dead"}:
             return False
         if containers.LIVES in one["Labels"]:
             found = self._engine.inspect(one["Id"])
@@ -392,17 +389,13 @@ class DockerProvider:
         if isinstance(earlier := self._session(identity), LifeSession):
             earlier.let_go()
             earlier.finish()
-        self._is_fetched.pop(identity, None)
+        self._outputs.forget(identity)
         if containers.runs(found):
             return found
         latest = record.read(Disk(self._engine, found))
         if new.life.number <= (latest.number if latest else 0):
             return found
-        try:
-            found = self._revived(found)
-        except Refused as refused:
-            reason = containers.why_refused(str(refused))
-            raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from refused
+        found = self._revived(found)
         was = new.endpoint.host if isinstance(new.endpoint, HostEndpoint) else None
         if containers.runs(found) and self._host_of(found) != was:
             reason = "its container had stopped, and has another address now"
@@ -482,28 +475,15 @@ class DockerProvider:
         folder: str,
     ) -> FetchAnswer:
         """See `FetchesOutputs`."""
-        # An engine answers nothing about a container while it sends files from it.
-        if (disk := self._fetching.pop(identity, None)) is None:
-            if (found := self._inspect(identity)) is None:
-                return NotFetched("its container was removed")
-            if any(map(is_glob, paths)) and containers.has_lives(found):
-                try:
-                    self._watch(identity, found := self._revived(found))
-                except Refused as refused:
-                    raise ProviderError(containers.why_refused(str(refused))) from refused
-            disk = Disk(self._engine, found)
 
-        def bring(transfer: Transfer) -> Sequence[str]:
-            return Fetch(disk, transfer).bring(paths)
+        def find() -> Disk | None:
+            found = self._inspect(identity)
+            if found and containers.has_lives(found) and any(map(is_glob, paths)):
+                found = self._revived(found, Disposition.DEFINITE)
+                self._watch(identity, found)
+            return Disk(self._engine, found) if found else None
 
-        self._is_fetched[identity] = False
-        answer = self._fetches.poll(identity, folder, bring)
-        if isinstance(answer, Fetched):
-            self._is_fetched[identity] = True
-            lives.note_fetched(disk, paths)
-        else:
-            self._fetching[identity] = disk
-        return answer
+        return self._outputs.poll(identity, paths, folder, find)
 
     def _stop(self, identity: AttemptIdentity) -> None:
         watch, session = self._watches.get(identity), self._session(identity)
@@ -536,7 +516,7 @@ class DockerProvider:
             watch.stop()
         self._guard.close(CLOSE_S)
         self._engine.close()
-        self._fetches.close()
+        self._outputs.close()
         end = monotonic() + 0.2
         for thread in [watch.thread for watch in watches] + [pull.thread for pull in pulls]:
             thread.join(max(0.0, end - monotonic()))

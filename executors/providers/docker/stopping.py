@@ -53,9 +53,10 @@ class Stops:
         self, node: str, found: Json, is_idle: Callable[[], bool], stop_time: Callable[[], float]
     ) -> bool:
         """Ask until the container is idle.  False: it has ended instead.  Raises ProviderError."""
-        began, stop_time, is_killed = monotonic(), cache(stop_time), False
+        began, stop_time, is_killed = 0.0, cache(stop_time), False
         self._unpause(found)
         while is_killed or not is_idle():
+            began = began or monotonic()
             sleep(min(0.03 + (monotonic() - began) / 5, 0.5))
             if not runs(self._engine.inspect(found["Id"])):
                 return False
