@@ -9,10 +9,13 @@ from cluster_reconciler.messages import (
     BootstrapStarted,
     CancelBootstrap,
     ClusterShape,
+    CommandStopped,
     CreateLease,
     DestroyLease,
     EndpointLookup,
     ExecutorResult,
+    Fetched,
+    FetchOutputs,
     LeaseAbsent,
     LeaseCreated,
     LeaseDestroyed,
@@ -30,6 +33,7 @@ from cluster_reconciler.messages import (
     RunId,
     RunNodeGroupSpec,
     StartBootstrap,
+    StopCommand,
     SwactorId,
     SwactorJoined,
 )
@@ -79,6 +83,10 @@ def outcome_of(effect: PlannedEffect) -> OperationOutcome:
             return BootstrapCancelled()
         case DestroyLease():
             return LeaseDestroyed()
+        case StopCommand():
+            return CommandStopped()
+        case FetchOutputs():
+            return Fetched()
 
 
 def replies_to(effect: PlannedEffect) -> tuple[ExecutorResult | NodeObserved, ...]:

@@ -45,7 +45,7 @@ class Lives:
         found: dict[str, Any] = {"is_job": bool(lifecycle and lifecycle.is_job)}
         if node is not None and has & {Standing.SUCCEEDED, Standing.FAILED}:
             found |= {"result": str(life.outcome), "verdict": _verdict(life), "last_error": None}
-        elif group in self._skipped and Standing.NEEDS_MACHINE in has:
+        elif self._is_skipped(group, has):
             found |= {"result": "skipped", "verdict": f"{self._skipped[group]} has failed"}
         else:
             found["phase"] = self._phase(node, life, group, has)
@@ -62,6 +62,10 @@ class Lives:
         }
         return found
 
+    def _is_skipped(self, group: NodeGroupId, has: frozenset[Standing]) -> bool:
+        is_waiting = Standing.WANTED in has and not has & {Standing.HAS_MACHINE, Standing.CONCLUDED}
+        return is_waiting and group in self._skipped
+
     def _phase(
         self, node: ManagedNode | None, life: Life, group: NodeGroupId, has: frozenset[Standing]
     ) -> str | None:
@@ -75,8 +79,11 @@ class Lives:
 
     def wait(self, node_id: LogicalNodeId, group: NodeGroupId) -> Wait | None:
         """None: it waits as any other node does."""
-        node, has = self._state.nodes.get(node_id), self.groups.members[group].get(node_id, ())
-        if Standing.NEEDS_MACHINE in has and group in self._skipped:
+        node, has = (
+            self._state.nodes.get(node_id),
+            self.groups.members[group].get(node_id, frozenset()),
+        )
+        if self._is_skipped(group, has):
             return None, None
         if Standing.NEEDS_MACHINE in has and (queue := self._queue(group)):
             return queue, None

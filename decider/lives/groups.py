@@ -24,7 +24,7 @@ from cluster_reconciler.decider.state import (
     is_live,
     lifecycle_of,
 )
-from cluster_reconciler.decider.steps import Desired, due
+from cluster_reconciler.decider.steps import Desired, due, holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
@@ -38,6 +38,8 @@ class Standing(Enum):
     NEEDS_MACHINE = auto()
     HAS_PLACE = auto()
     """It counts against `parallel`."""
+    HAS_MACHINE = auto()
+    """Or may have one."""
     UNSETTLED = auto()
     """It keeps the cluster from being converged."""
     OUTDATED = auto()
@@ -218,7 +220,8 @@ class Groups:
             waits[name] = [*waits.get(name, ()), *sorted(others)]
         for name in TopologicalSorter(waits).static_order():
             for other in waits.get(name, ()):
-                if other in blamed or self.count(other, Standing.FAILED):
+                is_skipped = other in blamed and not self.count(other, Standing.HAS_MACHINE)
+                if is_skipped or self.count(other, Standing.FAILED):
                     blamed.setdefault(name, blamed.get(other, other))
         return blamed
 
@@ -229,7 +232,7 @@ class Groups:
         return any(job.count for job in jobs) and all(
             self.count(job.group_id, Standing.SUCCEEDED) + self.count(job.group_id, Standing.FAILED)
             == job.count
-            or (job.group_id in skipped and not self.count(job.group_id, Standing.BUSY))
+            or (job.group_id in skipped and not self.count(job.group_id, Standing.HAS_MACHINE))
             for job in jobs
         )
 
@@ -260,6 +263,7 @@ def _standings(
         Standing.WANTED: spec is not None,
         Standing.NEEDS_MACHINE: spec is not None and is_gone and not rests,
         Standing.HAS_PLACE: node.life is not None and not is_gone,
+        Standing.HAS_MACHINE: node.pending is not None or not holds_nothing(node),
         Standing.UNSETTLED: not is_settled,
         Standing.OUTDATED: outdated,
         Standing.BUSY: life.may_run,
