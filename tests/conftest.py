@@ -1,13 +1,15 @@
-"""Set-up for all tests: their seeds, and the files of the repository.
+"""Set-up for all tests: their seeds, their speed, and the files of the repository.
 
 Holds no fixture of any one part.
 """
 
+import gc
 import os
 import random
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -33,6 +35,11 @@ providers._get_local_constants = providers.Constants
 # For the workers of xdist and for subprocesses.  This process has its hash seed already.
 os.environ.update(seed_variables(SEED))
 
+# Many container images turn bytecode files off.  Each of the hundreds of processes that the tests
+# start would then compile the package again, and each pytest its plug-ins.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
@@ -45,6 +52,31 @@ def pytest_xdist_auto_num_workers():
     return (
         None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else len(os.sched_getaffinity(0)) + 2
     )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Modules and collected tests live until the end, so the garbage collector need not visit them.
+
+    That would be nearly all the cost of each `gc.collect()`.  What tests make is collected as usual.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
+
+
+def pytest_collection_modifyitems(items):
+    """The walk is kept for each process, and neighbours mostly run in the same worker."""
+    names = [item.name for item in items]
+    walks = "test_the_walk_ends_and_meets_every_row_and_stage"
+    draws = "test_what_the_code_draws_is_up_to_date[design.md]"
+    if walks in names and draws in names:
+        first, second = items[names.index(walks)], items.pop(names.index(draws))
+        items.insert(items.index(first) + 1, second)
 
 
 def pytest_report_header():

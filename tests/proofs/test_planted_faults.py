@@ -49,6 +49,14 @@ SIMULATION = {
 }
 OF_ADDRESSES = tuple(SIMULATION)[-3:]
 AFTER_THE_FAULTS = ("news queues no pass", "machines that no node has are not named")
+TRIED_FIRST = {
+    "no outdated node is spared": 121,
+    "old attempts are believed": 16,
+    "a listing is believed": 11,
+    "all lost nodes are repaired at once": 111,
+    "two nodes have one machine": 40,
+}
+"""Seeds known to find a rare fault. One that no longer does costs only time: the others follow."""
 SEARCH = {
     "carriers forget lost creates": DOUBLE,
     "every absence is conclusive": LEAK,
@@ -87,7 +95,7 @@ MACHINE = ("a running operation is withdrawn", "every node is clean", "every joi
 
 @pytest.mark.parametrize("fault", SIMULATION)
 def test_the_simulation_finds_it(fault, monkeypatch):
-    lives = map(draw, range(SEEDS))
+    lives = map(draw, sorted(range(SEEDS), key=lambda seed: seed != TRIED_FIRST.get(fault)))
     if fault == "a drained driver takes shapes":
         lives = [life for life in lives if "drain" in str(life.moves)]
     if fault in OF_CHANGES:

@@ -1,5 +1,6 @@
 """The package as its users see it: names, types, defaults and log."""
 
+import os
 import subprocess
 import sys
 import threading
@@ -90,7 +91,9 @@ def test_plain_and_typed_ids_pass_mypy(tmp_path, repository):
         (package / part.name).symlink_to(part)
     (tmp_path / "example.py").write_text(EXAMPLE)
     (tmp_path / "ids.py").write_text(IDS)
-    run("-m", "mypy", "--strict", "example.py", "ids.py", cwd=tmp_path)
+    # The package gives its signatures only: the build's own run of mypy checks its bodies.
+    options = ("--strict", "--follow-imports=silent", f"--cache-dir={os.devnull}")
+    run("-m", "mypy", *options, "example.py", "ids.py", cwd=tmp_path)
 
 
 LOG = """\

@@ -100,6 +100,7 @@ class _Stage:
         files = sorted({mutant.code.co_filename for mutant in self._mutants})
         lines, seconds = _in_a_fork(lambda: _run_without_mutant(session.items, files))
         print(f"the tests alone take {sum(seconds.values()):.1f} s")
+        gc.unfreeze()  # `get_objects` leaves out what tests/conftest.py has frozen.
         living = [one for one in gc.get_objects() if isinstance(one, FunctionType)]
         living = [function for function in living if function.__code__.co_filename in files]
         gc.freeze()
