@@ -1,4 +1,4 @@
 """Lets other processes of the same user see and change a run: its folder, socket and client."""
 
 PROJECT_FILE = "cluster.toml"
-"""The default shape file.  A directory that has one is a project."""
+"""The default shape file."""

@@ -32,7 +32,7 @@ from cluster_reconciler.actors.control.reports import (
     RunStatus,
 )
 from cluster_reconciler.actors.control.segments import Cursor
-from cluster_reconciler.actors.control.selection import find_run, hint, start_hint
+from cluster_reconciler.actors.control.selection import end_hint, find_run, hint, start_hint
 from cluster_reconciler.executors.durations import duration, format_duration
 
 HELLO_S, ANSWER_S = 5.0, 75.0
@@ -292,7 +292,15 @@ class Run:
                     late = f"not all nodes have ended within {format_duration(limit)}"
                     return DownReport(self.name, False, error=f"{late}; the reconciler goes on")
                 time.sleep(POLL_S / 2)
+        self._tell_last(news)
         return DownReport(self.name, True)
+
+    def _tell_last(self, news: Cursor[RunEvent]) -> None:
+        """The events after the last look have moved with the folder."""
+        if ended := next((f for f in ended_runs() if id_of(f) == id_of(self._folder)), None):
+            news.folder = ended.path / "events"
+            for event in news.read():
+                self._progress(event)
 
     def _forget(self) -> DownReport:
         """End the run of a program that is gone.  Its providers cannot be made without it."""
@@ -305,7 +313,7 @@ class Run:
         folder.release()
         error = (
             f"the Python program of run {self.name} has ended without removing its machines; "
-            "start it again, or find them with `gc` (for other hosts: `gc FILE`)"
+            "start it again, or remove them with `gc --yes` (for other hosts: `gc FILE --yes`)"
         )
         return DownReport(self.name, not left, left, error if left else None)
 
@@ -326,6 +334,8 @@ class Run:
             pid = self._folder.pid()
             if self.has_ended():
                 raise RequestRefused(f"run {self.name} has ended")
+            if pid is None and (why := self._folder.why_too_new()):
+                raise RequestRefused(why)
             if pid is None:
                 raise NoAnswer(self._why_alone())
             if time.monotonic() > deadline:
@@ -375,8 +385,6 @@ class Run:
         return start_hint(self._folder) if self._folder.origin().file else "its program"
 
     def _why_alone(self) -> str:
-        if why := self._folder.why_too_new():
-            return why
         run = self._folder.info()
         if run.state == "damaged":
             return damaged(self._folder)
@@ -387,7 +395,7 @@ class Run:
         if not run.file:
             return (
                 f"the Python program of run {run.name} has ended, and its nodes {nodes}; "
-                f"start it again, or remove the run with {self.hint('down')}"
+                f"start it again, or remove them with {end_hint(self._folder)}"
             )
         return (
             f"no reconciler keeps run {run.name}, and its nodes {nodes}; "

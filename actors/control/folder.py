@@ -17,6 +17,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.projects import (
+    declared_name,
+    full_name,
+    inode_of,
+    project_of,
+)
 from cluster_reconciler.actors.control.reports import RunInfo, RunState, RunStatus
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
@@ -51,6 +57,14 @@ class Record(Struct, frozen=True):
     """Why the last try to end the run has failed."""
     directory: str = ""
     """The current directory of the start."""
+    owner: str = ""
+    """The file whose project has the run.  Empty in records of version 0.2.0: `first_file`."""
+    typed: str = ""
+    """`owner` as it was given, perhaps through a link that later leads to a newer version."""
+    inode: int = 0
+    """That of the owner's directory."""
+    program: str = ""
+    """Set if a Python program keeps the run: its store, or else its directory."""
 
 
 class Origin(Struct, frozen=True):
@@ -60,17 +74,38 @@ class Origin(Struct, frozen=True):
     file: str = ""
     first_file: str = ""
     directory: str = ""
+    owner: str = ""
+    typed: str = ""
+    inode: int = 0
+
+    @property
+    def own_file(self) -> str:
+        """The file of the project that has the run.  Empty if a Python program made the shape."""
+        return self.owner or self.first_file or self.file
+
+    @property
+    def is_displaced(self) -> bool:
+        """Whether a project with another name has taken the path of this run's project."""
+        file = Path(self.own_file)
+        is_new = bool(self.inode) and inode_of(file.parent) not in {0, self.inode}
+        return is_new and declared_name(file) != self.name
 
     @property
     def files(self) -> set[Path]:
-        """There is none if a Python program has made the shape."""
-        return {Path(file) for file in (self.file, self.first_file) if file}
+        """Those that stand for this run.  There is none if a Python program has made the shape."""
+        if self.is_displaced:
+            return set()
+        linked = self.typed and full_name(self.typed)
+        return {Path(file) for file in (self.own_file, self.file, linked) if file}
 
     @property
     def directories(self) -> set[Path]:
-        """Those of its files, and the one where it was started."""
-        started_in = {Path(self.directory)} if self.directory else set()
-        return {file.parent for file in self.files} | started_in
+        """Those of its files, and their projects.  The one where it was started counts only if
+        the run is part of no project."""
+        parents = {file.parent for file in self.files}
+        projects = {*filter(None, map(project_of, parents))}
+        counts = self.directory and not projects and not self.is_displaced
+        return parents | projects | ({Path(self.directory)} if counts else set())
 
 
 class _StatusHead(Struct):
@@ -101,7 +136,7 @@ class RunFolder:
 
     def origin(self) -> Origin:
         """From the last status if the record is damaged.  Empty if nothing tells."""
-        if (origin := self._read("run.json", Origin)) and origin.directories:
+        if (origin := self._read("run.json", Origin)) and (origin.own_file or origin.directory):
             return origin
         status = self._read("status.json", _StatusHead)
         return status.run if status else Origin()
@@ -262,3 +297,8 @@ def run_folders() -> list[RunFolder]:
         if any(map(os.path.exists, (folder.path / "run.json", folder.store)))
         or folder.pid() is not None
     ]
+
+
+def folders_with_id(run_id: int) -> list[RunFolder]:
+    """Runs at different providers may have the same id."""
+    return [folder for folder in run_folders() if folder.path.name.startswith(f"{run_id}-")]

@@ -26,7 +26,9 @@ def _info(folder: RunFolder) -> RunInfo | None:
     try:
         return Run(folder).status(details=False).run
     except ControlError:
-        return replace(folder.info(), state="not answering") if folder.path.exists() else None
+        if (run := folder.info()).state == "needs upgrade":
+            return run
+        return replace(run, state="not answering") if folder.path.exists() else None
 
 
 def collect_garbage(*files: Path | str, remove: bool = False) -> GcReport:

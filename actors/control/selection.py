@@ -1,7 +1,7 @@
 """Chooses the run that a command means, and writes commands that choose a given run.
 
-A directory with a `cluster.toml` is a project.  Inside it, a run of another project is chosen only
-by its name.  Outside of projects, the only run is chosen.
+A directory with a `cluster.toml`, or the same in YAML or JSON, is a project.  Inside it, a run of
+another project is chosen only by its name.  A directory that has never had a run gets the only one.
 """
 
 import os
@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Origin, RunFolder, run_folders
+from cluster_reconciler.actors.control.projects import PROJECT_FILES, declared_name, project_file
 
 
 def current_directory() -> Path | None:
@@ -24,10 +25,8 @@ def current_directory() -> Path | None:
 
 
 def current_project() -> Path | None:
-    """The current directory, or the nearest one above it, that has a `cluster.toml`."""
-    here = current_directory()
-    upwards = (here, *here.parents) if here else ()
-    return next((each for each in upwards if os.path.lexists(each / PROJECT_FILE)), None)
+    """The file that makes the current directory, or the nearest one above it, a project."""
+    return project_file(current_directory())
 
 
 def is_called(folder: RunFolder, name: str) -> bool:
@@ -41,14 +40,22 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
     `cluster.toml` goes before the runs of other files beside it."""
     origins = [(folder, folder.origin()) for folder in folders]
     here, project = current_directory(), current_project()
+    if here is None:
+        return []
+
+    def has_project_file(directory: Path) -> Callable[[Origin], bool]:
+        return lambda run: any(directory / name in run.files for name in PROJECT_FILES)
+
     rules: list[Callable[[Origin], bool]] = [
-        lambda run: here is not None and here / PROJECT_FILE in run.files,
+        lambda run: here / PROJECT_FILE in run.files,
+        has_project_file(here),
         lambda run: here in ({file.parent for file in run.files} or run.directories),
     ]
     if project is not None:
         rules += [
-            lambda run: project / PROJECT_FILE in run.files,
-            lambda run: not run.directories.isdisjoint({here, project}),
+            lambda run: project in run.files,
+            has_project_file(project.parent),
+            lambda run: not run.directories.isdisjoint({here, project.parent}),
         ]
     matches = ([folder for folder, origin in origins if rule(origin)] for rule in rules)
     return next(filter(None, matches), [])
@@ -57,7 +64,9 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 def _candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder]:
     if name is not None:
         return [folder for folder in folders if is_called(folder, name)]
-    return local_runs(folders) or ([] if current_project() else [*folders])
+    if (local := local_runs(folders)) or current_project() or local_runs(ended_runs()):
+        return local
+    return [*folders]
 
 
 def find_run(name: str | None, *, ended: bool = False) -> RunFolder:
@@ -75,9 +84,9 @@ def find_run(name: str | None, *, ended: bool = False) -> RunFolder:
     if name is not None:
         cause = f"there is no run {name}"
     elif project := current_project():
-        start = ["up", "-d", *[str(project / PROJECT_FILE)] * (project != current_directory())]
-        cause = f"there is no run of this project: {project / PROJECT_FILE} is not up"
-        cause += f"; `{shlex.join(start)}` starts it"
+        cause = f"there is no run of this project: {project} is not up; {_way_up(project, folders)}"
+    elif folders:
+        cause = "the run of this directory has ended; `up -d FILE` starts it again"
     else:
         cause = "there is no run on this machine; `up -d FILE` starts one"
     if past:
@@ -86,6 +95,48 @@ def find_run(name: str | None, *, ended: bool = False) -> RunFolder:
     if folders:
         cause += f"\nto choose another run, name it with `-r`: {_listed(folders)}"
     raise (NotUp if name is None or not folders else RequestRefused)(cause)
+
+
+def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
+    """A plain `up -d` would be refused in a project that was moved or copied."""
+    file = project.name if project.parent == current_directory() else str(project)
+    name = declared_name(project)
+    for folder in folders:
+        if (origin := folder.origin()).name == name and is_called(folder, name or "1"):
+            if not origin.own_file:
+                return id_taken(folder, "give this file a `name` of its own")
+            return belongs_elsewhere(folder, file)
+    return f"`{shlex.join(['up', '-d', *[file] * (file != PROJECT_FILE)])}` starts it"
+
+
+def belongs_elsewhere(folder: RunFolder, file: str) -> str:
+    """The message for a file that would take the nodes of another one."""
+    run, origin = folder.info(), folder.origin()
+    move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)
+    is_gone = origin.is_displaced or not os.path.exists(origin.own_file)
+    return (
+        f"run {run.name} belongs to {origin.own_file}{', which was moved or removed' * is_gone}; "
+        'give this file a name of its own (name = "..."), '
+        f"end that run with {hint(folder, 'down', anywhere=True)}, or switch it to this file "
+        f"with {move}"
+    )
+
+
+def id_taken(folder: RunFolder, remedy: str) -> str:
+    """The message for a start that would take the machines of this run."""
+    run, origin = folder.info(), folder.origin()
+    owner = origin.own_file or f"a Python program in {origin.directory or 'another directory'}"
+    kept = f" and is kept by process {run.pid}" if run.pid else ""
+    return (
+        f"run {run.name} of {owner} has the same run id ({run.run_id}){kept}; "
+        f"{remedy}, or end that run with {end_hint(folder, anywhere=True)}"
+    )
+
+
+def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
+    """The commands that remove its machines.  `down` cannot make a dead program's providers."""
+    needs_gc = folder.pid() is None and not folder.origin().own_file
+    return hint(folder, "down", anywhere=anywhere) + " and then `gc --yes`" * needs_gc
 
 
 def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> str:
@@ -101,7 +152,9 @@ def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> s
 def start_hint(folder: RunFolder) -> str:
     """The command that gives this run a new reconciler."""
     origin = folder.origin()
-    return f"`up -d {shlex.quote(origin.first_file or origin.file or 'FILE')}`"
+    if origin.own_file and (origin.is_displaced or not os.path.exists(origin.own_file)):
+        return hint(folder, "up -d", "FILE", anywhere=True)
+    return f"`up -d {shlex.quote(origin.own_file or 'FILE')}`"
 
 
 def unique_name(folder: RunFolder) -> str:

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.provider import Provider
 class FileOptions(TypedDict, total=False):
     """The arguments of `Cluster.start` that a shape file has no key for."""
 
-    trace: Path | None
+    trace: Path | str | None
     drain_timeout: timedelta | float
     safety_tick: timedelta | float
     lease_check: timedelta | float

@@ -8,7 +8,7 @@ not used, because the host may keep it busy.
 # ruff: noqa: ASYNC109  # unlike `asyncio.timeout`, these timeouts raise errors that name the nodes
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
@@ -119,6 +119,10 @@ class AsyncCluster:
     async def update_desired(self, shape: ClusterShape) -> None:
         """Ask for another shape."""
         await _in_thread(lambda: self.sync.update_desired(shape))
+
+    async def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
+        """Set the number of nodes of these groups."""
+        await _in_thread(lambda: self.sync.scale(counts, **more))
 
     async def update_retry(self, policy: RetryPolicy) -> None:
         """Use another retry policy."""

@@ -6,7 +6,7 @@ wait for its answer with a timeout.
 
 import secrets
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
@@ -50,6 +50,7 @@ from cluster_reconciler.actors.runtime.errors import (
     possibly_left,
 )
 from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
+from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import Found
@@ -122,6 +123,10 @@ class Cluster:
         """Held while the parts are stopped, so that a second `close` waits for the first."""
         self.after_close: Callable[[], None] = lambda: None
         """Set by the service of a served cluster."""
+        self._offered: Callable[[ClusterShape], ClusterShape] = lambda shape: shape
+        """Gives a shape the run id, if that comes from a file or a name."""
+        self._scaling = threading.Lock()
+        self._updated_retry: RetryPolicy | None = None
         if self._drain_timeout is not None:  # At the drain it is too late to change it.
             self._warn_if_short(drain_timeout)
 
@@ -135,7 +140,7 @@ class Cluster:
         providers: Iterable[Provider],
         retry: RetryPolicy | None = None,
         swarm: SwarmSource | None = None,
-        trace: Path | None = None,
+        trace: Path | str | None = None,
         drain_timeout: timedelta | float = DRAIN_TIMEOUT,
         safety_tick: timedelta | float = SAFETY_TICK,
         lease_check: timedelta | float = LEASE_CHECK,
@@ -159,7 +164,7 @@ class Cluster:
             debug_invariants: check the state after each message; slow.
             store: a file with which the next process takes the nodes over.
             serve: let `ps`, `status` and the other subcommands reach the cluster, under this name
-                or, with True, under its `run_id`.
+                or, with True, under its `run_id`.  A name also replaces the default `run_id`.
 
         Raises ShapeRefused, RunLocked, StartFailed, ValueError for an argument that can't work, or
         OSError for the trace or the listener.  Everything that was started is then stopped, the
@@ -169,6 +174,7 @@ class Cluster:
             raise ShapeError(f"expected a ClusterShape, found {type(shape).__name__}")
         shape = shape.canonical()
         shape.expand()
+        trace = Path(trace) if isinstance(trace, str) else trace
         refuse_wrong_parts(retry, swarm, trace)
         providers = checked_providers(providers)
         drain_timeout = duration("drain_timeout", drain_timeout)
@@ -183,14 +189,12 @@ class Cluster:
             debug_invariants,
         )
         begin = partial(
-            cls._begin, shape, providers, settings,
+            cls._begin, providers=providers, settings=settings,
             swarm=swarm, store=store, drain_timeout=drain_timeout, reclaim=reclaim_leftovers,
         )  # fmt: skip
-        if serve is False:
-            return begin()
         from cluster_reconciler.actors.service import embedded  # noqa: PLC0415  # it builds on this
 
-        return embedded.served(begin, serve, shape.run_id, providers, resumes=store is not None)
+        return embedded.started(begin, shape, providers, store, serve)
 
     @classmethod
     def from_file(
@@ -251,7 +255,13 @@ class Cluster:
     def update_desired(self, shape: ClusterShape) -> None:
         """Ask for another shape.  It is accepted when this returns.  Raises ShapeRefused, and then
         nothing has changed, or DriverDied."""
-        self._ask(UpdateDesired(shape))
+        self._ask(UpdateDesired(self._offered(shape)))
+
+    def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
+        """Set the number of nodes of these groups, as in `scale(worker=3)` or
+        `scale({"worker": 3})`.  The rest of the shape stays.  Raises as `update_desired`."""
+        with self._scaling:
+            self.update_desired(scaled(self.shape, {**(counts or {}), **more}))
 
     def update_retry(self, policy: RetryPolicy) -> None:
         """Use another retry policy.  Deadlines that are set already stay as they are, and a policy
@@ -259,7 +269,7 @@ class Cluster:
         refuse_wrong_kind("policy", policy, RetryPolicy)
         policy = _seeded(policy, self._seed)
         self._ask(UpdateRetry(policy))
-        self._seed = policy.seed
+        self._seed, self._updated_retry = policy.seed, policy
         fit_stops_to_calls(self._providers, policy.operation_timeout)
 
     def restart(self, nodes: str | Iterable[str]) -> None:

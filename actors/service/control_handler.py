@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.journal import Journal
+from cluster_reconciler.actors.control.projects import full_name
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.control.server import Server
@@ -22,7 +23,7 @@ from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.run_identity import full_name, is_same, settled
+from cluster_reconciler.actors.service.run_identity import is_same, settled
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load

@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.reports import RunPlan
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.shapes.comparison import (
     change_words,
     node_lines,
@@ -19,8 +20,9 @@ from cluster_reconciler.actors.shapes.comparison import (
 )
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
+from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, NodeStage
+from cluster_reconciler.messages import ClusterShape, NodeStage, ShapeError
 
 
 def counts_of(shape: ClusterShape) -> dict[str, int]:
@@ -56,6 +58,15 @@ def scales(file: ClusterShape, running: ClusterShape) -> list[str]:
     ]
 
 
+def edits(file: ClusterShape, running: ClusterShape) -> list[str]:
+    """A text for each difference that is not a count.  Only a Python program makes these."""
+    old, new = ({g.group_id: replace(g, count=0) for g in s.groups} for s in (file, running))
+    words = {name: "changed" for name in old if old[name] != new.get(name)}
+    words |= dict.fromkeys(old.keys() - new, "removed") | dict.fromkeys(new.keys() - old, "added")
+    texts = [f"the program has {words[name]} group {name}" for name in sorted(words)]
+    return texts + ["the program has changed the limits"] * (file.limits != running.limits)
+
+
 class DesiredShape:
     """Safe for threads.  Hold `lock` from a comparison until its use."""
 
@@ -67,13 +78,19 @@ class DesiredShape:
         self.changed: Callable[[], None] = lambda: None
         """Called after another file was used."""
 
+    @property
+    def retry(self) -> RetryPolicy:
+        """The file's policy, unless a Python program has set another."""
+        updated, written = self.cluster._updated_retry, self.file.retry
+        return replace(updated, seed=written.seed) if updated else written
+
     def compare(self, loading: Loading, *, keeps_scales: bool) -> PlanReport:
         """The plan from what runs to this file."""
         new, running = loading.loaded, self.cluster.shape
         if new is None or succession_faults(self.file, new):
             return plan_report(Loading(self.file.file, self.file, (), ()), loading)
         shape = self.shape_for(new, keeps_scales=keeps_scales)
-        old = replace(self.started, shape=running, retry=self.file.retry)
+        old = replace(self.started, shape=running, retry=self.retry)
         new = replace(new, shape=shape, generation=shape.generation)
         return plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
 
@@ -93,7 +110,7 @@ class DesiredShape:
                 self.cluster.update_desired(shape)
                 if corrected:
                     self.cluster.restart(corrected)
-            if new.retry != self.file.retry:
+            if new.retry != self.retry:
                 self.cluster.update_retry(new.retry)
             self.file = replace(new, shape=next_generation(self.file.shape, new))
             self.changed()
@@ -113,11 +130,10 @@ class DesiredShape:
     def scale(self, counts: Mapping[str, int]) -> None:
         """Raises RequestRefused, and what the cluster raises."""
         with self.lock:
-            shape = self.cluster.shape
-            if unknown := sorted(counts.keys() - (known := counts_of(shape))):
-                groups = ", ".join(known) or "none"
-                raise RequestRefused(f"there is no group {unknown[0]}; the groups are: {groups}")
-            shape = replace(with_counts(shape, counts), generation=NEXT_GENERATION)
+            try:
+                shape = scaled(self.cluster.shape, counts)
+            except ShapeError as error:
+                raise RequestRefused(error.reason) from None
             self.cluster.update_desired(shape)
 
     def plan(self, loading: Loading) -> RunPlan:
@@ -150,8 +166,8 @@ class DesiredShape:
 
 
 def _undone(file: ClusterShape, running: ClusterShape, new: ClusterShape) -> list[str]:
-    scaled = dict(counts_of(running).items() - counts_of(file).items())
-    return scales(new, with_counts(new, scaled))
+    counts = dict(counts_of(running).items() - counts_of(file).items())
+    return scales(new, with_counts(new, counts))
 
 
 def settings_of(report: PlanReport) -> tuple[tuple[str, ...], ...]:

@@ -1,5 +1,6 @@
 """`Cluster.from_file` and `serve=`: the service of `up`, inside a host program."""
 
+import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -8,26 +9,31 @@ from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from os import PathLike
+from pathlib import Path
 from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.archive import archive
 from cluster_reconciler.actors.control.errors import ControlError
-from cluster_reconciler.actors.control.folder import RunFolder, runs_dir
-from cluster_reconciler.actors.control.selection import hint
+from cluster_reconciler.actors.control.folder import RunFolder, folders_with_id, runs_dir
+from cluster_reconciler.actors.control.selection import current_directory, hint, id_taken
 from cluster_reconciler.actors.runtime.arguments import FileOptions
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import ClusterError, RunLocked, StartFailed, why_left
 from cluster_reconciler.actors.runtime.resuming import unattended_of
+from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.other_runs import OWN_ID, guarded
+from cluster_reconciler.actors.service.run_identity import folder_of, is_of_another_project
 from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
 from cluster_reconciler.actors.service.start_cluster import start_cluster
 from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
+from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.messages import ClusterShape, RunId
 
 C = TypeVar("C", bound=Cluster)
 
@@ -50,48 +56,73 @@ def from_file(
     if not serve:
         _refuse_stored_run(loaded)
         # Without a store nobody could take the nodes over.
-        return start_cluster(loaded if has_store else replace(loaded, unattended=None), start)
+        alone = loaded if has_store else replace(loaded, unattended=None)
+        return _with_own_id(start_cluster(alone, start))
 
     def start_in(file: LoadedShape, folder: RunFolder | None) -> C:
         return start_cluster(file, partial(start, store=folder.store if folder else None))
 
-    return cast("C", _serve(lambda service: service.start(loaded, start_in)))
+    return _with_own_id(cast("C", _serve(lambda service: service.start(loaded, start_in))))
+
+
+def _with_own_id(cluster: C) -> C:
+    """The program has not chosen the run id, so its later shapes need not repeat it."""
+    cluster._offered = partial(in_run, run_id=cluster.shape.run_id)
+    return cluster
 
 
 def _refuse_stored_run(loaded: LoadedShape) -> None:
     """A start without that run's store would make its nodes a second time."""
     with suppress(ProviderError):  # Without a state directory no run is stored.
         if (folder := folder_of(loaded)).store.exists():
+            if is_of_another_project(loaded.file, folder):
+                raise RunLocked(id_taken(folder, "give this file a `name` of its own"))
             run = folder.info()
             takes_over = "" if run.pid else ", or take it over with serve=True"
             end = hint(folder, "down", anywhere=True)
             raise RunLocked(f"run {run.name} of {run.file} is up; end it with {end}{takes_over}")
 
 
-def served(
-    start: Callable[[], C], name: object, run_id: int, providers: Sequence[Provider],
-    *, resumes: bool,
+def started(
+    start: Callable[[ClusterShape], C], shape: ClusterShape, providers: Sequence[Provider],
+    store: RunStore | Path | None, name: object,
 ) -> C:  # fmt: skip
-    """See `serve` of `Cluster.start`.  `resumes`: it goes on with an earlier process's attempts."""
+    """The rest of `Cluster.start`.  `name` is its `serve`."""
+    path = store.path if isinstance(store, RunStore) else store
+    path = path if isinstance(path, Path) else None  # `start` refuses what is no store.
+    if name is False:
+        return guarded(partial(start, shape), shape.run_id, providers, path)
     if name is not True and not (isinstance(name, str) and name and name.isprintable()):
         raise ValueError(f"serve: expected True, False or a name for the run, found {name!r}")
     text = name if isinstance(name, str) else ""
+    takes_id = bool(text) and shape.run_id == DEFAULT_RUN
+    shape = in_run(shape, run_id_of(text, create=True)) if takes_id else shape
+    run_id, program = shape.run_id, os.path.realpath(path) if path else str(current_directory())
     unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
 
     def locked_start(service: RunService) -> DesiredShape:
         try:
-            run = _locked(f"{run_id}-{sha256(text.encode()).hexdigest()[:8]}", resumes=resumes)
+            run = _locked(run_id, text, program, resumes=path is not None)
         except (OSError, ProviderError) as error:
             advice = "set XDG_STATE_HOME to another folder"
             raise StartFailed(f"the run cannot be served: {error}; {advice}") from None
-        run.of_program(text, run_id, unattended)
-        return service.start_unfiled(run, start)
+        run.of_program(text, run_id, unattended, program)
+        begin = partial(guarded, partial(start, shape), run_id, providers, path, run.folder)
+        return service.start_unfiled(run, begin)
 
-    return cast("C", _serve(locked_start))
+    cluster = cast("C", _serve(locked_start))
+    return _with_own_id(cluster) if takes_id else cluster
 
 
-def _locked(key: str, *, resumes: bool) -> StoredRun:
-    run = StoredRun(folder := RunFolder(runs_dir() / key))
+def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredRun:
+    """Where a program's machines are is not known, so no other stored run may have its id."""
+    folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
+    for other in folders_with_id(run_id):
+        record = other.record()
+        may_have_nodes = record and (record.unattended or resumes)
+        if other.path != folder.path or (record and may_have_nodes and record.program != program):
+            raise RunLocked(id_taken(other, OWN_ID))
+    run = StoredRun(folder)
     if run.record is None or (resumes and not folder.is_ending()):
         return run
     archive(folder)  # Attempt numbers may repeat, so the new output must not go on in the old.

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import run_folders
+from cluster_reconciler.actors.control.folder import folders_with_id, run_folders
 from cluster_reconciler.actors.control.reports import GcReport, Orphan
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover import LISTING_TIMEOUT, begin_call
@@ -65,9 +65,9 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
-    """A run whose record cannot be read may have machines anywhere."""
-    folders = [f for f in run_folders() if f.path.name.startswith(f"{run_id}-")]
-    return any((record := f.record()) is None or place in record.places for f in folders)
+    """A run whose record cannot be read may have machines anywhere, and so may a program's."""
+    records = (folder.record() for folder in folders_with_id(run_id))
+    return any(not record or not record.file or place in record.places for record in records)
 
 
 class _Search(NoNotices):
@@ -124,7 +124,7 @@ class _Search(NoNotices):
             begin_call(timedelta(seconds=5), who, "close", provider.close)()
 
     def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
-        """Raises RunHeld for the cluster of a Python program, which has no folder."""
+        """Raises RunHeld for the cluster of a Python program that does not serve it."""
         who, listing = f"provider {provider.kind}", partial(checked_listing, provider, run_id)
         with ExitStack() as held:
             if isinstance(provider, LocksRuns):

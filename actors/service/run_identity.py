@@ -8,20 +8,28 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import Record, RunFolder, run_folders, runs_dir
-from cluster_reconciler.actors.control.selection import current_project, hint, is_called, local_runs
+from cluster_reconciler.actors.control.folder import (
+    Record,
+    RunFolder,
+    folders_with_id,
+    run_folders,
+    runs_dir,
+)
+from cluster_reconciler.actors.control.projects import full_name, project_of
+from cluster_reconciler.actors.control.selection import (
+    belongs_elsewhere,
+    current_directory,
+    current_project,
+    hint,
+    id_taken,
+    is_called,
+    local_runs,
+)
 from cluster_reconciler.actors.service.providers import places_of
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import ProviderKind
-
-
-def full_name(file: str) -> str:
-    """The same from every folder.  The file itself may be a link that is changed."""
-    folder, name = os.path.split(os.path.abspath(file))
-    return os.path.join(os.path.realpath(folder), name)
 
 
 def folder_of(loaded: LoadedShape) -> RunFolder:
@@ -31,7 +39,7 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
     found = [folder for folder, record in stored if {*places} & {*record.places}]
     found += [f for f, r in stored if (r.background or r.unattended) and file in r.files]
     # The places of a newer record are not known, so they may be the same.
-    unread = (f for f in run_folders() if f.path.name.startswith(f"{run_id}-") and not f.record())
+    unread = (folder for folder in folders_with_id(run_id) if not folder.record())
     found += [folder for folder in unread if folder.why_too_new()]
     key = sha256(ascii(places).encode()).hexdigest()[:6]
     return found[0] if found else RunFolder(runs_dir() / f"{run_id}-{key}")
@@ -43,17 +51,36 @@ def is_foreign(loaded: LoadedShape, record: Record) -> bool:
     return not has_its_name and full_name(loaded.file) not in record.files
 
 
-def is_of_another_project(file: str, folder: RunFolder) -> bool:
-    """Whether using this file here would change a run that belongs elsewhere.  An equal name
-    proves nothing, because projects are copied."""
+def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False) -> bool:
+    """Whether using this file would change a run that belongs elsewhere.  An equal name proves
+    nothing, because projects are copied.  `applies`: the user names the file as a change of a run,
+    so it need not be beside that run's file."""
     origin, path = folder.origin(), Path(full_name(file))
-    if path in origin.files or not origin.files:
+    parents = {each.parent for each in origin.files}
+    if not origin.own_file or path.parent in parents:
         return False
+    if not origin.owner and os.path.islink(os.path.dirname(os.path.abspath(file))):
+        return False  # Version 0.2.0 did not store that it was started as `current/cluster.toml`.
+    if not applies:
+        return True
+    if (project := project_of(path.parent)) is not None:
+        return project not in map(project_of, parents)
     if current_project() is not None:
         return not local_runs([folder])
-    # A path through a link, such as `current/cluster.toml`, leads to versions of one project.
-    is_project = path.name == PROJECT_FILE and str(path) == os.path.abspath(file)
-    return is_project and path.parent not in origin.directories
+    here = current_directory()
+    return here is None or here not in parents or not path.is_relative_to(here)
+
+
+def earlier_names(loaded: LoadedShape) -> list[str]:
+    """A warning for each run that this file has under an earlier `name` or `run_id`."""
+    path = Path(full_name(loaded.file))
+    runs = ((folder, folder.info()) for folder in run_folders() if path in folder.origin().files)
+    return [
+        f"this file is also up as run {run.name}, whose nodes stay: another `name` or "
+        f"`run_id` makes another run; {hint(folder, 'down', anywhere=True)} ends the earlier one"
+        for folder, run in runs
+        if run.run_id != loaded.shape.run_id
+    ]
 
 
 def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) -> None:
@@ -61,6 +88,9 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
     user has asked to take over."""
     if why := folder.why_too_new():
         raise RequestRefused(why)
+    for other in folders_with_id(loaded.shape.run_id):
+        if (record := other.record()) and not record.file:  # Its machines may be anywhere.
+            raise RequestRefused(id_taken(other, "give this file a `name` of its own"))
     if named is not None:
         if named != loaded.name and not is_called(folder, named):
             own = loaded.name or loaded.shape.run_id
@@ -69,7 +99,10 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
     record = folder.record()
     is_kept = folder.pid() is not None and not folder.is_held
     has_nodes = record is None or record.unattended or record.background or is_kept
-    is_abandoned = not has_nodes and not any(map(os.path.exists, folder.origin().files))
+    files = [file for file in folder.origin().files if os.path.exists(file)]
+    # Files without a name or a project have always taken turns at run 1.
+    is_claimed = any(loaded.name or project_of(file.parent) for file in files)
+    is_abandoned = not has_nodes and not is_claimed
     if is_of_another_project(loaded.file, folder) and not is_abandoned:
         raise foreign_run(loaded.file, folder)
     if record is not None and has_nodes and is_foreign(loaded, record):
@@ -78,13 +111,7 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
 
 def foreign_run(file: str, folder: RunFolder) -> RequestRefused:
     """The error for a file that would take the nodes of another one."""
-    run = folder.info()
-    move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)
-    return RequestRefused(
-        f'run {run.name} belongs to {run.file}; give this file a name of its own (name = "..."), '
-        f"end that run with {hint(folder, 'down', anywhere=True)}, or switch it to this file "
-        f"with {move}"
-    )
+    return RequestRefused(belongs_elsewhere(folder, file))
 
 
 def settled(loaded: LoadedShape) -> LoadedShape:

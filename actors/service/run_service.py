@@ -14,7 +14,11 @@ from cluster_reconciler.actors.control.selection import hint, start_hint
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.run_identity import folder_of, refuse_other_run
+from cluster_reconciler.actors.service.run_identity import (
+    earlier_names,
+    folder_of,
+    refuse_other_run,
+)
 from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
@@ -85,9 +89,13 @@ class RunService:
                 f"keep them with {start_hint(run.folder)}, or end them with {self.hint('down')}"
             )
         else:
+            for text in earlier_names(loaded):
+                self._warn(printable(text))
             file, start = run.to_start(
                 loaded, settings.unattended, self._say, background=settings.background
             )
+            if settings.must_serve:
+                run.update(program=str(run.folder.store))
         self._listen(handler, run.folder)
         cluster = start_cluster(start, run.folder)
         self._has_started = True

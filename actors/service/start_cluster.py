@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 from typing import TypeVar
 
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.errors import RunLocked
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 
@@ -19,15 +20,15 @@ def start_cluster(loaded: LoadedShape, start: Callable[..., C]) -> C:
         providers = [
             opened.enter_context(closing(loaded.make_provider(name))) for name in loaded.providers
         ]
-        cluster = start(
-            loaded.shape,
-            providers=providers,
-            retry=loaded.retry,
-            # Loading the file has already warned about a remote address.
-            swarm=SwarmListener(
-                swarm.listen, swarm.heartbeat, swarm.grace,
-                allow_remote=True, advertise=swarm.advertise,
-            ),
-        )  # fmt: skip
+        # Loading the file has already warned about a remote address.
+        listener = SwarmListener(
+            swarm.listen, swarm.heartbeat, swarm.grace, allow_remote=True, advertise=swarm.advertise
+        )
+        try:
+            cluster = start(loaded.shape, providers=providers, retry=loaded.retry, swarm=listener)
+        except RunLocked as locked:
+            if not loaded.name:
+                raise
+            raise RunLocked(f"run {loaded.name} cannot start: {locked}") from locked
         opened.pop_all()
     return cluster

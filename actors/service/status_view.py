@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import NodeStatus
-from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, scales
+from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, edits, scales
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
@@ -31,6 +31,11 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
         )
         for g in shape.groups
     )
+    differences = [*scales(file, shape), *(f"{node} is stopped" for node in shape.stopped)]
+    if desired.file.file and run.state == "running":
+        differences += edits(file, shape)
+        if desired.retry != desired.file.retry:
+            differences.append("the program has changed the retry policy")
     is_heard = not any(node.unreachable for node in status.nodes)
     return RunStatus(
         replace(run, wanted=status.counts.wanted, running=running.total()),
@@ -39,7 +44,7 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
         converged=status.converged and is_heard and run.state == "running",
         groups=groups,
         nodes=nodes,
-        differences=(*scales(file, shape), *(f"{node} is stopped" for node in shape.stopped)),
+        differences=tuple(differences),
         warnings=status.warnings,
         stalled="\n".join(map(str, status.stalled)) or None,
         found=str(cluster.found) if cluster.found else None,

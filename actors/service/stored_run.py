@@ -4,14 +4,22 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.archive import archive
 from cluster_reconciler.actors.control.client import Run, damaged
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import VERSION, Record, RunFolder
-from cluster_reconciler.actors.control.selection import current_directory
+from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder
+from cluster_reconciler.actors.control.projects import (
+    changes_hands,
+    full_name,
+    inode_of,
+    typed_name,
+)
+from cluster_reconciler.actors.control.selection import current_directory, hint
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.providers import engine_variables, places_of, use_engine
 from cluster_reconciler.actors.service.resume_rules import (
@@ -39,8 +47,11 @@ class StoredRun:
         if why := folder.why_too_new():
             raise RequestRefused(why)
         if not folder.acquire(create=create):
-            holder = folder.pid() or "unknown"
-            raise RunKept(f"process {holder} keeps this run already: end it first")
+            holder, end = folder.pid() or "unknown", hint(folder, "down", anywhere=True)
+            raise RunKept(
+                f"process {holder} keeps this run already ({folder.info().name}): "
+                f"end it with {end}, or give this cluster a `run_id` or a name of its own"
+            )
         self.folder = folder
         self.record = self._written = self._earlier = folder.record()
         self.fault: str | None = None
@@ -63,12 +74,17 @@ class StoredRun:
         *, background: bool,
     ) -> tuple[LoadedShape, LoadedShape]:  # fmt: skip
         """The file that holds, and what to start.  Raises RequestRefused."""
+        typed = typed_name(given.file)
         start = file = given = run_identity.settled(given)
         record, stored = self._earlier, None
         with suppress(StoreRefused):  # The cluster reports it.
             stored = RunStore(self.folder.store).read()
         if record is None and not self._is_new:
             say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
+        if record and record.owner and changes_hands(Path(record.owner), Path(given.file)):
+            # The run returns to this file, so what was applied elsewhere does not hold.
+            others = {name: each for name, each in record.files.items() if name != given.file}
+            record = replace(record, files=others)
         has_nodes = record is not None and (record.unattended or record.background)
         if record is not None and not has_nodes and run_identity.is_foreign(given, record):
             say(f"run {record.run_id} was last started from {record.file}; its rest is cleaned up")
@@ -91,8 +107,11 @@ class StoredRun:
             limit.total_seconds(), datetime.now(UTC), places_of(start),
             {each.file: run_identity.plain(each) for each in (given, file)},
             run_identity.plain(start.providers), engine_variables(),
-            directory=self._directory(given.file),
+            directory=self._directory(given.file), owner=given.file, typed=typed,
+            inode=inode_of(Path(given.file).parent),
         )  # fmt: skip
+        if record is not None and record.typed and full_name(record.typed) == given.file:
+            self.record = replace(self.record, typed=record.typed)
         if record is not None:
             # Until the store has the new shape, its counts must be compared with the old file's.
             self.update(file=record.file, files=self.record.files | record.files)
@@ -108,12 +127,12 @@ class StoredRun:
             return self._earlier.directory
         return str(current_directory() or "")
 
-    def of_program(self, name: str, run_id: int, unattended: timedelta) -> None:
+    def of_program(self, name: str, run_id: int, unattended: timedelta, program: str) -> None:
         """Store a run whose shape and providers only a Python program can make."""
         self.record = Record(
             VERSION, name, run_id, file="", first_file="", background=False,
             unattended=unattended.total_seconds(), started_at=datetime.now(UTC), places=(),
-            files={}, providers={}, directory=self._directory(""),
+            files={}, providers={}, directory=str(current_directory() or ""), program=program,
         )  # fmt: skip
         self.update()
 
@@ -126,7 +145,18 @@ class StoredRun:
         if file.file == self._given.file:
             self._given = file
         files = {each.file: run_identity.plain(each) for each in (self._given, file)}
-        self.update(file=file.file, files=files, drain_seconds=drain.total_seconds())
+        self.update(
+            file=file.file, files=files, drain_seconds=drain.total_seconds(),
+            **self._new_owner(Path(file.file)),
+        )  # fmt: skip
+
+    def _new_owner(self, file: Path) -> dict[str, object]:
+        """The fields that change if this file moves the run to another project."""
+        origin = msgspec.convert(self.record, Origin, from_attributes=True)
+        if not origin.is_displaced and not changes_hands(Path(origin.own_file), file):
+            return {}
+        typed = origin.typed if origin.typed and full_name(origin.typed) == str(file) else ""
+        return {"owner": str(file), "typed": typed, "inode": inode_of(file.parent), "directory": ""}
 
     def update(self, **fields: object) -> None:
         """Write the record if the disk has another.  After a fault the next call tries again."""

@@ -77,11 +77,11 @@ def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
     Raises:
         ShapeFileError: the file cannot be read, or has faults.
     """
-    loading = load(os.fspath(path), starts=True)
+    loading = load(file := os.fsdecode(path), starts=True)
     if loading.loaded is None:
         raise ShapeFileError(loading.faults, loading.cautions)
     # Plug-ins and secrets beside the file must be found after the program changes its folder.
-    return replace(loading.loaded, file=os.path.abspath(path), warnings=loading.cautions)
+    return replace(loading.loaded, file=os.path.abspath(file), warnings=loading.cautions)
 
 
 def load(file: str, *, starts: bool = False) -> Loading:
@@ -136,22 +136,24 @@ def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShap
 
 
 def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
-    """Return the given run_id, or one computed from the name.
-
-    Two users may choose the same name, so a random text in the user's state directory is included.
-    Only the start of a run writes it, and raises ShapeRefused if it cannot.
-    """
+    """Return the given run_id, or one computed from the name."""
     if file.run_id is not None or not file.name:
         return RunId(1) if file.run_id is None else file.run_id
+    return run_id_of(file.name, create=starts)
+
+
+def run_id_of(name: str, *, create: bool) -> RunId:
+    """Two users may choose the same name, so a random text in the user's state directory is
+    included.  `create`: write it, which only the start of a run does.  Raises ShapeRefused."""
     from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
 
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
     from cluster_reconciler.executors.providers.state_dir import user_text  # noqa: PLC0415
 
     try:
-        user = user_text(create=starts)
+        user = user_text(create=create)
     except ProviderError as error:
-        if starts:
+        if create:
             raise ShapeRefused(str(error)) from error
         user = ""
-    return RunId(int.from_bytes(blake2b(f"{user} {file.name}".encode(), digest_size=6).digest()))
+    return RunId(int.from_bytes(blake2b(f"{user} {name}".encode(), digest_size=6).digest()))

@@ -21,6 +21,9 @@ from cluster_reconciler.messages import RunId
 class RunHeld(Exception):
     """Another process holds the run's lock."""
 
+    pid: int | None = None
+    """None: not known."""
+
 
 class RunLock:
     """A held lock.  Closing it does not remove the file."""
@@ -77,14 +80,22 @@ def _locked_file(path: Path) -> int:
         except BlockingIOError as error:
             holder = os.read(descriptor, 64).decode("ascii", "replace").strip() or "unknown"
             os.close(descriptor)
-            if holder == str(os.getpid()):
-                text = "this program keeps this run already: close that cluster first"
-                raise RunHeld(text) from error
-            raise RunHeld(f"process {holder} keeps this run already: end it first") from error
+            raise _held_by(holder, path) from error
         except BaseException:
             os.close(descriptor)
             raise
         os.close(descriptor)  # It was removed before it was locked, so try again.
+
+
+def _held_by(holder: str, path: Path) -> RunHeld:
+    is_own = holder == str(os.getpid())
+    who, end = ("this program", "close that cluster") if is_own else (f"process {holder}", "end it")
+    held = RunHeld(
+        f"{who} keeps this run already (run id {path.stem.removeprefix('run-')}): "
+        f"{end} first, or give this cluster a `run_id` or a name of its own"
+    )
+    held.pid = int(holder) if holder.isdecimal() else None
+    return held
 
 
 def _bound_name(path: Path) -> socket.socket | None:

@@ -74,7 +74,7 @@ def test_a_run_of_a_newer_release_is_left_alone(user):
 
         for line in "up -d", "up", "up --once", "up --service", "down", "down job":
             assert "upgrade cluster-reconciler" in user(line, 2)
-        assert "upgrade cluster-reconciler" in user("status", 1)
+        assert "upgrade cluster-reconciler" in user("status", 2)
         assert "needs upgrade" in user("ps")
         with pytest.raises(StartFailed, match="upgrade"):
             Cluster.from_file("cluster.toml", serve=True)

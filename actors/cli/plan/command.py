@@ -1,6 +1,7 @@
 """The verb `plan`: compares two shape files and prints what would change.  Starts nothing."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
 def plan(options: Options, output: Output) -> int:
     """Print the plan.  Returns 2 for faults in either file, and 3 for changes with --exit-code."""
     old = shape_file.load(options.old) if options.old else None
-    report = plan_report(old, shape_file.load(options.new))
+    report = plan_report(old, new := shape_file.load(options.new))
     if options.trace is not None and report.valid:
         # Imported late, because it loads the whole driver.
         from cluster_reconciler.actors.cli.plan.pending_restarts import with_waiting  # noqa: PLC0415
@@ -37,7 +38,22 @@ def plan(options: Options, output: Output) -> int:
     if output.colours_data:
         lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
     output.data("\n".join(lines))
+    if old is None and new.loaded is not None:
+        _tell_if_up(new.loaded, output)
     return report.exit_code
+
+
+def _tell_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
+    """The plan starts from nothing, which is misleading beside a run of the same file."""
+    from cluster_reconciler.actors.control.folder import folders_with_id  # noqa: PLC0415  # slow
+    from cluster_reconciler.actors.control.projects import full_name  # noqa: PLC0415
+    from cluster_reconciler.actors.control.selection import hint  # noqa: PLC0415
+
+    for folder in folders_with_id(loaded.shape.run_id):
+        if folder.pid() is not None and Path(full_name(loaded.file)) in folder.origin().files:
+            compare = hint(folder, "apply --dry-run", loaded.file)
+            cause = f"run {folder.info().name} is up, but this plan starts from nothing"
+            output.say(printable(f"{cause}; {compare} compares the file with the run"))
 
 
 def _lines(report: plans.PlanReport) -> Iterator[str]:

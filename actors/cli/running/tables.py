@@ -92,9 +92,13 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     last = None
     for line in status.output:
         if line.attempt != last:
-            yield "last output:" if line.attempt == node.attempt else "output of an earlier start:"
+            yield "last output:" if line.attempt == node.attempt else _earlier(line.attempt)
         last = line.attempt
         yield f"  {harmless(line.text)}"
+
+
+def _earlier(attempt: int) -> str:
+    return f"output of an earlier start (attempt {attempt}):"
 
 
 def event_line(event: RunEvent, *, dated: bool = False, verbose: bool = False) -> str:
@@ -120,6 +124,8 @@ def _wait(node: NodeView, now: datetime) -> str:
 
 
 def _unattended(run: RunInfo) -> str:
+    if run.state in {"needs upgrade", "damaged"}:
+        return "?"
     if run.unattended_left is None:
         return _span(run.unattended)
     return f"{_span(run.unattended_left)} left" if run.unattended_left else "over"

@@ -3,13 +3,13 @@
 # ruff: noqa: PLC0415  # shape files are slow to import, and most commands read none
 
 import os
+import shlex
 import sys
 from contextlib import suppress
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import progress
-from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.archive import ended_runs
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -43,6 +43,12 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
     with suppress(RequestRefused):
         own = find_run(None, ended=ended)
     groups = {each.group for each in own.last_status().groups} if own else _declared_groups()
+    if groups is None and changes and options.verb != "scale":
+        raise RequestRefused(
+            f"{current_project()} cannot be read, so {first} may be a run or one of its groups; "
+            "correct the file, or name the run with --run"
+        )
+    groups = groups or set()
     is_part = first in groups or (first[-1].isdigit() and first.rpartition("-")[0] in groups)
     if not is_part or options.verb in {"scale", "apply"}:
         return True
@@ -51,12 +57,14 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
     return own is None or (bool(others) and is_called(own, first))
 
 
-def _declared_groups() -> set[str]:
+def _declared_groups() -> set[str] | None:
+    """Those of the current project.  None: its file cannot be read."""
     from cluster_reconciler.actors.shapes.shape_file import load
 
-    project = current_project()
-    loaded = load(str(project / PROJECT_FILE)).loaded if project else None
-    return {group.group_id for group in loaded.shape.groups} if loaded else set()
+    if (project := current_project()) is None:
+        return set()
+    loaded = load(str(project)).loaded
+    return {group.group_id for group in loaded.shape.groups} if loaded else None
 
 
 def _run_of(file: str) -> RunFolder | None:
@@ -70,15 +78,20 @@ def _run_of(file: str) -> RunFolder | None:
 
 def _run_to_apply(file: str) -> RunFolder:
     from cluster_reconciler.actors.service.run_identity import foreign_run, is_of_another_project
+    from cluster_reconciler.actors.shapes.shape_file import load
 
-    folder = _run_of(file) or find_run(None)
-    if is_of_another_project(file, folder):
+    own = _run_of(file)
+    folder = own or find_run(None)
+    if not is_of_another_project(file, folder, applies=True):
+        return folder
+    if own is not None:
         raise foreign_run(file, folder)
-    return folder
+    faults = "\n".join(map(str, load(file).faults))
+    raise RequestRefused(faults or f"{file} is not up; `up -d {shlex.quote(file)}` starts it")
 
 
 def may_have_moved() -> bool:
     """Whether a run whose file is gone or unknown could be that of the current project."""
     project = current_project()
-    folder = _run_of(str(project / PROJECT_FILE)) if project else None
+    folder = _run_of(str(project)) if project else None
     return folder is not None and not any(map(os.path.exists, folder.origin().files))

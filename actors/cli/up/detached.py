@@ -47,6 +47,8 @@ def up(options: Options, output: Output) -> int:
         folder = run_identity.folder_of(loaded)
     except ProviderError as error:
         raise RequestRefused(str(error)) from None
+    for text in run_identity.earlier_names(loaded):
+        output.say(printable(f"warning: {text}"))
     was_up = folder.pid() is not None
     try:
         try:
@@ -102,6 +104,7 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
         return
     run_identity.refuse_other_run(loaded, folder, options.run)
     where = "" if run.background else ", in a terminal"
+    where = ", a Python program" if record and record.program else where
     output.say(printable(f"run {run.name} is up already (process {run.pid}{where})"))
     if (
         record

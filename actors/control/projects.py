@@ -1,0 +1,70 @@
+"""Tells which project a directory or a shape file is part of."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from cluster_reconciler.actors.control import PROJECT_FILE
+
+PROJECT_FILES = (PROJECT_FILE, "cluster.yaml", "cluster.yml", "cluster.json")
+
+
+def full_name(file: str) -> str:
+    """The same from every folder.  The file itself may be a link that is changed."""
+    folder, name = os.path.split(os.path.abspath(file))
+    return os.path.join(os.path.realpath(folder), name)
+
+
+def typed_name(file: str) -> str:
+    """Absolute, but with its links, also those through which the shell has entered this folder."""
+    with suppress(OSError):
+        typed = os.path.abspath(os.path.join(os.environ.get("PWD", ""), file))
+        if full_name(typed) == full_name(file):
+            return typed
+    return os.path.abspath(file)
+
+
+def project_file(directory: Path | None) -> Path | None:
+    """The file that makes this directory, or the nearest one above it, a project."""
+    upwards = (directory, *directory.parents) if directory else ()
+    files = (each / name for each in upwards for name in PROJECT_FILES)
+    return next(filter(os.path.lexists, files), None)
+
+
+def project_of(directory: Path | None) -> Path | None:
+    """The directory of `project_file`."""
+    return file.parent if (file := project_file(directory)) else None
+
+
+def changes_hands(owner: Path, file: Path) -> bool:
+    """Whether a run leaves its owner when it uses this file.  A project keeps its run when it
+    applies a file that is part of no project."""
+    old, new = project_of(owner.parent), project_of(file.parent)
+    if new is not None:
+        return new != old
+    return old is None and not file.is_relative_to(owner.parent)
+
+
+def inode_of(directory: Path) -> int:
+    """It tells a directory from a later one at the same path.  0: there is none."""
+    try:
+        return directory.stat().st_ino
+    except OSError:
+        return 0
+
+
+def declared_name(file: Path) -> str | None:
+    """The `name` in a shape file, which is not checked otherwise.  None: it cannot be read."""
+    import json  # noqa: PLC0415  # slow, like the next imports, and rarely needed
+    import tomllib  # noqa: PLC0415
+
+    with suppress(Exception):  # Each parser has errors of its own.
+        text = file.read_text("utf-8-sig") if file.is_file() else None
+        if text is None:
+            return None
+        if file.suffix in {".yaml", ".yml"}:
+            import yaml  # noqa: PLC0415
+
+            return str(yaml.safe_load(text).get("name", ""))
+        return str((json if file.suffix == ".json" else tomllib).loads(text).get("name", ""))
+    return None

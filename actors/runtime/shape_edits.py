@@ -1,0 +1,28 @@
+"""Makes a shape from another one."""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from cluster_reconciler.messages import NEXT_GENERATION, ClusterShape, RunId, ShapeError
+
+DEFAULT_RUN = ClusterShape(groups=()).run_id
+
+
+def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
+    """The shape for this run if it has the default id.  Raises ShapeError."""
+    if not isinstance(shape, ClusterShape) or shape.run_id != DEFAULT_RUN:
+        return shape
+    groups = shape.canonical().groups
+    moved = (replace(g, run_id=run_id) if g.run_id == DEFAULT_RUN else g for g in groups)
+    return replace(shape, run_id=run_id, groups=tuple(moved))
+
+
+def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
+    """The next generation, in which the other groups keep their counts.  Raises ShapeError."""
+    known = [group.group_id for group in shape.groups]
+    if unknown := [name for name in counts if name not in known]:
+        groups = ", ".join(known) or "none"
+        raise ShapeError(f"there is no group {unknown[0]}; the groups are: {groups}")
+    new = (replace(each, count=counts.get(each.group_id, each.count)) for each in shape.groups)
+    return replace(shape, groups=tuple(new), generation=NEXT_GENERATION)
