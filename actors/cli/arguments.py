@@ -76,7 +76,7 @@ def make_parser() -> Parser:
     parser = Parser(prog=PROGRAM, description=about, allow_abbrev=False)
     parser.add_argument("--version", action="store_true", help="print the version")
     parser.add_argument("--completion", choices=SHELLS, help="print a script for this shell")
-    verbs = parser.add_subparsers(dest="verb", metavar="VERB")
+    verbs = parser.add_subparsers(dest="verb", metavar="SUBCOMMAND")
     parser.verbs = verbs.choices
     data = Parser(add_help=False)
     data.add_argument("--json", action="store_true", help="print data as JSON")

@@ -72,7 +72,7 @@ class Parser(argparse.ArgumentParser):
         error = f"{printable(message)}{f' (did you mean {near}?)' if near else ''}"
         verb = self.prog.removeprefix(PROGRAM).strip() or None
         if wrong and verb is None and (hint := VERBS_ELSEWHERE.get(wrong[1])):
-            error, near = f"there is no verb {wrong[1]}: {hint}", None
+            error, near = f"there is no subcommand {wrong[1]}: {hint}", None
         raise WrongUsage(UsageFault(error, f"{self.prog} --help", verb, near))
 
     def completion(self, shell: str) -> str:

@@ -13,7 +13,12 @@ from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Origin, RunFolder, run_folders
-from cluster_reconciler.actors.control.projects import PROJECT_FILES, declared_name, project_file
+from cluster_reconciler.actors.control.projects import (
+    PROJECT_FILES,
+    declared_name,
+    project_file,
+    project_of,
+)
 
 
 def current_directory() -> Path | None:
@@ -42,6 +47,8 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
     here, project = current_directory(), current_project()
     if here is None:
         return []
+    if project is not None:
+        origins = [(folder, run) for folder, run in origins if not _is_visitor(run, project.parent)]
 
     def has_project_file(directory: Path) -> Callable[[Origin], bool]:
         return lambda run: any(directory / name in run.files for name in PROJECT_FILES)
@@ -59,6 +66,12 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
         ]
     matches = ([folder for folder, origin in origins if rule(origin)] for rule in rules)
     return next(filter(None, matches), [])
+
+
+def _is_visitor(run: Origin, project: Path) -> bool:
+    """Whether it was started elsewhere, from a file other than the project's own."""
+    is_own = any(project / name in run.files for name in PROJECT_FILES)
+    return not is_own and bool(run.directory) and project_of(Path(run.directory)) != project
 
 
 def _candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder]:

@@ -77,6 +77,13 @@ def test_a_project_keeps_a_loose_file_but_not_a_nested_project():
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
+def test_a_second_file_of_a_project_needs_its_name_if_it_was_started_elsewhere():
+    write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
+    stored("a/train.toml", "visitor", started_in="b")
+    stored("c/train.toml", "resident", started_in="c/src")
+    assert (chosen_in("a"), chosen_in("b"), chosen_in("c")) == (None, None, "resident")
+
+
 def test_a_directory_whose_run_has_ended_does_not_get_the_only_run():
     archive(stored("c/train.toml", "ended"))
     stored("d/train.toml")

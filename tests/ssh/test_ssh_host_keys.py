@@ -136,8 +136,10 @@ def test_the_rules_hold_for_keys_that_a_plug_in_vouches_for(site, setting):
         assert setting.split()[0] in refusal(SshAddress("h0", **trust), config)
 
 
-def test_revocations_are_not_ignored_where_ssh_is_missing(site, monkeypatch):
-    config = configured(site, "RevokedHostKeys {}/list", KNOWN)
+@pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "Include {}/*.conf"])
+def test_revocations_are_not_ignored_where_ssh_is_missing(site, monkeypatch, setting):
+    (site.folder / "more.conf").write_text(f"RevokedHostKeys {site.folder}/list\n")
+    config = configured(site, setting, KNOWN)
     monkeypatch.setenv("PATH", str(site.folder))
 
     assert "RevokedHostKeys needs the program `ssh`" in refusal(SshAddress("h0"), config)

@@ -7,6 +7,7 @@ import shlex
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
+from glob import glob
 from pathlib import Path
 
 _USED = frozenset({
@@ -53,12 +54,19 @@ def prefers_known_keys(target: Sequence[str], seconds: float) -> bool:
 
 
 def check_without_ssh(config: str | None) -> None:
-    """Raises ValueError if the file restricts host keys in a way that only `ssh` reads."""
-    with suppress(OSError):
-        text = Path(os.path.expanduser(config or "~/.ssh/config")).read_text(errors="replace")
-        pattern = r"(?im)^\s*(RevokedHostKeys|RequiredRSASize|CASignatureAlgorithms)\b"
-        if found := re.search(pattern, text):
-            raise ValueError(f"{found[1]} needs the program `ssh`, which is not installed")
+    """Raises ValueError if the file, or one that it includes, restricts host keys in a way that
+    only `ssh` reads."""
+    files, home = [os.path.expanduser(config or "~/.ssh/config")], os.path.expanduser("~/.ssh")
+    pattern = r"(?im)^\s*(RevokedHostKeys|RequiredRSASize|CASignatureAlgorithms)\b"
+    for file in files:
+        with suppress(OSError):
+            text = Path(file).read_text(errors="replace")
+            if found := re.search(pattern, text):
+                raise ValueError(f"{found[1]} needs the program `ssh`, which is not installed")
+            for line in re.findall(r"(?im)^\s*Include[\s=]+(.*)", text):
+                for word in shlex.split(line, comments=True):
+                    matches = glob(os.path.join(home, os.path.expanduser(word)))
+                    files += {*map(os.path.realpath, matches)}.difference(files)
 
 
 def _folder_of_account() -> str:
