@@ -79,6 +79,11 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         return not self.is_setup and self.end is not None and self.end.result is JobResult.SUCCEEDED
 
     @property
+    def is_done(self) -> bool:
+        """Whether the job has succeeded, as far as is known now."""
+        return self.has_succeeded and self.outcome is not JobResult.FAILED
+
+    @property
     def outcome(self) -> JobResult | None:
         """The result for the user: a job whose outputs did not come home has failed."""
         return JobResult.FAILED if self.result and type(self.fetch) is NotFetched else self.result

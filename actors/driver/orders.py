@@ -67,8 +67,7 @@ def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool
     if order.verb == "rerun":
         return life.outcome is JobResult.FAILED
     if order.verb == "update":
-        is_done = life.outcome is JobResult.SUCCEEDED or (life.has_succeeded and not life.result)
-        return not is_done and life.code not in {"", shape.code.get(node.record.group_id)}
+        return not life.is_done and life.code not in {"", shape.code.get(node.record.group_id)}
     return True
 
 

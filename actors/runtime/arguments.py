@@ -12,7 +12,8 @@ from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to
-from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.provider import FetchesOutputs, Provider, RunsLives
+from cluster_reconciler.messages import ClusterShape, ShapeError
 
 
 class FileOptions(TypedDict, total=False):
@@ -96,3 +97,23 @@ def _has(part: object, member: str, protocol: type) -> bool:
     if isinstance(vars(protocol)[member], property):
         return hasattr(part, member)
     return callable(getattr(part, member, None))
+
+
+def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) -> None:
+    """Raises ShapeError if a group needs optional methods that its provider lacks."""
+    named = {provider.kind: provider for provider in providers}
+    for group in shape.groups:
+        lifecycle, provider = group.boot.lifecycle, named.get(group.provider)
+        if lifecycle is None or provider is None:
+            continue
+        about = f"group {group.group_id!r}: provider {group.provider}"
+        if not isinstance(provider, RunsLives):
+            raise ShapeError(
+                f"{about} cannot run jobs or restart a command on its machine; "
+                "give it the method stop_command (RunsLives), or use another provider"
+            )
+        if lifecycle.outputs and not isinstance(provider, FetchesOutputs):
+            raise ShapeError(
+                f"{about} cannot fetch outputs; "
+                "give it the method fetch_outputs (FetchesOutputs), or remove outputs"
+            )

@@ -26,12 +26,13 @@ from cluster_reconciler.actors.runtime.errors import (
     DriverDied,
     LeftLease,
     NotConverged,
+    NotFinished,
 )
 from cluster_reconciler.actors.runtime.subscriptions import Reader
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 POLL_S = 0.02
 """Waits read a flag this often, so that the driver's thread never calls into the host's loop."""
@@ -140,6 +141,35 @@ class AsyncCluster:
         """Start stopped nodes or groups again."""
         await _in_thread(lambda: self.sync.start_nodes(nodes))
 
+    async def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
+        """Run the jobs again that have failed."""
+        await _in_thread(lambda: self.sync.rerun_failed(nodes))
+
+    async def edited_code(self) -> dict[NodeGroupId, list[LogicalNodeId]]:
+        """The groups whose `copy` folder was edited, with the nodes that have other code."""
+        return await _in_thread(self.sync.edited_code)
+
+    async def update_code(self) -> None:
+        """Roll out the edits of `copy` folders."""
+        await _in_thread(self.sync.update_code)
+
+    async def abandon_outputs(self) -> None:
+        """Stop waiting for the outputs of nodes that are being deleted."""
+        await _in_thread(self.sync.abandon_outputs)
+
+    async def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:
+        """Wait until every job has ended.  Cancelling it changes nothing."""
+        limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
+        deadline = monotonic() + limit
+        while True:
+            try:
+                return await _in_thread(lambda: self.sync.wait_finished(0))
+            except NotFinished:
+                if monotonic() >= deadline:
+                    raise
+            while self.sync._may_wait_for_jobs(deadline):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+
     async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  Cancelling it changes nothing."""
         limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
@@ -155,7 +185,8 @@ class AsyncCluster:
     async def drain(self, timeout: timedelta | float | None = None) -> None:
         """Delete all nodes.  Cancelling it ends only the wait."""
         generation, deadline = await _in_thread(lambda: self.sync._begin_drain(timeout))
-        await self._converged_or(deadline)
+        while not self.sync._wait_converged(generation, 0) and deadline.left() > 0:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
         await _in_thread(lambda: self.sync._finish_drain(generation, deadline))
 
     async def close(self, drain: bool = True) -> None:

@@ -12,6 +12,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from math import inf
 from os import PathLike
 from pathlib import Path
 from time import monotonic
@@ -29,11 +30,14 @@ from cluster_reconciler.actors.runtime.arguments import (
     FileOptions,
     checked_providers,
     checked_store,
+    refuse_unable_providers,
     refuse_wrong_kind,
     refuse_wrong_parts,
 )
 from cluster_reconciler.actors.runtime.assembly import Assembly, Settings, assembled
 from cluster_reconciler.actors.runtime.drain_time import (
+    LOOK_S,
+    DrainDeadline,
     default_limit,
     fit_stops_to_calls,
     fit_stops_to_drain,
@@ -44,18 +48,22 @@ from cluster_reconciler.actors.runtime.errors import (
     ClusterError,
     DrainIncomplete,
     DriverDied,
+    JobsFailed,
     LeftLease,
     NotConverged,
+    NotFinished,
     left_unknown,
     possibly_left,
 )
 from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
 from cluster_reconciler.actors.runtime.shape_edits import scaled
+from cluster_reconciler.actors.runtime.snapshots import Snapshots, edited
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import Found
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.decider.state import owes_outputs
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ListedLease, Provider
@@ -64,10 +72,16 @@ from cluster_reconciler.messages import (
     Drain,
     LogicalNodeId,
     LogicalNodeSpec,
+    NodeGroupId,
+    NodeIntent,
+    NodeObserved,
     OrderNodes,
+    OutputsAbandoned,
     ShapeError,
     UpdateDesired,
 )
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.spec_changes import COPY, code_that_stays
 
 SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
@@ -98,6 +112,7 @@ class Cluster:
         takeover: Takeover,
         drain_timeout: timedelta,
         seed: int,
+        snapshots: Snapshots | None = None,
     ) -> None:
         """Use `start`."""
         self.leftovers: tuple[ListedLease, ...] = takeover.leftovers
@@ -111,6 +126,7 @@ class Cluster:
         self._driver = assembly.driver
         self._news = assembly.host.news
         self._providers = tuple(providers)
+        self._snapshots = snapshots or Snapshots(None)
         # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
         # The default of `start` cannot be None, because its value is part of the released API.
         self._drain_timeout = None if drain_timeout is DRAIN_TIMEOUT else drain_timeout
@@ -179,6 +195,7 @@ class Cluster:
         providers = checked_providers(providers)
         drain_timeout = duration("drain_timeout", drain_timeout)
         refuse_unknown_providers(shape, [provider.kind for provider in providers])
+        refuse_unable_providers(shape, providers)
         policy = _seeded(retry or RetryPolicy(), secrets.randbits(48))
         settings = Settings(
             policy,
@@ -217,13 +234,21 @@ class Cluster:
         reclaim: bool,
     ) -> Self:  # fmt: skip
         policy = settings.retry
+        shape, store = replace(shape, code={}), None if store is None else checked_store(store)
         if store is None:
             takeover = take_over(providers, shape.run_id, reclaim=reclaim)
         else:
-            takeover = resume(providers, shape, checked_store(store))
+            takeover = resume(providers, shape, store)
             shape = takeover.resumed.first.shape if takeover.resumed else shape
+        snapshots = Snapshots(None if store is None else store.path)
+        try:
+            shape = snapshots.completed(shape, shape.code)
+        except BaseException:
+            for lock in takeover.locks:
+                lock.close()
+            raise
         with assembled(shape, providers, swarm, takeover, settings) as assembly:
-            cluster = cls(assembly, providers, takeover, drain_timeout, policy.seed)
+            cluster = cls(assembly, providers, takeover, drain_timeout, policy.seed, snapshots)
             cluster._actor.watch(cluster._driver_died)
             assembly.begin()
         logger.info("run {}: started; seed of its random waits: {}", shape.run_id, policy.seed)
@@ -255,7 +280,18 @@ class Cluster:
     def update_desired(self, shape: ClusterShape) -> None:
         """Ask for another shape.  It is accepted when this returns.  Raises ShapeRefused, and then
         nothing has changed, or DriverDied."""
-        self._ask(UpdateDesired(self._offered(shape)))
+        shape = self._offered(shape)
+        if not _has_lifecycle(shape):
+            self._ask(UpdateDesired(shape))
+            return
+        checked = shape.canonical()
+        refuse_unable_providers(checked, self._providers)
+        with self._snapshots.lock:
+            kept = code_that_stays(self._driver.desired.shape, checked)
+            self._ask(
+                UpdateDesired(replace(shape, code=self._snapshots.completed(checked, kept).code))
+            )
+            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
         """Set the number of nodes of these groups, as in `scale(worker=3)` or
@@ -274,12 +310,13 @@ class Cluster:
 
     def restart(self, nodes: str | Iterable[str]) -> None:
         """Replace these nodes, `max_unavailable` of a group at a time, or else one.  Those that do
-        not run are replaced at once, without their backoff.
+        not run are replaced at once, without their backoff.  A node with a lifecycle restarts its
+        command, with the latest code and all its tries; a job does so even if it has succeeded.
 
         Like the next two methods, it takes names of nodes or groups, and returns when the order is
         accepted.  Raises ShapeRefused, and then nothing has changed, or DriverDied.
         """
-        self._ask(OrderNodes("restart", _names(nodes)))
+        self._order_with_code(OrderNodes("restart", _names(nodes)))
 
     def stop_nodes(self, nodes: str | Iterable[str]) -> None:
         """Remove the machines of these nodes until `start_nodes`.  Later shapes don't undo it."""
@@ -288,6 +325,77 @@ class Cluster:
     def start_nodes(self, nodes: str | Iterable[str]) -> None:
         """Start those of these nodes that are stopped."""
         self._ask(OrderNodes("start", _names(nodes)))
+
+    def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
+        """Run the jobs again that have failed, with the latest code.  `nodes`: only among these."""
+        failed = {n.group: None for n in self.status(details=False).nodes if n.result == "failed"}
+        if nodes is not None or failed:
+            self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
+
+    def edited_code(self) -> dict[NodeGroupId, list[LogicalNodeId]]:
+        """The groups whose `copy` folder was edited, each with the nodes that `update_code` would
+        restart.  It reads the folders.  Raises ShapeError or DriverDied."""
+        shape = self._driver.desired.shape
+        if not any(group.shape.options.get(COPY) for group in shape.groups):
+            return {}
+        return edited(shape, self._assembly.state(), self.status().nodes)
+
+    def update_code(self) -> None:
+        """Roll out the edits of `copy` folders, as a restart does.  A job that has succeeded keeps
+        its result."""
+        groups, lives = self.edited_code(), self._driver.desired.lives
+        if names := tuple(group for group in groups if group in lives):
+            self._order_with_code(OrderNodes("update", names))
+        if others := [node for group in groups.keys() - lives.keys() for node in groups[group]]:
+            self.restart(others)
+
+    def abandon_outputs(self) -> None:
+        """Stop waiting for the outputs of all nodes that are being deleted, so that their machines
+        go.  Where a machine costs nothing, its provider keeps the files."""
+        self._ask(StatusQuery())  # A drain that was just accepted has its first pass before this.
+        for node_id, node in self._assembly.state().nodes.items():
+            if node.intent is NodeIntent.DELETING and owes_outputs(node):
+                self._actor.tell(NodeObserved(node_id, node.attempt, OutputsAbandoned()))
+
+    def _order_with_code(self, order: OrderNodes) -> None:
+        with self._snapshots.lock:
+            groups = {*order.names, *map(group_of, order.names)}
+            self._ask(replace(order, code=self._snapshots.take(self._driver.desired.shape, groups)))
+            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+
+    def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:
+        """Wait until every job has ended, its outputs are fetched and its machine is gone.
+        Services go on.  `timeout` is as for `wait_converged`.
+
+        Raises JobsFailed or NotFinished, which have the `status`; ClusterError if the shape has no
+        job, also when a drain has begun; DriverDied; or ValueError.
+        """
+        limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
+        deadline, flag = monotonic() + limit, self._news.may_have_finished
+        while True:
+            flag.clear()
+            status = self.status(details=False)
+            if status.finished:
+                flag.set()  # For other threads that wait.
+                self._assembly.flush()
+                if status.failure is not None:
+                    raise JobsFailed(status)
+                return status
+            if not self._has_jobs():
+                raise ClusterError('there is no job to wait for; a job has restart = "on-failure"')
+            if monotonic() >= deadline:
+                raise NotFinished(status)
+            while self._may_wait_for_jobs(deadline):
+                flag.wait(min(0.2, deadline - monotonic()))
+
+    def _has_jobs(self) -> bool:
+        groups = self._driver.desired.lives.values()
+        return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
+
+    def _may_wait_for_jobs(self, deadline: float) -> bool:
+        self._refuse_if_over()
+        is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
+        return not is_news and monotonic() < deadline
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  `timeout`: seconds or a timedelta, where
@@ -355,11 +463,14 @@ class Cluster:
 
     def drain(self, timeout: timedelta | float | None = None) -> None:
         """Delete all nodes, and refuse later shapes.  `timeout`: as for `wait_converged`, but None
-        is what `drain_timeout()` says.  Raises DrainIncomplete, which names every lease that
-        exists or may exist, DriverDied, or ValueError, and then nothing has changed."""
+        is what `drain_timeout()` says, and more while outputs keep arriving.
+
+        Raises DrainIncomplete, which names every lease that exists or may exist, DriverDied, or
+        ValueError, and then nothing has changed.
+        """
         self._finish_drain(*self._begin_drain(timeout))
 
-    def _begin_drain(self, timeout: timedelta | float | None) -> tuple[int, float]:
+    def _begin_drain(self, timeout: timedelta | float | None) -> tuple[int, DrainDeadline]:
         """The generation without nodes, and the deadline."""
         limit = (
             self.drain_timeout() if timeout is None else duration("timeout", timeout, least=None)
@@ -367,13 +478,16 @@ class Cluster:
         self._warn_if_short(limit)
         generation = self._ask(Drain())
         assert isinstance(generation, int), f"the driver answered {generation!r}"
-        deadline = monotonic() + limit.total_seconds()
+        is_fixed = timeout is not None or self._drain_timeout is not None
+        deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
         fit_stops_to_drain(self._providers, limit, self._specs(), self._driver.desired.shape.limits)
         return generation, deadline
 
-    def _finish_drain(self, generation: int, deadline: float) -> None:
-        in_time = self._wait_converged(generation, deadline - monotonic())
-        self._assembly.list_once_more(deadline - monotonic())
+    def _finish_drain(self, generation: int, deadline: DrainDeadline) -> None:
+        while not (in_time := self._wait_converged(generation, min(LOOK_S, deadline.left()))):
+            if deadline.left() <= 0:
+                break
+        self._assembly.list_once_more(deadline.left())
         left = self.possibly_left()
         if not in_time and not left:
             # The last machines ended during that listing, so it could not check their ends.
@@ -405,6 +519,8 @@ class Cluster:
                 self._assembly.end()
             finally:
                 self._answer_all(ClusterClosed)
+                if self._driver.draining or not self._snapshots.are_stored:
+                    self._snapshots.remove()
                 self.after_close()
 
     # -- waiting ----------------------------------------------------------------------------------
@@ -469,6 +585,13 @@ class Cluster:
             if not question.cancel():
                 with suppress(InvalidStateError):  # The driver has answered in this moment.
                     question.set_exception(error())
+
+
+def _has_lifecycle(shape: object) -> bool:
+    """For a shape that is not checked yet."""
+    with suppress(AttributeError, TypeError):
+        return isinstance(shape, ClusterShape) and any(g.boot.lifecycle for g in shape.groups)
+    return False
 
 
 def _names(nodes: object) -> tuple[str, ...]:

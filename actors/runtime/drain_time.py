@@ -1,10 +1,12 @@
 """How long a drain may take, by the stop times of its nodes, and how these fit into timeouts."""
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import timedelta
 from math import ceil
+from time import monotonic
 
+from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import said
@@ -17,6 +19,8 @@ SPARE_TIME = timedelta(minutes=1)
 
 TIME_AFTER_KILL = timedelta(seconds=1)
 """How long before a timeout a node is killed, so that its end is known in time."""
+
+LOOK_S = 1.0
 
 Limits = Mapping[ProviderKind, ProviderLimits]
 
@@ -85,3 +89,23 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
         slowest_last = (sum(times, NO_TIME) - longest) / places + longest
         needed = max(needed, min(in_rounds, slowest_last))
     return needed
+
+
+class DrainDeadline:
+    """The end of a drain.  Unless the user has chosen its limit, a fetch that makes progress moves
+    it: nobody can tell in advance how long a large model takes."""
+
+    def __init__(self, limit: timedelta, state: Callable[[], ClusterState] | None) -> None:
+        """`state` is None if the limit is fixed."""
+        self._at, self._state = monotonic() + limit.total_seconds(), state
+        self._fetched, self._next_look = 0, monotonic() + LOOK_S
+
+    def left(self) -> float:
+        """In seconds; below 0 once it has passed."""
+        if self._state is not None and (now := monotonic()) >= self._next_look:
+            lives = (node.life for node in self._state().nodes.values() if node.life)
+            fetched = sum(life.fetched_most for life in lives)
+            if fetched != self._fetched:
+                self._at = max(self._at, now + SPARE_TIME.total_seconds())
+            self._fetched, self._next_look = fetched, now + LOOK_S
+        return self._at - monotonic()

@@ -10,6 +10,7 @@ from cluster_reconciler.actors.driver.reasons import cause_and_details
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.decider import ClusterState, ManagedNode
+from cluster_reconciler.decider.state import owes_outputs
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.messages import (
@@ -92,6 +93,7 @@ class NotConverged(ClusterError):
     def __init__(self, status: ClusterStatus) -> None:
         missing = [node for node in status.nodes if not (node.desired and node.ready)]
         missing = [node for node in missing if node.desired or node.attempt is not None]
+        missing = [node for node in missing if not node.result and node.phase != "queued"]
         missing += [node for node in status.nodes if node.desired and node.ready and node.waits_for]
         counts = status.counts
         summary = f"the time is up: {counts.ready} of {counts.wanted} nodes are running"
@@ -106,6 +108,30 @@ class NotConverged(ClusterError):
             *_and_more(len(missing)),
         ]
         super().__init__("\n".join(lines))
+        self.status = status
+
+
+class NotFinished(ClusterError):
+    """The timeout has passed, and some jobs have no result yet."""
+
+    def __init__(self, status: ClusterStatus) -> None:
+        jobs = [node for node in status.nodes if node.is_job]
+        going = sorted((n for n in jobs if not n.result), key=lambda node: node.phase == "queued")
+        lines = [
+            f"the time is up: {len(jobs) - len(going)} of {len(jobs)} jobs have ended",
+            *[f"  {_describe(node, status.at)}" for node in going[:NAMED_MAX]],
+            *_and_more(len(going)),
+        ]
+        super().__init__("\n".join(lines))
+        self.status = status
+
+
+class JobsFailed(ClusterError):
+    """All jobs have ended, and some have failed.  The text gives the first cause."""
+
+    def __init__(self, status: ClusterStatus) -> None:
+        jobs = sum(node.is_job for node in status.nodes)
+        super().__init__(f"{status.counts.failed} of {jobs} jobs failed: {status.failure}")
         self.status = status
 
 
@@ -170,6 +196,8 @@ def _left_of(
 def _known_of(node: ManagedNode, ages: Mapping[OperationId, timedelta]) -> str:
     """What the provider was asked last, and whether that was the end of the machine."""
     pending = node.pending
+    if owes_outputs(node) and node.life is not None and not node.life.may_run:
+        return "it stays until its outputs are fetched"
     if pending is not None:
         age = ages.get(pending.id)
         so_far = f" for {age.total_seconds():.1f} s" if age is not None else ""

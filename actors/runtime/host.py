@@ -29,6 +29,7 @@ from cluster_reconciler.messages import (
 
 _LEVELS = {
     EventKind.FAILED: "WARNING",
+    EventKind.GIVEN_UP: "WARNING",
     EventKind.RETRY: "WARNING",
     EventKind.WARNING: "WARNING",
     EventKind.REFUSED: "DEBUG",
@@ -44,6 +45,8 @@ class PassNews:
         self.changed = threading.Condition()
         self.generation = 0
         self.converged = False
+        self.may_have_finished = threading.Event()
+        """Set whenever the last job ends.  Who finds that this is over clears it."""
         self.death: str | None = None
         self.closed = False
 
@@ -135,6 +138,8 @@ class RuntimeHost:
         if self._actor is not None:
             self._actor.note(event)
         self._subscriptions.publish(event)
+        if event.kind is EventKind.FINISHED:
+            self.news.may_have_finished.set()
         if logger.wants("WARNING"):  # No event has a higher level.
             self._log(event)
 

@@ -19,7 +19,7 @@ from cluster_reconciler.messages import (
 from tests.executors.executors_kit import FACTS, IDENTITY
 
 LOOKED_UP = EndpointLookup | LeaseAbsent
-REPORTS = "BootstrapObserved, BootstrapFailed, SwactorJoined or BootstrapClosed"
+REPORTS = "BootstrapObserved, BootstrapFailed, SwactorJoined, BootstrapClosed or CommandEnded"
 
 
 def text_for(answer, expected):

@@ -68,6 +68,8 @@ def test_every_exception_survives():
         "Refused": ["why", 404],
         "FrameError": ["kind", "why"],
         "NotConverged": [status],
+        "NotFinished": [status],
+        "JobsFailed": [status],
         "ProviderError": ["why", Disposition.AMBIGUOUS, 3],
         "TraceVersionError": [Path("trace"), 9],
     }

@@ -113,7 +113,7 @@ def test_a_provider_with_ever_new_names_is_reported_32_times():
         (SwactorJoined(5, "x"), "it names session 5, this is 1048577"),
         (
             "joined",
-            "expected BootstrapObserved, BootstrapFailed, SwactorJoined or BootstrapClosed: found str",
+            "expected BootstrapObserved, BootstrapFailed, SwactorJoined, BootstrapClosed or CommandEnded: found str",
         ),
     ],
     ids=["wrong session", "no report"],

@@ -111,6 +111,12 @@ def forget_start(folder: Path) -> None:
             remove_tree(folder / name)
 
 
+def has_exited(folder: Path) -> bool:
+    """Whether its command has ended by itself."""
+    end = end_in(read_state(folder) or {})
+    return end is not None and end.exit_code is not None
+
+
 def why_ended(folder: Path, start: Start) -> str:
     """For a node whose keeper does not run."""
     if end := end_in(read_state(folder) or {}):

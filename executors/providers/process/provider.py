@@ -242,6 +242,8 @@ class ProcessProvider:
         is_live = is_live or os.path.lexists(path / LIFE_FILE)
         if not is_live and (start := kept.read_start(path)) and not (is_live := start.runs()):
             detail = f"{kept.why_ended(path, start)}; {detail}"
+            # The takeover attaches to it, so that the exit is reported and counted.
+            is_live = bool(self._unattended) and kept.has_exited(path)
         state = LeaseState.LIVE if is_live else LeaseState.DEAD
         lease = self._created(path).lease
         return ListedLease(

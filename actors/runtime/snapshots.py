@@ -1,0 +1,116 @@
+"""Saves the `copy` folders of groups with a lifecycle, so that an edit reaches no node by chance.
+
+A retry, a queued task and a node on a new machine all get the snapshot.  A new one is taken when
+the group's command changes, and by `restart` and `update_code`.
+"""
+
+import os
+import shutil
+import tempfile
+import threading
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.driver.status import NodeStatus
+from cluster_reconciler.decider import ClusterState
+from cluster_reconciler.executors import code
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeGroupId,
+    RunNodeGroupSpec,
+    ShapeError,
+)
+from cluster_reconciler.messages.spec_changes import COPY
+
+
+class Snapshots:
+    """Those of one cluster.  Hold `lock` from taking a snapshot until the driver has its name."""
+
+    def __init__(self, store: Path | None) -> None:
+        """They are kept beside the store, for the next process.  Without one they are temporary."""
+        self._folder = None if store is None else f"{store}.code"
+        self.are_stored = store is not None
+        self.lock = threading.RLock()
+
+    def completed(self, shape: ClusterShape, kept: Mapping[NodeGroupId, str]) -> ClusterShape:
+        """The shape with these snapshots, and new ones for its other groups.  Raises ShapeError."""
+        usable = {group: path for group, path in kept.items() if os.path.exists(path)}
+        others = {group.group_id for group in shape.groups} - usable.keys()
+        return replace(shape, code=usable | self.take(shape, others))
+
+    def take(self, shape: ClusterShape, names: Collection[str]) -> dict[NodeGroupId, str]:
+        """New snapshots for those of these groups that have one.  Raises ShapeError."""
+        taken = {}
+        for group in shape.groups:
+            if group.group_id in names and has_snapshots(group):
+                try:
+                    self._folder = self._folder or tempfile.mkdtemp(prefix="cluster-reconciler-")
+                    folder = group.shape.options[COPY]
+                    taken[group.group_id] = code.snapshot(
+                        folder, self._folder, _left_out(group, shape)
+                    )
+                except (OSError, ProviderError) as error:
+                    raise ShapeError(f"group {group.group_id!r}: {error}") from error
+        return taken
+
+    def prune(self, shape: ClusterShape, state: ClusterState) -> None:
+        """Remove those that no node has or will get."""
+        if self._folder is None or not os.path.isdir(self._folder):
+            return
+        used = {*shape.code.values(), *(n.life.code for n in state.nodes.values() if n.life)}
+        with suppress(OSError):
+            for path in {entry.path for entry in os.scandir(self._folder)} - used:
+                os.unlink(path)
+
+    def remove(self) -> None:
+        """Remove all."""
+        if self._folder is not None:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+
+def has_snapshots(group: RunNodeGroupSpec) -> bool:
+    """Other groups with `copy` get the folder as it is at each start."""
+    return group.boot.lifecycle is not None and bool(group.shape.options.get(COPY))
+
+
+def _left_out(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
+    """A result of an earlier run must not pass for a new one, nor count as an edit."""
+    if group.boot.lifecycle is None:
+        return []
+    lifecycles = (other.boot.lifecycle for other in shape.groups)
+    return [
+        *group.boot.lifecycle.outputs,
+        *(one.outputs_to for one in lifecycles if one and one.outputs_to),
+    ]
+
+
+def edited(
+    shape: ClusterShape, state: ClusterState, nodes: Iterable[NodeStatus]
+) -> dict[NodeGroupId, list[LogicalNodeId]]:
+    """The groups whose `copy` was edited, each with the nodes that have other code.  Jobs that have
+    succeeded do not count.  `nodes` need their details.  Raises ShapeError."""
+    try:
+        latest = {
+            group.group_id: code.fingerprint(folder, _left_out(group, shape))
+            for group in shape.groups
+            if group.count and (folder := group.shape.options.get(COPY))
+        }
+    except ProviderError as error:
+        raise ShapeError(str(error)) from error
+    found: dict[NodeGroupId, list[LogicalNodeId]] = {
+        group: []
+        for group, path in shape.code.items()
+        if latest.get(group) not in {None, code.fingerprint_in(path)}
+    }
+    for status in nodes:
+        life = node.life if (node := state.nodes.get(status.node)) else None
+        has = code.fingerprint_in(life.code) if life else status.details.get("code", "")
+        is_done = life is not None and life.is_done
+        if status.desired and has and not is_done and latest.get(status.group, has) != has:
+            found.setdefault(status.group, []).append(status.node)
+    return found

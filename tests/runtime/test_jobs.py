@@ -1,0 +1,183 @@
+"""Jobs through `Cluster`, with real local nodes."""
+
+import asyncio
+import subprocess
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import (
+    AsyncCluster,
+    Cluster,
+    ClusterError,
+    ClusterShape,
+    DrainIncomplete,
+    Group,
+    JobsFailed,
+    NotFinished,
+    ProcessProvider,
+    RetryPolicy,
+    ShapeRefused,
+)
+from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.executors import MemoryProvider
+
+QUICK = RetryPolicy(initial_delay=timedelta(seconds=0.02), max_delay=timedelta(seconds=0.1))
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    (folder := tmp_path / "project").mkdir()
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return folder
+
+
+def start(*groups, unattended=0, kind=Cluster, **options):
+    provider = ProcessProvider(join_after=0.05, unattended=unattended)
+    shape = ClusterShape(groups=groups)
+    return kind.start(shape, providers=[provider], retry=QUICK, debug_invariants=True, **options)
+
+
+def until(cluster, kind, node=None):
+    return next(e for e in cluster.events(past=True) if e.kind == kind and node in {None, e.node})
+
+
+def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(project):
+    Path("train.sh").write_text(
+        "echo try >> checkpoint\n"
+        'if [ "$CLUSTER_RECONCILER_TRY" = 1 ]; then\n'
+        f"  touch {project}/../began-$RANK; [ $RANK = 0 ] && exec sleep 100\n"
+        f"  until [ -e {project}/../began-0 ]; do sleep 0.01; done; exit 7\n"
+        "fi\n"
+        'echo "$RANK/$WORLD_SIZE $(cat installed) $(wc -l < checkpoint)" > model.pt\n'
+    )
+    job = {"copy": ".", "restart": "on-failure"}
+    rank = Group(
+        "rank", count=2, setup="echo once >> installed", command="sh train.sh", together=True,
+        outputs=["model.pt"], **job,
+    )  # fmt: skip
+    merge = Group(
+        "merge", command="cat outputs/*/model.pt > all", after="rank", outputs="all", **job
+    )
+    trace = project.parent / "run.jsonl"
+
+    with start(rank, merge, trace=trace) as cluster:
+        status = cluster.wait_finished(60)
+
+    assert Path("outputs/merge-0/all").read_text() == "0/2 once 2\n1/2 once 2\n"
+    assert [(n.result, n.exit_code) for n in status.nodes] == [("succeeded", 0)] * 3
+    replay = [Path(sys.executable).with_name("cluster-reconciler"), "replay", trace]
+    assert subprocess.run(replay, capture_output=True, check=False).returncode == 0
+
+
+def test_retries_keep_their_code_and_an_edit_reaches_only_what_has_not_succeeded(project):
+    Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')
+    task = Group("task", count=2, parallel=1, copy=".", command="sh task.sh", restart="never")
+
+    with start(task) as cluster:
+        Path("task.sh").write_text(f"echo $CLUSTER_RECONCILER_NODE >> {project}/../fixed")
+        with pytest.raises(JobsFailed, match="1 of 2 jobs failed: task-1: exited with code 3: bug"):
+            cluster.wait_finished(60)
+        assert cluster.edited_code() == {"task": ["task-1"]}
+        cluster.update_code()
+        cluster.wait_finished(60)
+
+        assert Path("../fixed").read_text() == "task-1\n" and not cluster.edited_code()
+
+
+def test_an_edit_is_rolled_out_to_a_group_without_a_lifecycle_too(project):
+    Path("serve.sh").write_text("exec sleep 100")
+
+    with start(Group("web", copy=".", command="sh serve.sh")) as cluster:
+        cluster.wait_converged(60)
+        Path("serve.sh").write_text("exec sleep 200")
+        assert cluster.edited_code() == {"web": ["web-0"]}
+        cluster.update_code()
+
+        assert cluster.wait_converged(60).nodes[0].restarts == 1 and not cluster.edited_code()
+        with pytest.raises(ClusterError, match="no job to wait for"):
+            cluster.wait_finished()
+
+
+@pytest.mark.parametrize("loses_the_file", [False, True])
+def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_the_file):
+    witness, go, store = (project.parent / name for name in ("witness", "go", "store.json"))
+    command = f"echo ran >> {witness}; until [ -e {go} ]; do sleep 0.01; done; echo 1 > result"
+    task = Group("task", copy=".", command=command, restart="never", outputs="result")
+    first = start(task, unattended=60, store=store)
+    first.wait_converged(60)
+    with pytest.raises(NotFinished, match="0 of 1 jobs have ended"):
+        first.wait_finished(0)
+    first.close(drain=False)
+    go.touch()
+    Path("notes").write_text("an edit in between")
+    if loses_the_file:
+        store.unlink()
+
+    second = start(task, unattended=60, store=store)
+    second.wait_finished(60)
+    second.close(drain=False)
+    with start(task, unattended=60, store=store) as third:
+        assert third.wait_finished(0).nodes[0].outputs == str(project / "outputs/task-0")
+
+    assert witness.read_text() == "ran\n" and Path("outputs/task-0/result").read_text() == "1\n"
+    assert not Path(f"{store}.code").exists()
+
+
+def test_a_machine_stays_until_its_success_is_stored(project, monkeypatch):
+    store, write = RunStore(project.parent / "store.json"), RunStore.write
+
+    def full(self, stored):
+        if any(attempt.life.has_succeeded for attempt in stored.attempts):
+            raise OSError(28, "No space left on device")
+        write(self, stored)
+
+    with start(Group("task", count=0, command="true", restart="never"), store=store) as cluster:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(RunStore, "write", full)
+            cluster.scale(task=1)
+            assert "stays until its success is stored" in until(cluster, "retry").text
+            assert cluster.possibly_left()
+
+        cluster.wait_finished(60)
+
+
+def test_a_drain_keeps_a_machine_whose_outputs_cannot_be_fetched_until_they_are_abandoned(project):
+    cluster = start(Group("web", command="echo 1 > log; exec sleep 100", outputs="log"))
+    cluster.wait_converged(60)
+    Path("outputs").write_text("a file is in the way")
+
+    with pytest.raises(DrainIncomplete, match="web-0"):
+        cluster.drain(0)
+    assert "its outputs cannot be fetched" in until(cluster, "retry").text
+    cluster.abandon_outputs()
+    cluster.close()
+
+    assert [path.read_text() for path in project.parent.glob("state/**/unfetched/**/log")] == [
+        "1\n"
+    ]
+
+
+def test_asyncio_waits_for_jobs_and_runs_the_failed_ones_again(project):
+    task = Group("task", workdir=".", command="[ -e again ] || ! touch again", restart="never")
+
+    async def main():
+        async with start(task, kind=AsyncCluster) as cluster:
+            with pytest.raises(JobsFailed):
+                await cluster.wait_finished(60)
+            await cluster.rerun_failed()
+            return await cluster.wait_finished()
+
+    assert asyncio.run(main()).counts.succeeded == 1
+
+
+@pytest.mark.parametrize("method", ["stop_command", "fetch_outputs"])
+def test_a_provider_without_the_optional_methods_is_refused(project, method):
+    provider = type("Old", (MemoryProvider,), {method: None})("process")
+    shape = ClusterShape(groups=[Group("task", command="true", restart="never", outputs="a")])
+
+    with pytest.raises(ShapeRefused, match=f"give it the method {method}"):
+        Cluster.start(shape, providers=[provider])
