@@ -1,8 +1,10 @@
 """Gangs, sweeps and steps."""
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import group
+from cluster_reconciler.decider import Insert, Restart, reconcile
 from cluster_reconciler.messages import EndCause, ShapeError
 from tests.decider.lives_kit import World, gang, job, service
 from tests.decider.test_decider_lives import refuses
@@ -172,16 +174,45 @@ def test_steps_behind_a_failure_are_skipped_until_it_is_run_again():
         service("api", after=("a",)),
         job("client", env={"API": "address:api-0"}),
         job("b", after=("a",)),
-        job("c", after=("b",)),
+        job("c", after=("b", "fine")),
+        job("fine"),
     )
+    world.exit("fine-0")
 
     world.exit("a-0", code=1)
     assert world.status().finished and world.status("c-0").verdict == "a has failed"
-    assert [n for n, state in world.states.items() if state != "skipped"] == ["a-0"]
+    assert [n for n, state in world.states.items() if state != "skipped"] == ["a-0", "fine-0"]
     world.order("rerun", "a")
     world.exit("a-0")
 
     assert set(world.running) == {"api-0", "b-0", "client-0"} and not world.status().finished
+
+
+def test_a_failure_skips_no_step_that_waits_for_another_job():
+    world = World(job("a", restart="never"), job("b"), job("c", after=("b",)))
+
+    world.exit("a-0", code=1)
+
+    assert world.states == {"a-0": "failed", "b-0": "running", "c-0": "queued"}
+
+
+def test_a_gang_of_which_one_member_lacks_its_result_runs_again_as_a_whole():
+    world = World(gang(count=2))
+    world.exit("g-0", "g-1")
+    nodes = {"g-0": world.node("g-0")}
+
+    plan = reconcile(replace(world.cluster.state, nodes=nodes), world.wanted, world.now)
+
+    assert [type(action) for action in plan.actions] == [Restart, Insert]
+
+
+def test_a_member_without_a_life_is_not_blamed_for_the_stop_of_the_others():
+    world = World(gang(count=2))
+    nodes = {"g-0": world.node("g-0")}
+
+    plan = reconcile(replace(world.cluster.state, nodes=nodes), world.wanted, world.now)
+
+    assert plan.actions[0].reason == "its gang is not complete"
 
 
 def test_a_changed_step_waits_again_and_so_does_a_group_that_becomes_one():

@@ -9,6 +9,7 @@ from tests.decider.test_decider_changes import BROKEN_CHANGES
 from tests.decider.test_decider_invariants import BROKEN_NODES
 from tests.decider.test_decider_invariants_changes import BROKEN_STEPS
 from tests.decider.test_decider_invariants_limits import BROKEN_OTHERS
+from tests.decider.test_decider_invariants_lives import BROKEN_LIVES
 from tests.decider.test_decider_invariants_plans import BROKEN_PLANS
 
 
@@ -34,5 +35,5 @@ def test_every_assertion_has_been_seen_to_fail():
 
     assert len(can_raise) > 150
     broken = BROKEN_NODES + BROKEN_STEPS + BROKEN_PLANS + BROKEN_OTHERS + BROKEN_ADDRESSES
-    broken += BROKEN_CHANGES
+    broken += BROKEN_CHANGES + BROKEN_LIVES
     assert can_raise - {raised_at(check) for _, check in broken} == set()

@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.testing.words import group
+from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group
+from cluster_reconciler.decider import EndLife, transitions
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import (
     BootstrapClosed,
@@ -15,6 +16,7 @@ from cluster_reconciler.messages import (
     LifeEnd,
     NodeLost,
     NodeMissing,
+    NodeStage,
     NotFetched,
     OutputsAbandoned,
 )
@@ -144,6 +146,17 @@ def test_no_machine_is_rented_while_a_named_node_is_down():
     world.change(group("head"), job("user", env={"HEAD": "address:head-0"}))
 
     assert not world.live
+
+
+def test_a_life_can_be_ended_before_a_takeover_has_reached_its_machine():
+    ready = World(service()).node("g-0")
+    found = replace(
+        ready, record=replace(ready.record, connection=None, stage=NodeStage.LEASE_CREATED)
+    )
+
+    ended = transitions.apply(found, EndLife("g-0", 1, 1), T0, NO_JITTER)
+
+    assert ended.record.stage is NodeStage.LEASE_CREATED and not ended.life.runs
 
 
 def test_a_job_is_fetched_before_its_machine_goes_and_then_rests():

@@ -126,14 +126,15 @@ def test_code_comes_in_and_outputs_go_out(make, engine, tmp_path, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     app = write(tmp_path / "app", {"a": "1", "old/b": "2", "data/c": "copied"})
     data = write(tmp_path / "data", {"c": "mounted"})
+    work = "/work"
     inputs = (str(write(tmp_path / "prepare-0", {"set": "3"})), str(tmp_path / "absent-0"))
-    node = Lives(make(user="1234:5", mounts=[f"{data}:/work/data:ro"]), image=image)
+    node = Lives(make(user="1234:5", mounts=[f"{data}:{work}/data:ro"]), image=image)
     life = LifeSpec(1, code=code.snapshot(app, tmp_path / "code"), inputs=inputs)
     assert node.live(life, "echo 4 >old/mine && echo 5 >>outputs/prepare-0/set").end().is_success
     (app / "old/b").unlink()
     life = LifeSpec(2, code=code.snapshot(write(app, {"a": "6"}), tmp_path / "code"), inputs=inputs)
     job = (
-        "mkdir -p runs/x many; echo 7 >'runs/x/a b.pt'; echo 8 >runs/.h.pt; ln -s /work/a last; "
+        "mkdir -p runs/x many; echo 7 >'runs/x/a b.pt'; echo 8 >runs/.h.pt; ln -s $PWD/a last; "
         "ln -s ../a old/out; ln -s mine old/in; ln -s .. old/up; ln -s loop loop; echo 9 >many/0; "
         "ln many/0 many/0.n; for n in $(seq 40); do echo $n >many/$n.n; done"
     )

@@ -110,7 +110,9 @@ def test_it_ends_with_a_provider_that_allows_no_time(new):
 def test_a_node_that_died_alone_has_its_reason_and_is_not_started_again(new):
     node, ground = polite(new()), new()
     node.touch("fail")
-    assert listed_dead(ground).startswith("exited with code 3: broken; ")
+    listed = lambda: ground.provider.list_leases(7)[0]
+    wait_until(lambda: listed().detail.startswith("exited with code 3: broken; "), "its exit")
+    assert listed().state is LeaseState.LIVE  # A takeover attaches to it, and counts the exit.
     assert "code 3" in ground.start(POLITE, stop_time=LONG).wait_lost()
     assert (node.directory / "stdout.log").read_text() == "up\n"
 

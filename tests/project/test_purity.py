@@ -10,8 +10,8 @@ import sys
 import pytest
 
 PURE_IMPORTS = {
-    "bisect", "collections", "collections.abc", "datetime", "enum", "hashlib", "heapq", "itertools",
-    "math", "msgspec", "msgspec.structs", "operator", "re", "typing",
+    "bisect", "collections", "collections.abc", "datetime", "enum", "graphlib", "hashlib", "heapq",
+    "itertools", "math", "msgspec", "msgspec.structs", "operator", "re", "typing", "zlib",
 }  # fmt: skip
 IMPURE_CALLS = {
     "__import__", "breakpoint", "compile", "eval", "exec", "globals", "hash", "id", "input",

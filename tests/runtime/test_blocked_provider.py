@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors import Cluster
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
+from cluster_reconciler.messages import BootSpec, Lifecycle
 from tests.process.process_kit import wait_until
 from tests.runtime.cluster_kit import QUICK
 
@@ -22,6 +23,8 @@ SECONDS_MAX = 30
 PASS_S_MAX = 3.0
 """For one message, and for its time in the mailbox.  Normally it takes milliseconds."""
 REFUSAL = "template t-1 is not valid"
+OF_LIVES = {CallKind.STOP_COMMAND, CallKind.FETCH_OUTPUTS}
+WITH_OUTPUTS = BootSpec(lifecycle=Lifecycle(outputs=("log",), outputs_to="/results"))
 
 
 def block(script, kind):
@@ -31,7 +34,8 @@ def block(script, kind):
         CallKind.LOOKUP_ENDPOINT: script.lookup, CallKind.START_BOOTSTRAP: script.start,
         CallKind.FIND_BOOTSTRAP: script.find_session, CallKind.ACCEPT_CONVERGENCE: script.accept,
         CallKind.CANCEL_BOOTSTRAP: script.cancel, CallKind.DESTROY_LEASE: script.destroy,
-        CallKind.LIST_LEASES: script.list,
+        CallKind.LIST_LEASES: script.list, CallKind.STOP_COMMAND: script.stop,
+        CallKind.FETCH_OUTPUTS: script.fetch,
     }  # fmt: skip
     if kind is CallKind.FIND_LEASE:
         script.create().lose_reply(times=None)
@@ -44,8 +48,9 @@ def block(script, kind):
     return calls[kind](skip=skip).hang(times=None, limit=timedelta(minutes=10))
 
 
-def wanted(generation, **counts):
-    groups = (replace(group(name, n), provider=name) for name, n in counts.items())
+def wanted(generation, kind, **counts):
+    boot = WITH_OUTPUTS if kind in OF_LIVES else BootSpec()
+    groups = (replace(group(name, n), provider=name, boot=boot) for name, n in counts.items())
     return shape(*groups, generation=generation)
 
 
@@ -68,7 +73,7 @@ def test_whichever_call_of_a_provider_blocks_nobody_else_waits(kind, monkeypatch
     hang = block(slow.script, kind)
     picky.script.create().refuse(REFUSAL, times=None)
     cluster = Cluster.start(
-        wanted(1, slow=3, picky=2, good=5), providers=providers, retry=QUICK, lease_check=0.1
+        wanted(1, kind, slow=3, picky=2, good=5), providers=providers, retry=QUICK, lease_check=0.1
     )
     times = time_messages(cluster, monkeypatch)
 
@@ -89,11 +94,11 @@ def test_whichever_call_of_a_provider_blocks_nobody_else_waits(kind, monkeypatch
         wait_for("slow", 3, lambda node: node.stage != "new")
         if kind is CallKind.CANCEL_BOOTSTRAP:
             wait_for("slow", 3, lambda node: node.session_id)
-        elif kind is CallKind.DESTROY_LEASE:
+        elif kind in {CallKind.DESTROY_LEASE, *OF_LIVES}:
             wait_for("slow", 3, lambda node: node.ready)
         else:
             assert hang.wait_until_reached(timedelta(seconds=SECONDS_MAX))
-        cluster.update_desired(wanted(2, slow=0, picky=2, good=6))
+        cluster.update_desired(wanted(2, kind, slow=0, picky=2, good=6))
         wait_for("good", 6, lambda node: node.ready)
         assert hang.wait_until_reached(timedelta(seconds=SECONDS_MAX))
 

@@ -93,12 +93,12 @@ def test_restart_counts_go_on_and_ids_do_not_repeat_after_a_drain(run):
 
 def test_a_file_of_a_newer_release_stops_the_start_and_nothing_changes(run):
     run.left_with(shape(group("a"), group("b")))
-    run.file.write_bytes(b'{"version": 2}')
+    run.file.write_bytes(b'{"version": 3}')
 
     with pytest.raises(StartFailed, match=r"newer release.*upgrade"):
         run.start(shape(group("a")))
 
-    assert run.file.read_bytes() == b'{"version": 2}'
+    assert run.file.read_bytes() == b'{"version": 3}'
     assert len(run.provider.list_leases(7)) == 2
 
 
@@ -118,7 +118,7 @@ def test_a_refused_file_is_kept_and_the_machines_are_found_by_their_digests(run,
 
 @pytest.mark.parametrize(
     ("listed", "is_kept"),
-    [({"digest": "2-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
+    [({"digest": "3-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
 )
 def test_an_unknown_digest_is_no_change_and_a_dead_machine_is_replaced(run, listed, is_kept):
     run.left_with(nodes(1), store=None)
