@@ -16,11 +16,14 @@ from functools import partial
 from hashlib import blake2b
 
 from loguru import logger
+from msgspec.structs import replace
 
 from tests.driver.planning_counts import Compared
 from tests.proofs.command_line import parser_of
 from tests.proofs.simulation.acts import ACTS
 from tests.proofs.simulation.faults import every_kind
+from tests.proofs.simulation.jobs import world as jobs_world
+from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
 from tests.proofs.simulation.kills import KILL, with_kills
 from tests.proofs.simulation.running import Mode, run, shrink
 from tests.proofs.simulation.schedule import draw
@@ -34,7 +37,7 @@ FAILURES_SHOWN = 5
 def main(arguments=None):
     asked = _parser().parse_args(arguments)
     logger.disable("cluster_reconciler")  # Thousands of scripted failures, each with a traceback.
-    modes = [Mode(asked.mode)] if asked.mode else list(Mode)
+    modes = [Mode(asked.mode)] if asked.mode else [Mode.LIVENESS] if asked.jobs else list(Mode)
     if asked.seed is not None:
         keep = None if asked.keep is None else set(asked.keep.split(","))
         live = partial(_live, asked, keep)
@@ -69,6 +72,7 @@ def _parser():
     add("--seconds", type=float, help="stop after so many seconds of real time")
     add("--nodes", type=number, help="lives of so many nodes; otherwise they are small")
     add("--kills", action="store_true", help="the reconciler is killed and started again")
+    add("--jobs", action="store_true", help="groups with a lifecycle; by default in liveness mode")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -87,12 +91,16 @@ def _prepare():
 def _live(asked, keep, seed_and_mode):
     seed, mode = seed_and_mode
     options = {"moves": keep, "faults": keep, "plans_alone": asked.plans_alone}
-    life = draw(seed, asked.nodes)
+    if not asked.jobs:
+        life = draw(seed, asked.nodes)
+    else:
+        life = draw_jobs(seed)
+        life = replace(life, traced=life.traced and not asked.digest)  # A cluster has one sink.
     return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
 
 
 def _report(asked, outcomes, keep=None):
-    totals, begun, interrupted = Totals(), time.monotonic(), False
+    totals, begun, interrupted = Totals(jobs=asked.jobs), time.monotonic(), False
     try:
         for outcome in outcomes:
             totals.add(outcome)
@@ -112,7 +120,8 @@ def _report(asked, outcomes, keep=None):
 
 
 class Totals:
-    def __init__(self):
+    def __init__(self, *, jobs=False):
+        self._jobs = jobs
         self.lives, self.counts, self.claims = Counter(), Counter(), Counter()
         self.failed, self.found, self.digests = [], [], []
         self.moves = self.messages = self.virtual_seconds = 0
@@ -138,8 +147,9 @@ class Totals:
         """The kinds of faults and moves that were never seen in many lives."""
         if min(self.lives.values(), default=0) < ENOUGH:
             return []
-        moves = [f"move: {kind}" for kind in ACTS]
-        return [kind for kind in (*every_kind(), *moves) if self.counts[kind] == 0]
+        kinds, moves = (jobs_world.every_kind(), KINDS) if self._jobs else (every_kind(), ACTS)
+        moves = [f"move: {kind}" for kind in dict.fromkeys(moves)]
+        return [kind for kind in (*kinds, *moves) if self.counts[kind] == 0]
 
     def lines(self, seconds):
         """`seconds` of real time, over all workers."""
@@ -163,6 +173,7 @@ class Totals:
 def replay_command(outcome, keep=None, nodes=None):
     """The command that replays exactly this."""
     size = f" --nodes {nodes}" if nodes is not None else ""
+    size += " --jobs" * isinstance(outcome.life, Scenario)
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"

@@ -20,7 +20,7 @@ POKES = {
 
 def act(world, move):
     """The world need not be at rest, neither before nor after."""
-    ACTS[move.kind](world, *move.values)
+    (world.acts or ACTS)[move.kind](world, *move.values)
 
 
 def _reshape(world, shape, by):
@@ -90,7 +90,7 @@ def _change_provider(world, number, lag, endpoint_delay, capacity, creates_per_s
     provider.throttle_retry_after = timedelta(seconds=2)
 
 
-def _to_a_node(happens):
+def to_a_node(happens):
     """`happens` to the nth of the nodes that there are, counted round."""
 
     def carry_out(world, nth, *values):
@@ -152,14 +152,14 @@ ACTS = {
     "reshape": _reshape,
     "and back": _there_and_back,
     "invalid": _offer_invalid,
-    "die": _to_a_node(_die),
+    "die": to_a_node(_die),
     "half die": _half_die,
-    "remove": _to_a_node(_remove),
+    "remove": to_a_node(_remove),
     "misread": _misread,
-    "false loss": _to_a_node(_lose_falsely),
-    "news": _to_a_node(_say),
+    "false loss": to_a_node(_lose_falsely),
+    "news": to_a_node(_say),
     "nonsense": _nonsense,
-    "end": _to_a_node(_end_session),
+    "end": to_a_node(_end_session),
     "sleep": lambda world, seconds: world.sleep(seconds),
     "put off": _put_off,
     "kill": lambda world, nth: world.dooms.append(nth),

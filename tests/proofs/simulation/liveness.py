@@ -46,7 +46,7 @@ def show(world):
     """Stop the faults and wait. Raises AssertionError when the claim does not come true in time, or
     something happens after it."""
     limit = _bound(world)
-    _stop_faults(world)
+    stop_faults(world)
     world.settle()
     start_named_nodes(world)
     if world.now > END_OF_TIME - timedelta(seconds=2 * limit + 2 * DAY):
@@ -115,7 +115,7 @@ def _longest(world, name):
     return max(getattr(policy, name).total_seconds() for policy in world.policies)
 
 
-def _stop_faults(world):
+def stop_faults(world):
     world.faults.on = False
     for provider, draw in zip(world.providers, world.life.providers, strict=True):
         provider.creates_per_second, provider.capacity = None, draw.capacity

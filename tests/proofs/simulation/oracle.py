@@ -81,6 +81,10 @@ class Oracle:
             world.check_machines()
         except AssertionError as error:
             raise InvariantBroken(str(error)) from error
+        self._judge(message)
+
+    def _judge(self, message):
+        world, cluster = self._world, self._world.cluster
         nodes = cluster.state.nodes
         if isinstance(message, msg.OrderNodes | msg.UpdateDesired | msg.Drain):
             world.changes.handled(message)

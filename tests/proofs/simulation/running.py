@@ -19,6 +19,10 @@ from cluster_reconciler.actors.trace.recording import line_of
 from tests.driver.planning_counts import Compared, compared_by, planning_of
 from tests.proofs.simulation import liveness
 from tests.proofs.simulation.acts import act
+from tests.proofs.simulation.jobs import liveness as jobs_liveness
+from tests.proofs.simulation.jobs.oracle import JobsOracle
+from tests.proofs.simulation.jobs.schedule import Scenario
+from tests.proofs.simulation.jobs.world import JobsWorld
 from tests.proofs.simulation.kills import KILL, KilledWorld
 from tests.proofs.simulation.oracle import Oracle
 from tests.proofs.simulation.schedule import Life
@@ -61,11 +65,11 @@ class Outcome(Struct, frozen=True):
 def run(life, mode, *, moves=None, faults=None, plans_alone=False, digest=False):
     """`moves`, `faults`: only those of these names; None: all. `plans_alone`: check only whether
     each pass's plan is that of all nodes. `digest`: with a fingerprint of every message."""
-    kind = KilledWorld if any(move.kind == KILL for move in life.moves) else SimulatedWorld
+    kind, judge, show = _parts(life)
     world, trace = kind(life, faults, plans_alone=plans_alone), TraceDigest()
     if digest:
         world.cluster.record(trace)
-    oracle = Oracle(world, plans_alone=plans_alone)
+    oracle = judge(world, plans_alone=plans_alone)
     begun, doing, done = world.now, "the beginning", Counter()
     found, failure = liveness.Found(), None
     try:
@@ -78,7 +82,7 @@ def run(life, mode, *, moves=None, faults=None, plans_alone=False, digest=False)
         doing = "after the moves"
         world.settle()
         if mode is Mode.LIVENESS:
-            found = liveness.show(world)
+            found = show(world)
         else:
             world.run(FAULTS_GO_ON)
         oracle.check()
@@ -100,6 +104,14 @@ def run(life, mode, *, moves=None, faults=None, plans_alone=False, digest=False)
         found=found,
         digest=str(trace) if digest else "",
     )
+
+
+def _parts(life):
+    """Its world, its oracle, and what shows its liveness."""
+    if isinstance(life, Scenario):
+        return JobsWorld, JobsOracle, jobs_liveness.show
+    is_killed = any(move.kind == KILL for move in life.moves)
+    return KilledWorld if is_killed else SimulatedWorld, Oracle, liveness.show
 
 
 def _one_move(world, oracle, move):

@@ -88,7 +88,7 @@ def draw(seed, nodes=None):
     """The life of this seed. `nodes`: so many from the beginning; None: few."""
     chance = Chance(seed)
     count = chance.pick("providers", (1, 1, 2))
-    providers = tuple(_provider(chance, number) for number in range(count))
+    providers = tuple(draw_provider(chance, number) for number in range(count))
     count = 1 + chance.below("moves", chance.pick("length", LENGTHS))
     at, moves, halfway = 0.0, [], {}
     for number in range(1, count + 1):
@@ -114,7 +114,7 @@ def draw(seed, nodes=None):
         seed=seed,
         start=start,
         first_attempt=first_attempt,
-        retry=_retry(chance, "retry"),
+        retry=draw_retry(chance, "retry"),
         providers=providers,
         shape=_shape(chance, "shape", len(providers), nodes),
         safety_tick=chance.pick("tick", (600.0, 3600.0, 3600.0, 3600.0)),
@@ -134,7 +134,7 @@ def draw(seed, nodes=None):
     return with_references(life, chance) if chance.hit("references", 300) and not lacks else life
 
 
-def _provider(chance, number):
+def draw_provider(chance, number):
     key = f"provider/{number}"
     full = chance.hit(f"{key}/full", 60)
     return Provider(
@@ -147,7 +147,7 @@ def _provider(chance, number):
     )
 
 
-def _retry(chance, key):
+def draw_retry(chance, key):
     def seconds(name, *options):
         return timedelta(seconds=chance.pick(f"{key}/{name}", options))
 
@@ -209,7 +209,7 @@ def _move(chance, name, at, providers, nodes):
         by = 1 + below("by", 3) if kind == "reshape" else pick("between", None, 0.0, 0.3, 20.0)
         return Move(name, at, kind, (shape, by))
     if kind == "retry":
-        return Move(name, at, kind, (_retry(chance, f"{name}/retry"),))
+        return Move(name, at, kind, (draw_retry(chance, f"{name}/retry"),))
     values = {
         "invalid": (pick("word", *INVALID),),
         "die": (nth, pick("noticed", 0.0, 0.0, 30.0, None)),

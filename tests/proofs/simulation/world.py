@@ -35,6 +35,10 @@ visible before the settle time is over, as a provider promises."""
 
 
 class SimulatedWorld(SteppingWorld):
+    call_faults, provider_type = faults.CALL_FAULTS, SimulatedProvider
+    acts = None
+    """The function of each kind of move; None: those of `acts`."""
+
     def __init__(self, life, keep=None, *, plans_alone=False):
         """`keep`: only faults of these names. `plans_alone`: only plans are checked."""
         self.life, self._plans_alone = life, plans_alone
@@ -62,13 +66,13 @@ class SimulatedWorld(SteppingWorld):
         self._options = {
             (draw.kind, kind): tuple(what for what in every if self._can_be(what, draw))
             for draw in life.providers
-            for kind, every in faults.CALL_FAULTS.items()
+            for kind, every in self.call_faults.items()
         }
         super().__init__(
             life.shape,
             retry=life.retry,
             start=life.start,
-            providers=lambda now: [SimulatedProvider(draw, now, self) for draw in life.providers],
+            providers=lambda now: [self.provider_type(draw, now, self) for draw in life.providers],
             safety_tick=life.safety_tick,
             order="lifo" if self.chance.hit("lifo", 300) else "fifo",
             first_attempt=life.first_attempt,
