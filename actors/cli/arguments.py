@@ -37,6 +37,8 @@ class Options(argparse.Namespace):
     verbose: int
     detach: bool
     service: bool
+    keep: bool
+    failed: bool
     unattended: timedelta | None
     report_to: int | None
     """The pipe on which the reconciler of `up -d` reports its start."""
@@ -51,6 +53,7 @@ class Options(argparse.Namespace):
     yes: bool
     dry_run: bool
     no_wait: bool
+    abandon_outputs: bool
 
     files: list[str]  # validate
     against: str | None
@@ -89,7 +92,7 @@ def make_parser() -> Parser:
 
     add = verb("init", f"write a first {PROJECT_FILE}", "-- python -m worker").add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
-    _add_up(verb("up", "bring a cluster up and keep it", "jobs.toml --once --timeout 1m", data))
+    _add_up(verb("up", "keep a cluster, or run its jobs", "jobs.toml --once --timeout 1m", data))
     add_running(verb, data, duration)
 
     new = verb("validate", "name every fault of shape files", "new.toml --against old.toml", data)
@@ -131,7 +134,9 @@ def _add_up(parser: Parser) -> None:
     mode("--service", action="store_true", help="for systemd: a signal leaves the nodes running")
     mode("--once", action="store_true", help="start all nodes, show them, stop them, and end")
     add("--watch", action="store_true", help="follow the file: what is saved is applied")
-    start = "time to start them; --once, -d: 10m plus checks"
+    add("--keep", action="store_true", help="go on when all jobs have ended")
+    add("--failed", action="store_true", help="only jobs that did not succeed in the last run")
+    start = "time to start nodes, or to end jobs; --once, -d: 10m plus checks"
     stop = "time to stop them; default: 2m, or by stop_time"
     add("--timeout", type=duration, metavar="TIME", help=start)
     add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)

@@ -2,12 +2,14 @@
 
 DONE = 0
 LEFT_OR_DIED = 1
-"""Machines are or may be left, the driver died, or there was an unexpected error."""
+"""Machines are or may be left, outputs were not fetched, or there was an unexpected error."""
 INVALID = 2
 """Wrong usage, an invalid shape, or nothing could be started."""
 HAS_CHANGES = 3
 """A plan with changes, with --exit-code."""
 NOT_CONVERGED = 4
+JOBS_FAILED = 5
+"""A job has failed, or the run was ended before all had succeeded."""
 READER_GONE = 141
 """The reader of stdout has closed it.  Shells report the same code for SIGPIPE."""
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.cli.plain_text import aligned as aligned  # noqa: PLC0414
+from cluster_reconciler.actors.control.jobs import tally
 from cluster_reconciler.actors.driver import events
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system import describe
@@ -16,7 +17,8 @@ COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")
 NAMED_MAX = 5
 """How many nodes a line names.  The others are counted."""
 
-STYLES = {"running": "green", "failed": "red", "stopped": "dim"}
+STYLES = {"running": "green", "succeeded": "green", "failed": "red"}
+STYLES |= dict.fromkeys(("stopped", "queued", "skipped"), "dim")
 """Colours of the states.  All other states are yellow."""
 
 counted = describe.counted
@@ -37,6 +39,10 @@ def event_line(event: events.ClusterEvent, *, verbose: bool = False) -> str:
 
 def summary(status: ClusterStatus) -> str:
     """Return a text such as `3 of 5 nodes are running, 1 starting, 1 restarting`."""
+    if jobs := [node for node in status.nodes if node.is_job]:
+        services = Counter(events.state_word(node) for node in status.nodes if not node.is_job)
+        beside = ", ".join(f"{number} {word}" for word, number in services.items())
+        return tally(map(events.state_word, jobs)) + f"; services: {beside}" * bool(beside)
     others = Counter(map(events.state_word, status.nodes))
     del others["running"]
     silent = (node for node in status.nodes if events.state_word(node) == "unreachable")
@@ -79,21 +85,25 @@ def node_lines(
             break
         told += 1
         lines.append((row, STYLES.get(events.state_word(node), "yellow")))
-        if node.last_error is not None and node.desired:
-            lines.append((f"    {one_line(events.cause_of(node.last_error))}", "red"))
+        if (cause := node.verdict or node.last_error) is not None and node.desired:
+            lines.append((f"    {one_line(events.cause_of(cause))}", "red"))
     if told < len(nodes):
         lines.append((f"and {counted(len(nodes) - told, 'more node')}", "dim"))
     return lines
 
 
 def _calmness(node: NodeStatus) -> int:
-    if node.last_error is not None and node.desired:
+    if (node.last_error is not None or node.result == "failed") and node.desired:
         return 0
+    if node.result or node.phase == "queued":
+        return 4 if node.result else 3
     return 2 if events.state_word(node) == "running" else 1
 
 
 def _cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
     age = "-" if node.started_at is None else _seconds(now - node.started_at)
+    if node.result or node.phase == "queued":
+        age = _seconds(node.duration) if node.duration else "-"
     waits = events.waits_for(node)
     if waits and node.until is not None:
         waits += f", at most {_seconds(node.until - now)}"

@@ -1,4 +1,4 @@
-"""Keeps the output and events of ended runs, for a limited time and up to a limited size."""
+"""Keeps the output, events and results of ended runs, for a limited time and up to a size."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.folder import RunFolder, runs_dir
+from cluster_reconciler.actors.control.folder import ENDED_RUNS, RunFolder, runs_dir
 from cluster_reconciler.executors.provider import ProviderError
 
 KEPT_FOR = timedelta(days=7)
@@ -17,13 +17,21 @@ RUNS_MAX = 50
 BYTES_MAX = 512 * 1024 * 1024
 """Of all together.  The oldest go first, and the latest stays whatever its size."""
 
-_FOLDER = "ended-runs"
-_KEPT = {"output", "events", "status.json", "run.json", "reconciler.log", "reconciler.log.1"}
+_KEPT = {
+    "output", "events", "status.json", "results.json", "run.json", "reconciler.log",
+    "reconciler.log.1",
+}  # fmt: skip
 
 
 def archive(folder: RunFolder) -> None:
     """Move the folder of a run that has ended.  If that fails, it is removed."""
-    root = folder.path.parent.with_name(_FOLDER)
+    root = folder.path.parent.with_name(ENDED_RUNS)
+    # The slow part comes first: after the move, a new start runs all jobs again.
+    size = _size_of(folder.path / "output") + _size_of(folder.path / "events")
+    for number, path in enumerate(_unexpired(root), 1):
+        size += _size_of(path)
+        if number >= RUNS_MAX or size > BYTES_MAX:
+            shutil.rmtree(path, ignore_errors=True)
     target = root / f"{time.time_ns()}.{folder.path.name}"
     try:
         root.mkdir(0o700, exist_ok=True)
@@ -32,28 +40,26 @@ def archive(folder: RunFolder) -> None:
         folder.remove()
         return
     with suppress(OSError):
-        for name in {*os.listdir(target)} - _KEPT:
-            (target / name).unlink()
+        for path in [target / name for name in {*os.listdir(target)} - _KEPT]:
+            if path.is_dir():
+                shutil.rmtree(path, ignore_errors=True)
+            else:
+                path.unlink()
         if record := RunFolder(target).record():  # Its files may spell out secrets.
             RunFolder(target).write_record(replace(record, files={}, providers={}))
-    size = 0
-    for number, path in enumerate(_unexpired(root)):
-        size += _size_of(path)
-        if number and (number >= RUNS_MAX or size > BYTES_MAX):
-            shutil.rmtree(path, ignore_errors=True)
 
 
 def ended_runs() -> list[RunFolder]:
     """The latest first."""
     try:
-        return [RunFolder(path) for path in _unexpired(runs_dir().with_name(_FOLDER))]
+        return [RunFolder(path) for path in _unexpired(runs_dir().with_name(ENDED_RUNS))]
     except ProviderError:
         return []
 
 
 def is_archived(folder: RunFolder) -> bool:
     """Whether it is one of `ended_runs`."""
-    return folder.path.parent.name == _FOLDER
+    return folder.path.parent.name == ENDED_RUNS
 
 
 def id_of(folder: RunFolder) -> str:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from math import inf
 from pathlib import Path
 from typing import TypeVar
 
@@ -19,8 +20,10 @@ from cluster_reconciler.actors.control.errors import (
     NoAnswer,
     NotReady,
     RequestRefused,
+    RunFailed,
 )
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import FETCHING, is_under_way, why_unsuccessful
 from cluster_reconciler.actors.control.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import (
@@ -39,6 +42,8 @@ HELLO_S, ANSWER_S = 5.0, 75.0
 """The greeting needs only a thread.  An answer may wait for the start, and for the driver."""
 POLL_S = 0.1
 WAIT = timedelta(minutes=10)
+FETCH_S = 60.0
+"""For so long after the progress of a fetch, a drain goes on."""
 LAST_LINES = 10
 _STEPS = {"stage", "destroyed", "diverged"}
 
@@ -55,29 +60,30 @@ def connect(
     """The run of this name, or the one that the command line would choose in this directory.
 
     `progress` gets the events while a call waits.  `ended`: also accept a run that has ended, for
-    its `logs` and `events`.  Raises RequestRefused.
+    its `logs` and `events`.  One with jobs is always accepted, for its results.  Raises
+    RequestRefused.
     """
-    return Run(find_run(name, ended=ended), progress)
+    return Run(find_run(name, ended=ended, results=True), progress)
 
 
 class Run:
     """A run of this machine.  It holds nothing open, and outlasts restarts of the reconciler.
 
-    All methods raise ControlError.  A change waits as `wait` does, unless `wait=False`.  Durations
-    are timedeltas or seconds.
+    All methods raise ControlError.  A change waits until all nodes run and jobs have begun, unless
+    `wait=False`.  Durations are timedeltas or seconds.
     """
 
     def __init__(
         self, folder: RunFolder, progress: Callable[[RunEvent], None] | None = None
     ) -> None:
         """Use `connect`."""
-        self.name = folder.info().name
         self._folder = folder
+        self.name = self._readable().info().name
         self._progress = progress or (lambda _: None)
 
     def hint(self, verb: str, *words: str) -> str:
         """The subcommand for this run as a user would type it here, for messages."""
-        return hint(self._folder, verb, *words)
+        return hint(self._readable(), verb, *words)
 
     # -- reading ----------------------------------------------------------------------------------
 
@@ -85,7 +91,7 @@ class Run:
         """Of all nodes, a group, or one node with its last output.  Without a reconciler it is
         what was stored.  `details`: also ask the providers, which may take three seconds."""
         try:
-            status = self._ask(protocol.Status(details), RunStatus)
+            status = self._status(details=details)
         except NoAnswer:
             if self._folder.pid() is not None:
                 raise
@@ -95,16 +101,25 @@ class Run:
             return status
         if not (nodes := _named(status, [node])):
             raise unknown_name(node, [group.group for group in status.groups])
-        lines = OutputReader(self._folder.path).read(node)[-LAST_LINES:]
+        lines = OutputReader(self._readable().path).read(node)[-LAST_LINES:]
         return replace(status, nodes=nodes, output=tuple(lines))
+
+    def _status(self, *, details: bool = False) -> RunStatus:
+        """The reconciler's answer, or the results of a run with jobs that has ended."""
+        try:
+            return self._ask(protocol.Status(details), RunStatus)
+        except RequestRefused:
+            if self.has_ended() and (results := self._readable().results()) and results.run.jobs:
+                return results
+            raise
 
     def logs(
         self, *names: str, tail: int | None = None, previous: bool = False, follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[LogLine]:  # fmt: skip
-        """The output of these nodes or groups, or of all: of the present attempt, or the one
-        before.  `tail` counts for each node.  `follow` goes on until the run has ended, and calls
-        `idle` between its looks."""
+        """The output of these nodes or groups, or of all: of the command's present start, or the
+        one before.  `tail` counts for each node.  `follow` goes on until the run has ended, and
+        calls `idle` between its looks."""
         folder = self._readable()
         status, reader = folder.last_status(), OutputReader(folder.path)
         groups = [group.group for group in status.groups]
@@ -115,13 +130,18 @@ class Run:
         def nodes() -> list[str]:
             return sorted({*names, *self.node_names(*names)})
 
-        chosen = {node: reader.attempts(node)[::-1][previous:][:1] for node in nodes()}
+        chosen = {node: reader.starts(node)[::-1][previous:][:1] for node in nodes()}
         if previous and not any(chosen.values()):
             raise RequestRefused("there was no restart, so there is no previous output")
         lines: list[LogLine] = []
-        for node, attempt in chosen.items():
-            skipped = {*reader.attempts(node)} - {*attempt} if attempt or previous else set()
-            lines += _last([x for x in reader.read(node) if x.attempt not in skipped], tail)
+        for node, start in chosen.items():
+            # A start that has come since the choice is not skipped.
+            shown = [
+                line
+                for line in reader.read(node)
+                if (its := (line.attempt, line.life)) in start or (not previous and [its] > start)
+            ]
+            lines += _last(shown, tail)
         if previous or not follow:
             return iter(by_time(lines))
 
@@ -167,7 +187,7 @@ class Run:
         yield from read()  # A slow reader finds the rest in the folder of the ended run.
 
     def has_ended(self) -> bool:
-        """Whether only its `logs` and `events` are left."""
+        """Whether only its `logs`, `events` and results are left."""
         return is_archived(self._folder) or not self._folder.path.exists()
 
     def _readable(self) -> RunFolder:
@@ -183,12 +203,14 @@ class Run:
     # -- changing ---------------------------------------------------------------------------------
 
     def apply(
-        self, file: Path | str | RunPlan, *, wait: bool = True, timeout: Span | None = None
-    ) -> RunStatus:
-        """Make the run match the file.  A plan is refused if the file or the run has changed."""
+        self, file: Path | str | RunPlan, *, wait: bool = True, timeout: Span | None = None,
+        keep: bool = False,
+    ) -> RunStatus:  # fmt: skip
+        """Make the run match the file.  A plan is refused if the file or the run has changed.
+        `keep`: from now on, the run goes on when its jobs have ended."""
         if isinstance(file, RunPlan):
-            return self._change(protocol.Apply(file.file, file.token), wait, timeout)
-        return self._change(protocol.Apply(os.path.abspath(file)), wait, timeout)
+            return self._change(protocol.Apply(file.file, file.token, keep), wait, timeout)
+        return self._change(protocol.Apply(os.path.abspath(file), None, keep), wait, timeout)
 
     def scale(
         self, counts: Mapping[str, int], *, wait: bool = True, timeout: Span | None = None
@@ -199,6 +221,12 @@ class Run:
     def restart(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
         """Replace these nodes or groups, a few at a time."""
         return self._change(protocol.Restart(names), wait, timeout)
+
+    def rerun_failed(
+        self, *names: str, wait: bool = True, timeout: Span | None = None
+    ) -> RunStatus:
+        """Run the jobs again that have failed: all, or those among these nodes or groups."""
+        return self._change(protocol.Rerun(names), wait, timeout)
 
     def stop(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
         """End these nodes or groups with their machines, until `start`."""
@@ -218,9 +246,60 @@ class Run:
 
     def wait(self, timeout: Span | None = None) -> RunStatus:
         """Wait until all nodes run, or raise NotReady.  Without a timeout it waits ten minutes,
-        and gives up when a change stalls or a node has failed five times the same way."""
+        and gives up when a change stalls or a node has failed five times the same way.
+
+        If the run has jobs, wait without a default limit until all have ended, and until the run
+        has if it ends with them.  Raises RunFailed unless all have succeeded.
+        """
         limit = None if timeout is None else duration("timeout", timeout)
-        return self.wait_after(self.news(), limit)
+        news, began = self.news(), time.monotonic()
+        while True:
+            left = None if limit is None else limit - timedelta(seconds=time.monotonic() - began)
+            if status := self._wait_for_jobs(news, left):
+                if why := why_unsuccessful(status):
+                    raise RunFailed(why, status)
+                return status
+            if not (status := self.wait_after(news, left)).run.jobs:
+                return status
+
+    def _wait_for_jobs(self, news: Cursor[RunEvent], limit: timedelta | None) -> RunStatus | None:
+        """None: there are none, or no more."""
+        deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
+        while True:
+            began = time.monotonic()
+            try:
+                status = self._status()
+            except NoAnswer:
+                results = self._folder.results()
+                if self._folder.pid() is not None or not (results and results.run.jobs):
+                    raise
+                return self.complete_ending()
+            if not status.run.jobs and status.run.state != "starting":
+                return None
+            pause = max(POLL_S, 5 * (time.monotonic() - began))
+            self._tell(news)
+            goes_on = status.run.state == "running" and not status.ends_with_jobs
+            if status.run.state == "ended" or (status.finished and goes_on):
+                return status
+            if (left := deadline - time.monotonic()) <= 0:
+                raise _late([n for n in status.nodes if n.is_job and not n.result], status)
+            time.sleep(min(pause, 2.0, left))
+
+    def complete_ending(self) -> RunStatus:
+        """Carry on with an end that was interrupted, and return the results of the run."""
+        report = self.down()
+        if not report.drained or (results := self._readable().results()) is None:
+            lines = report.error or "the results are lost", *(f"  {one}" for one in report.left)
+            raise ControlError("\n".join([*lines, way_out(self._folder)]))
+        return results
+
+    def _tell(self, news: Cursor[RunEvent]) -> list[RunEvent]:
+        """Pass the new events on.  At the run's end they move with its folder."""
+        news.folder = self._readable().path / "events"
+        events = news.read()
+        for event in events:
+            self._progress(event)
+        return events
 
     def news(self) -> Cursor[RunEvent]:
         """A reader of the events from now on."""
@@ -231,33 +310,41 @@ class Run:
     def wait_after(
         self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = WAIT
     ) -> RunStatus:
-        """`wait`, with the events from an earlier moment on."""
+        """Wait until all nodes run and jobs have begun, with the events from an earlier moment."""
         from cluster_reconciler.actors.control.giving_up import Failures  # noqa: PLC0415 - slow
 
         deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
         failures = Failures(only_waits=True)
         while True:
             began = time.monotonic()
-            status = self._ask(protocol.Status(details=False), RunStatus)
+            status = self._status()
             pause, why = max(POLL_S, 5 * (time.monotonic() - began)), status.stalled
-            for event in news.read():
-                self._progress(event)
-                why = why or failures.why_give_up(event)
-            if status.run.state == "stopping":
-                raise RequestRefused(f"run {self.name} is ending")
-            if status.converged:
+            jobs = {node.node for node in status.nodes if node.is_job}
+            for event in self._tell(news):
+                # A job has its own count of tries, and may wait for the machine of another.
+                if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
+                    why = why or failures.why_give_up(event)
+            if status.finished and status.run.state != "running":
                 return status
+            if status.run.state in {"stopping", "ended"}:
+                raise RequestRefused(f"run {self.name} is ending")
+            if status.started if jobs else status.converged:
+                return status
+            if timeout is None and any(map(_has_own_limit, status.nodes)):
+                deadline = time.monotonic() + default.total_seconds()
             if why and timeout is None:
                 raise NotReady(why, status)
             if (left := deadline - time.monotonic()) <= 0:
-                late = [n.node for n in status.nodes if n.state not in {"running", "stopped"}]
-                named = ", ".join(late[:5]) + f" and {len(late) - 5} more" * (len(late) > 5)
-                raise NotReady(f"the time is up; waiting for {named or 'the reconciler'}", status)
+                calm = {"running", "stopped", "queued"}
+                raise _late(
+                    [n for n in status.nodes if n.state not in calm and not n.result], status
+                )
             time.sleep(min(pause, 2.0, left))
 
-    def down(self, timeout: Span | None = None) -> DownReport:
+    def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
         """End all nodes and the run, and wait for that.  If no reconciler runs, one is started for
-        it.  `timeout` ends only the wait; the default is longer than the drain may take."""
+        it.  `timeout` ends only the wait; the default is longer than the drain may take, and grows
+        while outputs arrive.  `abandon_outputs`: do not wait for those."""
         folder, record, news = self._folder, self._folder.record(), self.news()
         default = (record.drain_seconds if record else 0) + ANSWER_S
         limit = duration("timeout", default if timeout is None else timeout)
@@ -266,6 +353,8 @@ class Run:
             return DownReport(self.name, True)
         if why := folder.why_too_new():
             raise RequestRefused(why)
+        if record and not record.file and folder.pid() is None and not abandon_outputs:
+            self._refuse_to_forget_outputs()
         folder.mark_ending()
         asked: int | None = None
         # The open file tells this run from a later one in the same place.
@@ -274,8 +363,8 @@ class Run:
                 pid, record = folder.pid(), folder.record()
                 if not os.path.samestat(os.fstat(lock.fileno()), folder.lock.stat()):
                     break
-                for event in news.read():
-                    self._progress(event)
+                if any(x.text.startswith(FETCHING) for x in self._tell(news)) and timeout is None:
+                    deadline = max(deadline, time.monotonic() + FETCH_S + ANSWER_S)
                 if pid is None:
                     if record and record.error and (tries or asked is not None):
                         return DownReport(self.name, False, record.left, record.error)
@@ -287,20 +376,33 @@ class Run:
                     error = Launch([f"--finish={folder.path}"]).error(deadline - time.monotonic())
                 elif pid != asked:
                     asked, error = pid, None
-                    self._ask_to_end()
+                    self._ask_to_end(protocol.Down(abandon_outputs))
                 if time.monotonic() > deadline:
                     late = f"not all nodes have ended within {format_duration(limit)}"
                     return DownReport(self.name, False, error=f"{late}; the reconciler goes on")
                 time.sleep(POLL_S / 2)
-        self._tell_last(news)
-        return DownReport(self.name, True)
+        return self._ended(news)
 
-    def _tell_last(self, news: Cursor[RunEvent]) -> None:
-        """The events after the last look have moved with the folder."""
+    def _ended(self, news: Cursor[RunEvent]) -> DownReport:
+        """The results, and the events after the last look, have moved with the folder."""
+        results = None
         if ended := next((f for f in ended_runs() if id_of(f) == id_of(self._folder)), None):
             news.folder = ended.path / "events"
             for event in news.read():
                 self._progress(event)
+            results = ended.results()
+        return DownReport(self.name, True, unfetched=results.unfetched if results else ())
+
+    def _refuse_to_forget_outputs(self) -> None:
+        """`gc` removes the machines of a run that is forgotten, and fetches nothing."""
+        status = self._folder.last_status()
+        groups = {group.group for group in status.groups if group.outputs_to}
+        if owing := [n.node for n in status.nodes if n.group in groups and n.machine]:
+            raise RequestRefused(
+                f"the Python program of run {self.name} has ended before it fetched the outputs of "
+                f"{_some(owing)}; start it again, or give them up with "
+                f"{self.hint('down --abandon-outputs')}"
+            )
 
     def _forget(self) -> DownReport:
         """End the run of a program that is gone.  Its providers cannot be made without it."""
@@ -317,9 +419,9 @@ class Run:
         )
         return DownReport(self.name, not left, left, error if left else None)
 
-    def _ask_to_end(self) -> None:
+    def _ask_to_end(self, request: protocol.Down) -> None:
         try:
-            self._ask(protocol.Down(), protocol.Done)
+            self._ask(request, protocol.Done)
         except NoAnswer as error:
             if self._folder.pid() is not None:
                 raise NoAnswer(f"{error}.  The run ends as soon as a reconciler works") from None
@@ -401,6 +503,27 @@ class Run:
             f"no reconciler keeps run {run.name}, and its nodes {nodes}; "
             f"{start_hint(self._folder)} takes over, {self.hint('down')} ends their machines"
         )
+
+
+def way_out(folder: RunFolder) -> str:
+    """What to do when a drain has left machines that may have outputs."""
+    again, abandon = hint(folder, "down"), hint(folder, "down --abandon-outputs")
+    return f"{again} tries again; {abandon} ends the machines without their outputs"
+
+
+def _has_own_limit(node: NodeView) -> bool:
+    """A setup and a fetch may take far longer than a start."""
+    is_fetched = (node.waits_for or "").startswith("the fetch of its outputs: ") and not node.error
+    return is_fetched or (node.state == "setup" and not node.last_failure)
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
+
+
+def _late(nodes: Sequence[NodeView], status: RunStatus) -> NotReady:
+    named = _some([node.node for node in sorted(nodes, key=lambda node: node.state == "queued")])
+    return NotReady(f"the time is up; waiting for {named or 'the reconciler'}", status)
 
 
 def damaged(folder: RunFolder) -> str:

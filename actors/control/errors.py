@@ -26,3 +26,7 @@ class NotReady(ControlError):
     def __init__(self, text: str, status: RunStatus) -> None:
         super().__init__(text)
         self.status = status
+
+
+class RunFailed(NotReady):
+    """The jobs have ended, or their run has, and not all have succeeded."""

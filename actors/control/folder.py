@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.jobs import with_counts
 from cluster_reconciler.actors.control.projects import (
     declared_name,
     full_name,
@@ -28,6 +29,8 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 VERSION = 1
+ENDED_RUNS = "ended-runs"
+"""The folder beside that of the runs, to which a run moves at its end."""
 
 
 class Record(Struct, frozen=True):
@@ -65,6 +68,12 @@ class Record(Struct, frozen=True):
     """That of the owner's directory."""
     program: str = ""
     """Set if a Python program keeps the run: its store, or else its directory."""
+    keep: bool = False
+    """The run goes on when its jobs have ended."""
+    carried: dict[str, str] = {}
+    """The folders with the outputs of the jobs that had succeeded before `up --failed`."""
+    is_command: bool = False
+    """`run` has made its file, so it is no project's run."""
 
 
 class Origin(Struct, frozen=True):
@@ -77,6 +86,7 @@ class Origin(Struct, frozen=True):
     owner: str = ""
     typed: str = ""
     inode: int = 0
+    is_command: bool = False
 
     @property
     def own_file(self) -> str:
@@ -196,20 +206,35 @@ class RunFolder:
             record.file, record.background, record.started_at, record.unattended, left,
         )  # fmt: skip
 
+    def results(self) -> RunStatus | None:
+        """The last status of a run with jobs or outputs, from the moment when its end begins."""
+        try:
+            found = msgspec.json.decode((self.path / "results.json").read_bytes(), type=RunStatus)
+        except (OSError, ValueError, msgspec.DecodeError):
+            return None
+        run = self.info()
+        if self.path.parent.name == ENDED_RUNS:
+            key = run.id.rpartition(".")[2]
+            run = replace(run, id=key, state="ended", pid=None, unattended_left=None)
+        return replace(found, run=with_counts(replace(run, wanted=found.run.wanted), found.nodes))
+
     def last_status(self) -> RunStatus:
         """The status as it was stored last.  No node counts as running, because nobody knows."""
+        if results := self.results():
+            return results
         try:
             last = msgspec.json.decode((self.path / "status.json").read_bytes(), type=RunStatus)
         except (OSError, ValueError, msgspec.DecodeError):
             return RunStatus(self.info(), datetime.now(UTC))
         nodes = tuple(
             node
-            if node.state == "stopped"
+            if node.state == "stopped" or node.result
             else replace(node, state="unknown", waits_for=None, until=None)
             for node in last.nodes
         )
+        run = with_counts(replace(self.info(), wanted=last.run.wanted), nodes)
         return RunStatus(
-            replace(self.info(), wanted=last.run.wanted), datetime.now(UTC), last.generation,
+            run, datetime.now(UTC), last.generation, finished=last.finished, failure=last.failure,
             groups=tuple(replace(group, running=0) for group in last.groups), nodes=nodes,
             differences=last.differences,
         )  # fmt: skip
@@ -261,6 +286,19 @@ class RunFolder:
         """Raises OSError."""
         self.write("run.json", json.dumps(msgspec.to_builtins(record)).encode(), durable=True)
 
+    def write_results(self, results: RunStatus) -> None:
+        """They outlast a power cut when this returns.  Raises OSError."""
+        self.write("results.json", msgspec.json.encode(results), durable=True)
+        descriptor = os.open(self.path, os.O_RDONLY)
+        with suppress(OSError):  # Some file systems cannot do it for a folder.
+            os.fsync(descriptor)
+        os.close(descriptor)
+
+    def forget_results(self) -> None:
+        """The run goes on, or begins anew."""
+        with suppress(OSError):
+            (self.path / "results.json").unlink()
+
     def remove(self) -> None:
         """Others see the whole folder or none."""
         with suppress(OSError):
@@ -283,6 +321,16 @@ def private(path: str, flags: int) -> int:
 def runs_dir() -> Path:
     """Raises ProviderError if the user has no state directory."""
     return default_state_dir() / "runs"
+
+
+def commands_dir() -> Path:
+    """Where `run` writes its shape files.  Raises ProviderError."""
+    return default_state_dir() / "commands"
+
+
+def is_command(file: str) -> bool:
+    """Whether `run` has written this shape file.  Raises ProviderError."""
+    return Path(full_name(file)).is_relative_to(os.path.realpath(commands_dir()))
 
 
 def run_folders() -> list[RunFolder]:

@@ -1,12 +1,14 @@
 """Keeps a run's events and its nodes' output in its folder, and reads them back.
 
 Output is stored with its line numbers.  So the reader can say how many lines are missing, wherever
-they were lost: at the node, in memory, on a full disk, or by rotation.
+they were lost: at the node, in memory, on a full disk, or by rotation.  The numbers go on when a
+command restarts on its machine, so the times of these restarts are stored beside the output.
 """
 
 import re
 import shutil
 import threading
+from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 EVENTS_PART = 1024 * 1024
 OUTPUT_PART = KEPT_BYTES
 """Counts the bytes that the node has printed, not those of the file."""
+LIVES_PART = 64 * 1024
 ATTEMPTS_MAX = 3
 REMOVED_MAX = 100
 """For how many removed nodes the output is kept."""
@@ -39,6 +42,7 @@ TEXT_MAX, LINE_MAX = 16 * 1024, 64 * 1024
 BLOCK_TIME = timedelta(milliseconds=10)
 """Lines that come within this time are stored together, with the time of the first."""
 
+_LIVES = "lives"
 _STREAMS = ("stdout", "stderr")
 _MISSING = "[lines that were not kept: "
 _PROVIDERS_NOTE = re.compile(r"\[\d+ lines are not shown; see (its log|`docker logs`)\] ")
@@ -59,6 +63,14 @@ class _Record(Struct, frozen=True, array_like=True):
 
     def size(self) -> int:
         return len(self.text.encode()) + 1
+
+
+class _Restart(Struct, frozen=True, array_like=True):
+    """Lines from this time on belong to this life of the attempt."""
+
+    attempt: int
+    at: datetime
+    life: int
 
 
 def output_folder(run: Path, node: str) -> Path:
@@ -160,6 +172,8 @@ class Journal:
         self._writing = threading.Lock()
         self._lost_events = 0
         self._positions: dict[str, dict[int, _Position]] = {}
+        self._lives: dict[str, tuple[int, int]] = {}
+        """For each node that has restarted on its machine: the attempt, and its latest life."""
 
     def add(self, event: RunEvent) -> None:
         """Anything but output.  It is written by `flush`, or when many wait."""
@@ -200,6 +214,9 @@ class Journal:
                 if events:
                     self._write_events(events)
                 (self._folder / "output").mkdir(0o700, exist_ok=True)
+                for event in events:
+                    if event.kind == "restarted" and event.same_machine:
+                        self._write_restart(event)
                 for (node, attempt), new in records.items():
                     self._write_output(node, attempt, new)
                 self.fault = None
@@ -212,6 +229,19 @@ class Journal:
         self._lost_events += len(events)
         append(self._folder / "events", 0, [*map(msgspec.json.encode, note + events)], EVENTS_PART)
         self._lost_events = 0
+
+    def _write_restart(self, event: RunEvent) -> None:
+        if (node := event.node) is None or (attempt := event.attempt) is None:
+            return
+        folder = output_folder(self._folder, node)
+        if node not in self._lives:
+            earlier = Cursor(folder / _LIVES, _Restart).read()[-1:]
+            self._lives[node] = (earlier[0].attempt, earlier[0].life) if earlier else (attempt, 0)
+        life = self._lives[node][1] + 1 if self._lives[node][0] == attempt else 1
+        self._lives[node] = attempt, life
+        folder.mkdir(0o700, exist_ok=True)
+        line = msgspec.json.encode(_Restart(attempt, event.at, life))
+        append(folder / _LIVES, 0, [line], LIVES_PART)
 
     def _write_output(self, node: str, attempt: int, records: list[_Record]) -> None:
         folder, position = output_folder(self._folder, node), self._position(node, attempt)
@@ -260,10 +290,30 @@ class OutputReader:
         self.folder = folder
         self._cursors: dict[str, Cursor[_Record]] = {}
         self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
+        self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
 
     def attempts(self, node: str) -> list[int]:
         """Those that are kept, oldest first."""
         return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
+
+    def starts(self, node: str) -> list[tuple[int, int]]:
+        """The attempt and life of each start of its command, oldest first."""
+        restarts = self._restarts_of(node)
+        return [
+            (attempt, life)
+            for attempt in self.attempts(node)
+            for life in (0, *(one.life for one in restarts.get(attempt, ())))
+        ]
+
+    def _restarts_of(self, node: str) -> dict[int, list[_Restart]]:
+        folder = output_folder(self.folder, node) / _LIVES
+        if node not in self._restarts:
+            self._restarts[node] = Cursor(folder, _Restart), {}
+        cursor, known = self._restarts[node]
+        cursor.folder = folder
+        for one in cursor.read():
+            known.setdefault(one.attempt, []).append(one)
+        return known
 
     def read(self, node: str) -> list[LogLine]:
         """The node's lines since the last call, of all attempts."""
@@ -271,9 +321,15 @@ class OutputReader:
         if node not in self._cursors:
             self._cursors[node] = Cursor(folder, _Record)
         self._cursors[node].folder = folder
-        return [line for one in self._cursors[node].read() for line in self._lines(node, one)]
+        records, lines = self._cursors[node].read(), list[LogLine]()
+        restarts = self._restarts_of(node) if records else {}
+        for record in records:
+            its = restarts.get(record.attempt, [])
+            before = bisect_right(its, record.at, key=lambda one: one.at)
+            lines += self._lines(node, record, its[before - 1].life if before else 0)
+        return lines
 
-    def _lines(self, node: str, record: _Record) -> Iterator[LogLine]:
+    def _lines(self, node: str, record: _Record, life: int) -> Iterator[LogLine]:
         if record.count is None and record.text.startswith(_MISSING):
             return  # The next record's number gives the same note.
         at, attempt, own = record.at, record.attempt, record.is_error
@@ -283,10 +339,11 @@ class OutputReader:
         self._read_to[node, attempt] = record.numbers
         for stream, number, known in zip(_STREAMS, before, read_to, strict=True):
             if number > known:
-                yield LogLine(at, node, attempt, stream, number, f"{_MISSING}{number - known}]")
+                note = f"{_MISSING}{number - known}]"
+                yield LogLine(at, node, attempt, stream, number, note, life)
         texts = record.text.split("\n") if count > 1 else [record.text]
         for number, text in enumerate(texts, record.numbers[own] - len(texts) + 1):
-            yield LogLine(at, node, attempt, _STREAMS[own], number, text)
+            yield LogLine(at, node, attempt, _STREAMS[own], number, text, life)
 
 
 class EventReader:

@@ -48,6 +48,8 @@ class Apply(_Message, frozen=True):
 
     file: str
     token: str | None = None
+    keep: bool = False
+    """From now on the run goes on when its jobs have ended."""
 
 
 class Scale(_Message, frozen=True):
@@ -60,6 +62,15 @@ class Restart(_Message, frozen=True):
     """Replace these nodes or groups, a few at a time."""
 
     names: tuple[str, ...]
+
+
+class Rerun(_Message, frozen=True):
+    """Run the failed jobs among these nodes or groups again.  No names: all of them.
+
+    It is no field of `Restart`, which an older reconciler would carry out for all the nodes.
+    """
+
+    names: tuple[str, ...] = ()
 
 
 class Stop(_Message, frozen=True):
@@ -77,6 +88,8 @@ class Start(_Message, frozen=True):
 class Down(_Message, frozen=True):
     """Begin to end the run."""
 
+    abandon_outputs: bool = False
+
 
 class Done(_Message, frozen=True):
     """The request is accepted."""
@@ -89,7 +102,7 @@ class Failed(_Message, frozen=True):
     refused: bool = True
 
 
-Request = Status | Plan | Apply | Scale | Restart | Stop | Start | Down
+Request = Status | Plan | Apply | Scale | Restart | Rerun | Stop | Start | Down
 Answer = RunStatus | RunPlan | Done | Failed
 
 

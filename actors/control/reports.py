@@ -9,8 +9,9 @@ from typing import Literal
 from msgspec import Struct
 
 RunState = Literal[
-    "starting", "running", "stopping", "unattended", "not answering", "damaged", "needs upgrade"
-]
+    "starting", "running", "stopping", "unattended", "not answering", "damaged", "needs upgrade",
+    "ended",
+]  # fmt: skip
 
 
 class RunInfo(Struct, frozen=True):
@@ -34,6 +35,10 @@ class RunInfo(Struct, frozen=True):
     wanted: int | None = None
     running: int | None = None
     """None: not known."""
+    jobs: int = 0
+    """How many of its nodes are jobs."""
+    succeeded: int = 0
+    failed: int = 0
 
 
 class GroupView(Struct, frozen=True):
@@ -46,6 +51,10 @@ class GroupView(Struct, frozen=True):
     running: int
     stopped: int = 0
     """So many of `count` are taken out by `stop`."""
+    is_job: bool = False
+    together: bool = False
+    outputs_to: str | None = None
+    """None: the group has no `outputs`."""
 
 
 class NodeView(Struct, frozen=True, gc=False):
@@ -71,6 +80,16 @@ class NodeView(Struct, frozen=True, gc=False):
     ports: tuple[str, ...] = ()
     exit_code: int | None = None
     """Of the last command that ended by itself, also after the node's restart."""
+    is_job: bool = False
+    result: str | None = None
+    """Of a job: succeeded, failed or skipped.  `error` then says why it has not succeeded."""
+    duration: float | None = None
+    """For how long its command ran."""
+    outputs: str | None = None
+    """The folder that its outputs were fetched to."""
+    missing_outputs: tuple[str, ...] = ()
+    has_old_code: bool = False
+    """Its group has a later snapshot of `copy`."""
 
 
 class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
@@ -82,6 +101,8 @@ class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
     stream: str
     number: int
     text: str
+    life: int = 0
+    """How often the command had been restarted on the machine of this attempt."""
 
 
 class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event"):
@@ -96,6 +117,8 @@ class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event")
     """Of a failure: the command and its last output, as they follow the text."""
     exit_code: int | None = None
     host: str | None = None
+    same_machine: bool = False
+    """Of a restart: the command starts again within its attempt."""
 
 
 class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
@@ -116,6 +139,16 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """What the reconciler found of an earlier one."""
     output: tuple[LogLine, ...] = ()
     """The last lines, if one node was asked for."""
+    started: bool = False
+    """There are jobs, the services run, and each job group that can start has begun."""
+    finished: bool = False
+    """There are jobs, and each has its result."""
+    failure: str | None = None
+    """The first cause for which a job has failed."""
+    ends_with_jobs: bool = False
+    """The run ends by itself when it is `finished`."""
+    unfetched: tuple[str, ...] = ()
+    """The outputs that were given up at the run's end, each with its node and the cause."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
@@ -133,6 +166,12 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
     lines: tuple[str, ...]
     needs_restart: tuple[str, ...]
     warnings: tuple[str, ...]
+    restarted: int = 0
+    """How many of the kept nodes start their command again, on the same machine."""
+    edited_code: tuple[str, ...] = ()
+    """The groups whose `copy` folder was edited."""
+    repeated: tuple[str, ...] = ()
+    """The jobs that have succeeded, and would run again."""
 
 
 class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
@@ -142,6 +181,8 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
     drained: bool
     left: tuple[str, ...] = ()
     error: str | None = None
+    unfetched: tuple[str, ...] = ()
+    """See `RunStatus`."""
 
 
 class Orphan(Struct, frozen=True):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from cluster_reconciler.actors.control import PROJECT_FILE
-from cluster_reconciler.actors.control.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Origin, RunFolder, run_folders
 from cluster_reconciler.actors.control.projects import (
@@ -43,7 +43,7 @@ def is_called(folder: RunFolder, name: str) -> bool:
 def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
     """Those that belong to the current directory, or else to its project.  The run of a
     `cluster.toml` goes before the runs of other files beside it."""
-    origins = [(folder, folder.origin()) for folder in folders]
+    origins = [(folder, run) for folder in folders if not (run := folder.origin()).is_command]
     here, project = current_directory(), current_project()
     if here is None:
         return []
@@ -79,12 +79,16 @@ def _candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolde
         return [folder for folder in folders if is_called(folder, name)]
     if (local := local_runs(folders)) or current_project() or local_runs(ended_runs()):
         return local
-    return [*folders]
+    here = str(current_directory())
+    commands = {folder: run for folder in folders if (run := folder.origin()).is_command}
+    own = [folder for folder, run in commands.items() if run.directory == here]
+    return own or [folder for folder in folders if folder not in commands]
 
 
-def find_run(name: str | None, *, ended: bool = False) -> RunFolder:
+def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
     """The run of this name, or that of the current directory.  `ended`: if there is none, the
-    latest such run that has ended.  Raises RequestRefused."""
+    latest such run that has ended.  `results`: the same, if that run had jobs.  Raises
+    RequestRefused."""
     folders = run_folders()
     found = _candidates(folders, name)
     if len(found) == 1:
@@ -92,8 +96,9 @@ def find_run(name: str | None, *, ended: bool = False) -> RunFolder:
     if found:
         raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(found)}")
     past = _candidates(ended_runs(), name)
-    if ended and past:
-        return (local_runs(past) or past)[0]
+    last = (local_runs(past) or past)[0] if past else None
+    if last and (ended or (results and (status := last.results()) and status.run.jobs)):
+        return last
     if name is not None:
         cause = f"there is no run {name}"
     elif project := current_project():
@@ -156,6 +161,8 @@ def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> s
     """A command for this run, in backticks, that works in the current directory.  `anywhere`: for a
     reader whose directory is not known."""
     chosen = [] if anywhere else _candidates(run_folders(), None)
+    if not anywhere and not chosen and is_archived(folder):
+        chosen = _candidates(ended_runs(), None)[:1]
     is_chosen = [each.path for each in chosen] == [folder.path]
     run = [] if is_chosen else _naming(unique_name(folder))
     ends_options = ["--"] * any(word.startswith("-") for word in words)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import FetchProgress, with_counts
 from cluster_reconciler.actors.control.journal import Journal
 from cluster_reconciler.actors.control.projects import full_name
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
@@ -23,6 +24,7 @@ from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.outcome import Outcome
 from cluster_reconciler.actors.service.run_identity import is_same, settled
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
@@ -37,9 +39,12 @@ START_S = 40.0
 class ControlHandler:
     """Safe for threads.  The disk is used only by threads that the cluster does not wait for."""
 
-    def __init__(self, run: StoredRun, down: Callable[[], None], watched: str | None) -> None:
+    def __init__(
+        self, run: StoredRun, down: Callable[[], None], watched: str | None, outcome: Outcome
+    ) -> None:
         """`down` begins the end.  `watched` is the file of `--watch`."""
-        self.is_ending = False
+        self.is_ending = self._abandons = False
+        self._outcome = outcome
         self._run, self._down, self._watched = run, down, watched and full_name(watched)
         self._journal = Journal(run.folder.path)
         self._server: Server | None = None
@@ -94,9 +99,14 @@ class ControlHandler:
             self._server.close()
 
     def _record(self, events: Iterator[ClusterEvent]) -> None:
+        progress, attempts = FetchProgress(), dict[str | None, int | None]()
         for event in events:
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
-            if is_news:
+            if is_news and not progress.is_too_soon(event.node, event.text, event.at):
+                is_same = attempts.get(event.node, event.attempt) == event.attempt
+                attempts[event.node] = event.attempt
+                if event.kind is EventKind.REAPED:
+                    del attempts[event.node]
                 text = event.text.partition(DETAILS_FOLLOW)[0]
                 details = event.text[len(text) :]
                 self._journal.add(
@@ -109,6 +119,7 @@ class ControlHandler:
                         details,
                         event.exit_code,
                         event.host,
+                        same_machine=event.kind is EventKind.RESTARTED and is_same,
                     )
                 )
                 self._has_news = True
@@ -118,6 +129,9 @@ class ControlHandler:
         due = 0.0
         while not self._closed.wait(TICK_S):
             self._journal.flush()
+            if self._abandons and (desired := self._desired) and desired.cluster.is_draining:
+                with suppress(ClusterError):  # Again and again, as more commands come to an end.
+                    desired.cluster.abandon_outputs()
             if (began := monotonic()) < due:
                 continue
             self._run.folder.beat()
@@ -159,7 +173,10 @@ class ControlHandler:
         run = replace(folder.info(), pid=os.getpid())
         is_ending = self.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
-        status = run_status(run, desired, details=details)
+        record = self._run.record
+        status = run_status(run, desired, details=details, carried=record and record.carried)
+        if is_ending and (results := self._outcome.status):
+            return _during_drain(results, status)
         faults = filter(None, (self._run.fault, self._journal.fault))
         edits = _edits(desired, folder) if details and desired.file.file else ()
         return replace(
@@ -168,13 +185,16 @@ class ControlHandler:
 
     def _handle(self, request: protocol.Request) -> protocol.Answer:
         if isinstance(request, protocol.Down):
+            self._abandons |= request.abandon_outputs
             self._end()
             return protocol.Done()
         if isinstance(request, protocol.Status):
             with suppress(ClusterClosed):
                 status = self._status(details=request.details)
                 self._journal.flush()
-                if status.converged:  # The next verb may need the names of new nodes.
+                if (
+                    status.converged or status.started
+                ):  # The next verb may need the names of new nodes.
                     self._store_status()
                 return status
             return self._run.folder.last_status()
@@ -186,12 +206,15 @@ class ControlHandler:
         if isinstance(request, protocol.Plan | protocol.Apply):
             return self._apply(request, desired)
         with desired.lock:
+            desired.refuse_if_sealed()
             match request:
                 case protocol.Scale(counts):
                     desired.scale(counts)
                     self.note(f"scaled: {', '.join(f'{g}={n}' for g, n in counts.items())}")
                 case protocol.Restart(names):
                     desired.cluster.restart(names)
+                case protocol.Rerun(names):
+                    desired.cluster.rerun_failed(names or None)
                 case protocol.Stop(names):
                     desired.cluster.stop_nodes(names)
                 case protocol.Start(names):
@@ -223,10 +246,23 @@ class ControlHandler:
                 )
             assert loading.loaded is not None, "a file with faults has no plan"
             desired.use(loading.loaded, keeps_scales=False)
+            if request.keep:
+                desired.ends_with_jobs = False
+                self._run.update(keep=True)
+            if plan.edited_code:
+                desired.update_code(plan.edited_code)
         self.note(f"applied {file}: {plan.summary}")
         self._has_news = True
         self._store_status()
         return protocol.Done()
+
+
+def _during_drain(results: RunStatus, status: RunStatus) -> RunStatus:
+    """The cluster has forgotten the results, and still knows the nodes that it ends."""
+    going = {node.node: node for node in status.nodes if node.state != "stopped"}
+    nodes = tuple(n if n.state == n.result else going.get(n.node, n) for n in results.nodes)
+    run = with_counts(status.run, nodes)
+    return replace(results, run=run, at=status.at, nodes=nodes, warnings=status.warnings)
 
 
 def _edits(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:

@@ -1,7 +1,7 @@
 """The one place where `--watch`, `apply` and `scale` change what a run wants."""
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import timedelta
 from hashlib import sha256
 
@@ -10,8 +10,10 @@ from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.reports import RunPlan
+from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
+from cluster_reconciler.actors.service.outcome import has_jobs
 from cluster_reconciler.actors.shapes.comparison import (
     change_words,
     node_lines,
@@ -20,6 +22,7 @@ from cluster_reconciler.actors.shapes.comparison import (
 )
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
+from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import ClusterShape, NodeStage, ShapeError
@@ -77,6 +80,15 @@ class DesiredShape:
         self.lock = threading.RLock()
         self.changed: Callable[[], None] = lambda: None
         """Called after another file was used."""
+        self.ends_with_jobs = False
+        """Whether the run ends when its jobs have."""
+        self.is_sealed = False
+        """Set under `lock` when the results are taken, so that no later change is lost unseen."""
+
+    def refuse_if_sealed(self) -> None:
+        """Call it under `lock`.  Raises RequestRefused."""
+        if self.is_sealed:
+            raise RequestRefused("the run is ending, so it cannot be changed")
 
     @property
     def retry(self) -> RetryPolicy:
@@ -103,6 +115,7 @@ class DesiredShape:
     def use(self, new: LoadedShape, *, keeps_scales: bool) -> bool:
         """Returns whether the shape has changed.  Raises what the cluster raises."""
         with self.lock:
+            self.refuse_if_sealed()
             shape = self.shape_for(new, keeps_scales=keeps_scales)
             # The shape first: it may be refused, and then nothing changes.
             if is_new := shape != self.cluster.shape:
@@ -116,6 +129,12 @@ class DesiredShape:
             self.changed()
             return is_new
 
+    def update_code(self, groups: Collection[str]) -> None:
+        """Roll out the edited `copy` of these groups.  A node that `use` has just restarted has the
+        new code already."""
+        if self.cluster.edited_code().keys() & {*groups}:
+            self.cluster.update_code()
+
     def _corrected(self, shape: ClusterShape) -> list[str]:
         """Nodes that would wait out the backoff of a description that they no longer have."""
         status = self.cluster.status(details=False)
@@ -125,7 +144,9 @@ class DesiredShape:
         soon = status.at + timedelta(seconds=2)  # One that has restarted by then needs no second.
         waiting = (n for n in status.nodes if n.stage is NodeStage.DESTROYED and n.desired)
         late = (n.node for n in waiting if n.until is not None and n.until > soon)
-        return [node for node in late if node in new and new[node] != old.get(node)]
+        changed = (node for node in late if node in new and new[node] != old.get(node))
+        # The decider itself ends the backoff of a node with lives when its command changes.
+        return [node for node in changed if new[node].boot.lifecycle is None]
 
     def scale(self, counts: Mapping[str, int]) -> None:
         """Raises RequestRefused, and what the cluster raises."""
@@ -150,19 +171,73 @@ class DesiredShape:
             )
         at_once, later = settings_of(report)
         new, shape = loading.loaded.shape, self.shape_for(loading.loaded, keeps_scales=False)
+        edited, repeated = self._edited_code(report), self.repeated(report)
+        report = with_restarts(report, {node for nodes in edited.values() for node in nodes})
         lines = (
-            *node_lines(report), *(f"~ {text}" for text in at_once),
+            *plan_lines(report, edited), *(f"~ {text}" for text in at_once),
+            *self.cautions(shape, repeated),
             *(f"! this undoes `scale`: {text}" for text in _undone(file.shape, running, new)),
             *(f"! {node} stays stopped" for node in shape.canonical().stopped),
         )  # fmt: skip
         compared = msgspec.json.encode(
-            (running, file.retry, loading.loaded), enc_hook=ProviderEntry.stored
+            (running, file.retry, loading.loaded, sorted(edited), repeated),
+            enc_hook=ProviderEntry.stored,
         )
         return RunPlan(
-            loading.file, sha256(compared).hexdigest(), report.changed, str(report.counts),
-            **asdict(report.counts), lines=lines, needs_restart=later,
-            warnings=tuple(map(str, report.warnings)),
+            loading.file, sha256(compared).hexdigest(), report.changed or bool(edited),
+            report.summary, **asdict(report.counts), lines=lines, needs_restart=later,
+            warnings=tuple(map(str, report.warnings)), restarted=report.restarted,
+            edited_code=tuple(edited), repeated=repeated,
         )  # fmt: skip
+
+    def _edited_code(self, report: PlanReport) -> dict[str, list[str]]:
+        """The groups that stay and whose `copy` was edited, with the nodes that restart for it."""
+        kept = {node.node for node in report.nodes if node.change == "kept"}
+        groups = {node.group_id for node in report.nodes if node.node in kept}
+        try:
+            edited = self.cluster.edited_code()
+        except ShapeError:  # The folder is gone.  The new file has been checked, and has another.
+            return {}
+        return {g: [n for n in nodes if n in kept] for g, nodes in edited.items() if g in groups}
+
+    def repeated(self, report: PlanReport) -> tuple[str, ...]:
+        """The jobs that have succeeded, and that this plan would run again."""
+        again = {n.node for n in report.nodes if n.restarted or n.change == "replaced"}
+        nodes = self.cluster.status(details=False).nodes if again else ()
+        return tuple(n.node for n in nodes if n.node in again and _has_succeeded(n))
+
+    def cautions(self, shape: ClusterShape, repeated: Sequence[str]) -> list[str]:
+        """Lines of a plan for what a change does to jobs, and to the end of the run."""
+        lines = []
+        if repeated:
+            names = ", ".join(map(printable, repeated[:5])) + ", ..." * (len(repeated) > 5)
+            lines.append(f"! {counted(len(repeated), 'succeeded job')} would run again: {names}")
+        if self.ends_with_jobs and has_jobs(shape) and not has_jobs(self.cluster.shape):
+            lines.append("! the run ends with its services when these jobs have, unless --keep")
+        return lines
+
+
+def _has_succeeded(node: NodeStatus) -> bool:
+    return node.result == "succeeded" or (node.phase == "finishing" and node.exit_code == 0)
+
+
+def with_restarts(report: PlanReport, nodes: Collection[str]) -> PlanReport:
+    """The plan, in whose counts these nodes restart too."""
+    more = sum(node.node in nodes and not node.restarted for node in report.nodes)
+    return replace(report, restarted=report.restarted + more)
+
+
+def plan_lines(report: PlanReport, edited: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """The lines of the nodes, and one for each group whose code was edited."""
+    quiet = {g.group_id for g in report.groups if g.group_id in edited and not g.changes}
+    shown = (
+        n for n in report.nodes if n.group_id not in quiet or n.change != "kept" or n.restarted
+    )
+    yield from node_lines(replace(report, nodes=tuple(shown)))
+    for group, nodes in edited.items():
+        effect = f"restarts {counted(len(nodes), 'node')}" if nodes else ""
+        effect = effect or "is for the nodes that start from now on"
+        yield f"~ {printable(group)}: the files of `copy` were edited; the new code {effect}"
 
 
 def _undone(file: ClusterShape, running: ClusterShape, new: ClusterShape) -> list[str]:

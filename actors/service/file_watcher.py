@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, scales, settings_of
 from cluster_reconciler.actors.shapes.comparison import node_lines
@@ -97,7 +98,7 @@ class FileWatcher:
         for loading in self.edits():
             try:
                 self._apply(loading, applied)
-            except (ShapeRefused, ClusterError) as error:
+            except (ShapeRefused, ClusterError, RequestRefused) as error:
                 self._refuse(str(error))
 
     def edits(self) -> Iterator[Loading]:
@@ -124,7 +125,9 @@ class FileWatcher:
         plan = PlanSummary(**asdict(report.counts), groups=lines)
         at_once, later = settings_of(report)
         scaled = scales(new.shape, desired.shape_for(new, keeps_scales=True))
-        self._listener.say(self._said(str(plan), *lines, *at_once, *scaled))
+        self._listener.say(self._said(report.summary, *lines, *at_once, *scaled))
+        if cautions := desired.cautions(new.shape, desired.repeated(report)):
+            self._listener.warn(self._said(*cautions))
         if later:
             self._listener.warn(self._said("`up` must be started again for", *later))
         if why := self._withdrawn(plan):

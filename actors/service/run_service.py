@@ -1,6 +1,6 @@
 """Starts a cluster with its folder, its store and its socket, and ends these."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -10,15 +10,24 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.control.selection import hint, start_hint
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.earlier_results import last_results
+from cluster_reconciler.actors.service.outcome import (
+    Outcome,
+    at_the_end,
+    has_results,
+    stored_results,
+)
 from cluster_reconciler.actors.service.run_identity import (
     earlier_names,
     folder_of,
     refuse_other_run,
 )
+from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
@@ -42,6 +51,12 @@ class ServiceSettings(Struct, frozen=True, kw_only=True):
     """The run that the user has named.  It may have been started from another file."""
     must_serve: bool = False
     """Fail if other processes could not see the run."""
+    ends_with_jobs: bool = False
+    """The caller ends the run when its jobs have ended, unless the user has asked to keep it."""
+    keep: bool = False
+    """The user asks for that."""
+    only_failed: bool = False
+    """The jobs that have succeeded in the last run keep their results."""
 
 
 Start = Callable[[LoadedShape, RunFolder | None], Cluster]
@@ -59,6 +74,8 @@ class RunService:
         self._run: StoredRun | None = None
         self._handler: ControlHandler | None = None
         self._has_started = self._finishes = False
+        self.outcome = Outcome()
+        """The caller gives it the cluster's events."""
 
     @property
     def is_ending(self) -> bool:
@@ -74,13 +91,14 @@ class RunService:
             assert loaded is not None, "`finish` needs its folder"
             alone = replace(loaded, unattended=None)  # Nobody could take the nodes over.
             return DesiredShape(start_cluster(alone, None), loaded)
-        handler = self._handler = ControlHandler(run, self._down, settings.watched)
+        handler = self._handler = ControlHandler(run, self._down, settings.watched, self.outcome)
         if loaded is not None:  # Again, because another start may have come before the lock.
             refuse_other_run(loaded, run.folder, settings.takes_over)
         self._finishes = loaded is None or run.folder.is_ending()
         if loaded is None or self._finishes:
             file = start = run.to_finish()
             handler.is_ending = True
+            self._keep_results(stored_results(run.folder))
             self._say("a new reconciler carries out `down`")
             self._down()
         elif settings.once and run.record is not None and run.record.background:
@@ -89,16 +107,12 @@ class RunService:
                 f"keep them with {start_hint(run.folder)}, or end them with {self.hint('down')}"
             )
         else:
-            for text in earlier_names(loaded):
-                self._warn(printable(text))
-            file, start = run.to_start(
-                loaded, settings.unattended, self._say, background=settings.background
-            )
-            if settings.must_serve:
-                run.update(program=str(run.folder.store))
+            file, start = self._to_start(run, loaded)
         self._listen(handler, run.folder)
         cluster = start_cluster(start, run.folder)
         self._has_started = True
+        if not self._finishes:
+            run.folder.forget_results()
         if cluster.found:
             self._say(str(cluster.found))
         for one in cluster.leftovers:
@@ -108,9 +122,26 @@ class RunService:
                 handler.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
         return DesiredShape(cluster, file)
 
+    def _to_start(self, run: StoredRun, loaded: LoadedShape) -> tuple[LoadedShape, LoadedShape]:
+        settings, earlier = self._settings, None
+        for text in earlier_names(loaded):
+            self._warn(printable(text))
+        if settings.only_failed and not run.folder.store.exists():
+            earlier = last_results(loaded, run.folder)
+        file, start = run.to_start(
+            loaded, settings.unattended, self._say, background=settings.background
+        )
+        if settings.must_serve:
+            run.update(program=str(run.folder.store))
+        if settings.keep or settings.once:
+            run.update(keep=settings.keep)
+        if earlier is not None:
+            run.carry_over(earlier, start.shape)
+        return file, start
+
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
         """`start`, for a shape that comes from no file."""
-        self._run, self._handler = run, ControlHandler(run, self._down, None)
+        self._run, self._handler = run, ControlHandler(run, self._down, None, self.outcome)
         self._listen(self._handler, run.folder)
         cluster = start()
         self._has_started = True
@@ -139,7 +170,7 @@ class RunService:
             return StoredRun(folder_of(loaded))
         except (OSError, ProviderError) as error:
             cause = f"the run cannot be stored: {error}"
-            if settings.background or settings.must_serve:
+            if settings.background or settings.must_serve or settings.only_failed:
                 raise RequestRefused(f"{cause}; set XDG_STATE_HOME to another folder") from None
             if not settings.once:
                 self._say(f"{cause}; other terminals do not see it")
@@ -152,6 +183,11 @@ class RunService:
 
     def begin(self, desired: DesiredShape) -> None:
         """Begin to answer for the cluster."""
+        settings, record = self._settings, self._run and self._run.record
+        is_kept = settings.keep or bool(record and record.keep)
+        desired.ends_with_jobs = settings.ends_with_jobs and not is_kept
+        if settings.only_failed and not self._finishes:
+            desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         if (run := self._run) is not None and self._handler is not None:
             with suppress(RuntimeError):  # There is no thread, which the caller finds out next.
                 if not self._finishes:
@@ -164,6 +200,41 @@ class RunService:
         """The drain begins."""
         if self._handler is not None:
             self._handler.is_ending = True
+
+    def status(self, desired: DesiredShape) -> RunStatus:
+        """As `status` shows it.  Raises what the cluster raises."""
+        run, name = self._run, desired.file.name or str(desired.file.shape.run_id)
+        info = run.folder.info() if run else RunInfo(name, name, "", "running", None)
+        carried = run.record.carried if run and run.record else None
+        return run_status(replace(info, state="running"), desired, details=False, carried=carried)
+
+    def seal(self, desired: DesiredShape) -> None:
+        """Refuse changes, and store the results, which the drain is about to forget."""
+        cluster = desired.cluster
+        with desired.lock:
+            desired.is_sealed = True
+        if not self._finishes and has_results(cluster.shape):
+            self.outcome.listens = True
+            status, nodes = self.status(desired), cluster._assembly.state().nodes
+            self._keep_results(at_the_end(status, {k: n.life for k, n in nodes.items() if n.life}))
+            self.refuse_changes()
+            if status.finished and self._run is not None:
+                self._run.folder.mark_ending()
+
+    def settle(self, left: Collection[str]) -> RunStatus | None:
+        """The results after a drain that has left the machines of these nodes."""
+        self.outcome.settle(left)
+        self._keep_results(self.outcome.status)
+        return self.outcome.status
+
+    def _keep_results(self, results: RunStatus | None) -> None:
+        self.outcome.status, self.outcome.listens = results, True
+        if results is not None and self._run is not None:
+            try:
+                self._run.folder.write_results(results)
+            except OSError as error:
+                where = f"{self._run.folder.path}: {error.strerror}"
+                self._say(f"the results cannot be stored in {where}; a later `up` runs all jobs")
 
     def leave(self, why: str | None) -> None:
         """Say that the nodes stay."""

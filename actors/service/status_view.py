@@ -1,22 +1,27 @@
 """Makes the status that a second terminal gets."""
 
 from collections import Counter
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.jobs import with_counts
 from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
-from cluster_reconciler.actors.driver.status import NodeStatus
+from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, ClusterStatus, NodeStatus
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, edits, scales
+from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
-def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
-    """Raises what the cluster raises."""
+def run_status(
+    run: RunInfo, desired: DesiredShape, *, details: bool, carried: Mapping[str, str] | None = None
+) -> RunStatus:
+    """`carried`: see `Record`.  Raises what the cluster raises."""
     cluster, file = desired.cluster, desired.file.shape
     status, shape = cluster.status(details=details), cluster.shape
     file = file if desired.file.file else shape
-    nodes = tuple(map(_view, status.nodes))
+    nodes = tuple(_view(node, carried or {}) for node in status.nodes)
     running = Counter(node.group for node in nodes if node.state == "running")
     stopped = Counter(map(group_of, shape.stopped))
     written = counts_of(file)
@@ -28,8 +33,12 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
             written.get(g.group_id, 0),
             running[g.group_id],
             stopped[g.group_id],
+            lifecycle.is_job,
+            lifecycle.together,
+            lifecycle.outputs_to if lifecycle.outputs else None,
         )
         for g in shape.groups
+        for lifecycle in [g.boot.lifecycle or Lifecycle()]
     )
     differences = [*scales(file, shape), *(f"{node} is stopped" for node in shape.stopped)]
     if desired.file.file and run.state == "running":
@@ -38,7 +47,7 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
             differences.append("the program has changed the retry policy")
     is_heard = not any(node.unreachable for node in status.nodes)
     return RunStatus(
-        replace(run, wanted=status.counts.wanted, running=running.total()),
+        with_counts(replace(run, wanted=status.counts.wanted, running=running.total()), nodes),
         status.at,
         status.generation,
         converged=status.converged and is_heard and run.state == "running",
@@ -48,11 +57,49 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
         warnings=status.warnings,
         stalled="\n".join(map(str, status.stalled)) or None,
         found=str(cluster.found) if cluster.found else None,
+        started=run.state == "running" and _has_started(status),
+        finished=status.finished,
+        failure=status.failure,
+        ends_with_jobs=desired.ends_with_jobs,
     )
 
 
-def _view(node: NodeStatus) -> NodeView:
+def _has_started(status: ClusterStatus) -> bool:
+    """A sweep of short tasks is never converged for long, and a setup may take an hour."""
+    jobs = [node for node in status.nodes if node.is_job and node.desired]
+    others = (node for node in status.nodes if not (node.is_job and node.desired))
+    is_crowded = any(node.lease_id for node in jobs)
+    begun = {node.group for node in jobs if _has_begun(node)}
+    return (
+        any(node.is_job for node in status.nodes)
+        and status.observed_generation >= status.generation
+        and all(_is_calm(node) or _waits_for_others(node) for node in others)
+        and all(
+            node.group in begun
+            or _waits_for_others(node)
+            or (is_crowded and node.lease_id is None and node.last_error is not None)
+            for node in jobs
+        )
+    )
+
+
+def _has_begun(job: NodeStatus) -> bool:
+    has_run = job.result is not None or job.duration is not None
+    return has_run or job.ready or job.session_id is not None or job.phase in {"setup", "finishing"}
+
+
+def _is_calm(node: NodeStatus) -> bool:
+    word = state_word(node)
+    return bool(node.result) or word == "stopped" or (word == "running" and not node.waits_for)
+
+
+def _waits_for_others(node: NodeStatus) -> bool:
+    return node.phase == "queued" or (node.waits_for or "").endswith(TO_BE_RUNNING)
+
+
+def _view(node: NodeStatus, carried: Mapping[str, str]) -> NodeView:
     failure = node.last_failure
+    is_carried = node.result == "succeeded" and not node.restarts
     return NodeView(
         node.node, node.group, node.provider, state_word(node), node.attempt, node.restarts,
         node.started_at,
@@ -61,9 +108,13 @@ def _view(node: NodeStatus) -> NodeView:
         machine=node.lease_id,
         waits_for=waits_for(node) or None,
         until=node.until,
-        error=cause_of(node.last_error) if node.last_error else None,
+        error=node.verdict or (cause_of(node.last_error) if node.last_error else None),
         last_failure=cause_of(failure.reason) if failure else None,
         last_failure_at=failure.at if failure else None,
         details=node.details,
         address=node.address, ports=node.ports, exit_code=node.exit_code,
+        is_job=node.is_job, result=node.result,
+        duration=None if node.duration is None else node.duration.total_seconds(),
+        outputs=node.outputs or (carried.get(node.node) if is_carried else None),
+        missing_outputs=node.missing_outputs, has_old_code=node.has_old_code,
     )  # fmt: skip

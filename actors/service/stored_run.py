@@ -12,15 +12,17 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.archive import archive
 from cluster_reconciler.actors.control.client import Run, damaged
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder
+from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder, is_command
 from cluster_reconciler.actors.control.projects import (
     changes_hands,
     full_name,
     inode_of,
     typed_name,
 )
+from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.control.selection import current_directory, hint
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.outcome import successes
 from cluster_reconciler.actors.service.providers import engine_variables, places_of, use_engine
 from cluster_reconciler.actors.service.resume_rules import (
     refuse_without_secrets,
@@ -29,8 +31,10 @@ from cluster_reconciler.actors.service.resume_rules import (
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
+from cluster_reconciler.actors.store.successes import with_successes
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages import ClusterShape
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
 
@@ -96,7 +100,7 @@ class StoredRun:
             start = with_earlier_providers(start, record, stored)
         for name in sorted(start.providers.keys() - file.providers.keys()):
             say(f"provider {name} is not in the file, and is still needed to end its machines")
-        default = BACKGROUND_UNATTENDED if background else timedelta(0)
+        default = _background_unattended(start) if background else timedelta(0)
         limit = next(each for each in (unattended, file.unattended, default) if each is not None)
         if record is not None and record.unattended > limit.total_seconds():
             before = format_duration(timedelta(seconds=record.unattended))
@@ -112,6 +116,9 @@ class StoredRun:
         )  # fmt: skip
         if record is not None and record.typed and full_name(record.typed) == given.file:
             self.record = replace(self.record, typed=record.typed)
+        if record is not None and stored is not None and not stored.draining:
+            self.record = replace(self.record, keep=record.keep, carried=record.carried)
+        self.record = replace(self.record, is_command=is_command(given.file))
         if record is not None:
             # Until the store has the new shape, its counts must be compared with the old file's.
             self.update(file=record.file, files=self.record.files | record.files)
@@ -120,6 +127,18 @@ class StoredRun:
         if self.fault and background and self._is_new:
             raise RequestRefused(f"{self.fault}; make room, or set XDG_STATE_HOME")
         return file, replace(start, unattended=limit)
+
+    def carry_over(self, results: RunStatus, shape: ClusterShape) -> None:
+        """Begin with the successes of an earlier run.  Raises RequestRefused."""
+        done = successes(results, shape)
+        self.update(
+            carried={n.node: n.outputs for n in results.nodes if n.outputs and n.node in done}
+        )
+        try:
+            RunStore(self.folder.store).write(with_successes(shape, done, datetime.now(UTC)))
+        except OSError as error:
+            cause = f"{self.folder.store} cannot be written: {error.strerror}"
+            raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
 
     def _directory(self, file: str) -> str:
         """A takeover that is typed in another project does not give the run to that project."""
@@ -185,6 +204,13 @@ class StoredRun:
             self.record = self._earlier
             self.update(error=None)
         self.folder.release()
+
+
+def _background_unattended(loaded: LoadedShape) -> timedelta:
+    """A job must not be stopped for a missing reconciler before its own time is up."""
+    lifecycles = (group.boot.lifecycle for group in loaded.shape.groups)
+    limits = (one.time_limit for one in lifecycles if one and one.is_job and one.time_limit)
+    return max([BACKGROUND_UNATTENDED, *limits])
 
 
 def finish_down(folder: RunFolder, say: Callable[[str], None]) -> None:

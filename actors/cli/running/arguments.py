@@ -47,12 +47,17 @@ def add_running(
     add = waits(of_run("apply", "change a run to match a file", "new.toml", *file)).add_argument
     add("-y", "--yes", action="store_true", help="do not ask")
     add("--dry-run", action="store_true", help="only show the plan")
+    add("--keep", action="store_true", help="from now on, go on when all jobs have ended")
     waits(of_run("scale", "set the count of a group", "worker=5", "GROUP=N", "the new counts"))
-    waits(of_run("restart", "replace nodes, a few at a time", "worker", *nodes))
+    new = waits(of_run("restart", "replace nodes, a few at a time", "worker", *nodes))
+    new.add_argument("--failed", action="store_true", help="only the jobs that have failed")
     waits(of_run("stop", "take nodes out until `start`", "worker-1", *nodes))
     waits(of_run("start", "start stopped nodes again", "worker-1", *nodes))
-    waits(of_run("wait", "wait until all nodes are running", "--timeout 5m"), changes=False)
-    waits(of_run("down", "end all nodes and the run", "training"), "by stop_time", changes=False)
+    new = of_run("wait", "wait until nodes run, or jobs have ended", "--timeout 5m")
+    waits(new, "10m; none for jobs", changes=False)
+    new = of_run("down", "end all nodes and the run", "training")
+    add = waits(new, "by stop_time", changes=False).add_argument
+    add("--abandon-outputs", action="store_true", help="do not wait for outputs")
     add = verb("gc", "find machines that no run knows", "old.toml --yes", data).add_argument
     add("files", nargs="*", metavar="FILE", help="also ask the providers of this file")
     add("-y", "--yes", action="store_true", help="remove them")

@@ -13,8 +13,9 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plain_text import harmless
+from cluster_reconciler.actors.cli.results import rerun_command
 from cluster_reconciler.actors.cli.running import tables
-from cluster_reconciler.actors.cli.running.reporting import reported, tell_result
+from cluster_reconciler.actors.cli.running.reporting import reported, tell_end, tell_result
 from cluster_reconciler.actors.cli.running.target import chosen, may_have_moved
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
@@ -41,8 +42,8 @@ def ps(options: Options, output: Output) -> int:
 
 @reported
 def status(options: Options, output: Output) -> int:
-    """Show the run or one node.  Returns 1 if no reconciler runs."""
-    run, words = chosen(options, output, most=1)
+    """Show the run or one node.  Returns 1 if it needs a reconciler and has none."""
+    run, words = chosen(options, output, most=1, results=True)
     redraws = options.watch and output.stdout_is_terminal and not options.json
     found, shown = run.status(*words), None
     while True:
@@ -59,6 +60,8 @@ def status(options: Options, output: Output) -> int:
             output.data("\x1b[H\x1b[J" + "\n".join(lines))
         elif news != shown:
             output.data(as_json(found) if options.json else text + "\n" * options.watch)
+        if found.run.state == "ended":
+            return DONE
         if not options.watch:
             return LEFT_OR_DIED if found.run.pid is None else DONE
         _check_reader(output)
@@ -121,7 +124,7 @@ def apply(options: Options, output: Output) -> int:
         output.say("apply this? [y/N] ", end="", fit=False)
         if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
             raise RequestRefused("not applied")
-    return _change(run, partial(run.apply, plan), options, output)
+    return _change(run, partial(run.apply, plan, keep=options.keep), options, output)
 
 
 @reported
@@ -145,7 +148,23 @@ def _of_nodes(options: Options, output: Output) -> int:
     return _change(run, partial(getattr(run, str(options.verb)), *names), options, output)
 
 
-restart = stop = start = _of_nodes
+stop = start = _of_nodes
+
+
+@reported
+def restart(options: Options, output: Output) -> int:
+    """Restart nodes, or run the failed jobs again."""
+    if not options.failed:
+        return _of_nodes(options, output)
+    run, names = chosen(options, output, results=True)
+    found = run.status(details=False)
+    if found.run.state == "ended":
+        again = rerun_command(found.run.file, *["-d"] * found.run.background)
+        raise RequestRefused(f"run {run.name} has ended; {again} runs its failed jobs again")
+    among = (n for n in found.nodes if not names or {n.node, n.group} & {*names})
+    if not any(node.result == "failed" for node in among) and not options.quiet:
+        output.say("no job has failed" + " among these" * bool(names))
+    return _change(run, partial(run.rerun_failed, *names), options, output)
 
 
 def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: Output) -> int:
@@ -158,14 +177,16 @@ def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: 
 
 @reported
 def wait(options: Options, output: Output) -> int:
-    """Wait until all nodes run."""
-    run, _ = chosen(options, output, most=0)
-    return tell_result(run.wait(options.timeout), options, output)
+    """Wait until all nodes run, or until all jobs have ended."""
+    run, _ = chosen(options, output, most=0, results=True)
+    found = run.wait(options.timeout)
+    return (tell_end if found.run.jobs else tell_result)(found, options, output)
 
 
 @reported
 def down(options: Options, output: Output) -> int:
-    """End the run.  Returns 1 if machines may be left.  Without a run there is nothing to do."""
+    """End the run.  Returns 1 if machines may be left, or outputs are lost that were not given up.
+    Without a run there is nothing to do."""
     try:
         run, _ = chosen(options, output, most=0)
     except NotUp as not_up:
@@ -178,14 +199,19 @@ def down(options: Options, output: Output) -> int:
         output.say("\n".join(map(printable, said)))
         report = DownReport(options.run or "".join(options.names[:1]), drained=True)
     else:
-        report = run.down(options.timeout)
+        report = run.down(options.timeout, abandon_outputs=options.abandon_outputs)
+        for text in report.unfetched:
+            output.say(printable(text))
         if not report.drained:
             lines = *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
             output.say("\n".join(map(printable, lines)))
             again = "" if run.has_ended() else f"; {run.hint('down')} tries again"
+            if any("outputs" in lease for lease in report.left):
+                again += f", {run.hint('down --abandon-outputs')} gives their outputs up"
             output.say(printable(f"machines may be left{again}"))
         elif not options.json and not options.quiet:
             output.data(f"run {printable(report.name)} has ended: nothing is left")
     if options.json:
         output.data(as_json(report))
-    return DONE if report.drained else LEFT_OR_DIED
+    is_lost = report.unfetched and not options.abandon_outputs
+    return DONE if report.drained and not is_lost else LEFT_OR_DIED

@@ -4,12 +4,19 @@ from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
 
-from cluster_reconciler.actors.cli import exit_codes
+from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running import tables
-from cluster_reconciler.actors.control.errors import ControlError, NotReady, NotUp, RequestRefused
+from cluster_reconciler.actors.control.errors import (
+    ControlError,
+    NotReady,
+    NotUp,
+    RequestRefused,
+    RunFailed,
+)
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import CANNOT_FETCH
 from cluster_reconciler.actors.control.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.system.text import printable
@@ -17,10 +24,12 @@ from cluster_reconciler.actors.system.text import printable
 Verb = Callable[[Options, Output], int]
 
 _NEWS = {"failed", "retry", "warning", "ready", "reaped", "progress"}
+_NEWS |= {"succeeded", "given_up", "fetched", "finished"}
 _CODES = {
     NotUp: exit_codes.INVALID,
     RequestRefused: exit_codes.INVALID,
     NotReady: exit_codes.NOT_CONVERGED,
+    RunFailed: exit_codes.JOBS_FAILED,
 }
 NAMED_MAX = 20
 
@@ -37,9 +46,13 @@ def reported(verb: Verb) -> Verb:
         except ControlError as error:
             code = _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
             status = error.status if isinstance(error, NotReady) else None
+            if isinstance(error, RunFailed) and not options.json:
+                output.data(results.result_text(error.status))
             output.say("\n".join(map(printable, str(error).split("\n"))))
             if options.json:
                 output.data(as_json(ErrorReport(str(error), code, status)))
+            elif isinstance(error, RunFailed):
+                _tell_rerun(error.status, output)
             elif status is not None:
                 _tell_late(status, output)
             return code
@@ -47,8 +60,18 @@ def reported(verb: Verb) -> Verb:
     return run
 
 
+def _tell_rerun(status: RunStatus, output: Output) -> None:
+    run, folder = status.run, RunFolder(Path(status.run.folder))
+    if run.state != "ended":
+        output.say(printable(results.rerun_hint(hint(folder, "restart --failed"))))
+    elif run.file and not folder.origin().is_command:
+        again = results.rerun_command(run.file, *["-d"] * run.background)
+        output.say(printable(results.rerun_hint(again)))
+
+
 def _tell_late(status: RunStatus, output: Output) -> None:
-    late = [node for node in status.nodes if node.state not in {"running", "stopped"}]
+    calm = {"stopped", "succeeded", "skipped"}
+    late = [n for n in status.nodes if n.state not in calm and (n.is_job or n.state != "running")]
     late = sorted(late, key=lambda node: node.error is None)[:NAMED_MAX]
     output.data(tables.headline(status))
     if late:
@@ -60,10 +83,15 @@ def _tell_late(status: RunStatus, output: Output) -> None:
 
 def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
     """Prints the events of a wait on stderr."""
+    has_told_way_out = False
 
     def tell(event: RunEvent) -> None:
+        nonlocal has_told_way_out
         if event.kind in _NEWS and not options.quiet:
             output.say(tables.event_line(event))
+            if event.kind == "retry" and CANNOT_FETCH in event.text and not has_told_way_out:
+                has_told_way_out = True
+                output.say("its machine stays for the next try; `down --abandon-outputs` gives up")
 
     return tell
 
@@ -77,3 +105,14 @@ def tell_result(status: RunStatus, options: Options, output: Output) -> int:
     elif not options.quiet:
         output.data(tables.headline(status))
     return exit_codes.DONE
+
+
+def tell_end(status: RunStatus, options: Options, output: Output) -> int:
+    """Print the results of a run whose jobs have all succeeded."""
+    for text in status.unfetched:
+        output.say(printable(text))
+    if options.json:
+        output.data(as_json(status))
+    elif not options.quiet:
+        output.data(results.result_text(status))
+    return results.exit_code_of(status)

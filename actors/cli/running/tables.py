@@ -3,7 +3,11 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.cli.plain_text import aligned, harmless
+from cluster_reconciler.actors.cli.results import duration_text, result_lines, short_path
+from cluster_reconciler.actors.control.jobs import jobs_of, tally
 from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
@@ -19,7 +23,7 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
     rows = [
         (
             run.name if names.count(run.name) == 1 else run.id, run.state,
-            f"{_known(run.running)}/{_known(run.wanted)}", run.pid, _age(run.started_at, now),
+            _nodes_of(run), run.pid, _age(run.started_at, now),
             _unattended(run), run.file or _PROGRAM,
         )
         for run in runs
@@ -27,9 +31,24 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
     return table(("NAME", "STATE", "NODES", "PID", "AGE", "UNATTENDED", "FILE"), rows)
 
 
+def _nodes_of(run: RunInfo) -> str:
+    if not run.jobs:
+        return f"{_known(run.running)}/{_known(run.wanted)}"
+    failed = f", {run.failed} failed" * bool(run.failed)
+    return f"{_known(run.running)} running, {run.succeeded}/{run.jobs} succeeded{failed}"
+
+
 def headline(status: RunStatus) -> str:
     """Such as `run training: 2 of 3 nodes are running`."""
     run = status.run
+    if jobs := jobs_of(status):
+        services = [node.state == "running" for node in status.nodes if not node.is_job]
+        text = tally(node.state for node in jobs)
+        if run.state != "running":
+            text = f"{run.state}; {text}"
+        elif services:
+            text += f"; {sum(services)} of {len(services)} other nodes are running"
+        return printable(f"run {run.name}: {text}")
     if run.state != "running":
         return printable(f"run {run.name}: {run.state}")
     stopped = sum(group.stopped for group in status.groups)
@@ -41,10 +60,19 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     """The run, its groups and its nodes."""
     run = status.run
     yield headline(status)
+    if status.failure:
+        yield printable(f"first failure: {status.failure}")
+    yield from (printable(text) for text in status.unfetched)
+    if run.state == "ended":
+        yield from ("", *result_lines(status, condensed=False)) if jobs_of(status) else ()
+        return
     yield printable(
         f"file {run.file or _PROGRAM}, pid {run.pid or 'none'}, unattended {_unattended(run)}"
     )
     yield from (printable(f"differs from the file: {text}") for text in status.differences)
+    if old := [node.node for node in status.nodes if node.has_old_code]:
+        names = ", ".join(old[:10]) + f" and {len(old) - 10} more" * (len(old) > 10)
+        yield printable(f"older code than their group: {names}")
     yield from _warnings(status)
     groups = [
         (
@@ -55,7 +83,12 @@ def status_lines(status: RunStatus) -> Iterator[str]:
         for each in status.groups
     ]
     yield from ("", table(("GROUP", "RUNNING", "PROVIDER"), groups), "")
-    yield from nodes_lines(status.nodes, status.at)
+    going = [node for node in status.nodes if not node.result]
+    if ended := tuple(node for node in status.nodes if node.result):
+        yield from result_lines(replace(status, nodes=ended), condensed=False)
+        yield from [""] * bool(going)
+    if going or not ended:
+        yield from nodes_lines(going, status.at)
 
 
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
@@ -81,7 +114,13 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "node": node.node, "state": node.state, "waits for": _wait(node, now),
         "age": _age(node.started_at, now), "restarts": str(node.restarts),
         "exit code": None if node.exit_code is None else str(node.exit_code),
-        "last failure": failure or node.error, "provider": node.provider, "host": node.host,
+        "duration": None if node.duration is None else duration_text(node.duration),
+        "outputs": node.outputs and short_path(node.outputs),
+        "missing outputs": ", ".join(node.missing_outputs),
+        "code": "older than its group's" * node.has_old_code,
+        "cause": node.error if node.result else None,
+        "last failure": None if node.result == "failed" else failure or node.error,
+        "provider": node.provider, "host": node.host,
         "address": node.address, "ports": ", ".join(node.ports),
     }  # fmt: skip
     details = {"machine": node.machine, **node.details}
@@ -91,9 +130,10 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     yield from (printable(f"{key + ':':<16} {text}") for key, text in facts.items() if text)
     last = None
     for line in status.output:
-        if line.attempt != last:
-            yield "last output:" if line.attempt == node.attempt else _earlier(line.attempt)
-        last = line.attempt
+        if (start := (line.attempt, line.life)) != last:
+            is_latest = line.attempt == node.attempt and line.life == status.output[-1].life
+            yield "last output:" if is_latest else _earlier(line.attempt)
+        last = start
         yield f"  {harmless(line.text)}"
 
 

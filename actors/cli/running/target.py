@@ -19,19 +19,21 @@ from cluster_reconciler.actors.control.selection import current_project, find_ru
 
 def chosen(
     options: Options, output: Output, *, least: int = 0, most: int = sys.maxsize,
-    ended: bool = False,
+    ended: bool = False, results: bool = False,
 ) -> tuple[Run, list[str]]:  # fmt: skip
     """The run, and the other words.  The first word is the run if there is one word too many, or
-    if a run has this name and the current project has no such node or group."""
+    if a run has this name and the current project has no such node or group.  See `find_run` for
+    `ended` and `results`."""
     name, words = options.run, list(options.names)
     if name is None and len(words) > least:
-        is_run = len(words) > most or _starts_with_run(options, changes=least > 0, ended=ended)
+        changes, past = least > 0 or options.verb == "restart", ended or results
+        is_run = len(words) > most or _starts_with_run(options, changes=changes, ended=past)
         name = words.pop(0) if is_run else None
     if not least <= len(words) <= most:
         cause = f"{words[most]} is one word too many" if words else "a node or group is missing"
         raise RequestRefused(f"{cause}; `{options.verb} --help` has an example")
     is_by_file = name is None and words and options.verb == "apply"
-    folder = _run_to_apply(words[0]) if is_by_file else find_run(name, ended=ended)
+    folder = _run_to_apply(words[0]) if is_by_file else find_run(name, ended=ended, results=results)
     return Run(folder, progress(options, output)), words
 
 

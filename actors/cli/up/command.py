@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.cli import exit_codes, words
+from cluster_reconciler.actors.cli import exit_codes, results, words
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.log import configure_log, keep_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
@@ -29,27 +29,38 @@ from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.detached import once_timeout
 from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.screen import UpScreen
+from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.giving_up import Failures
+from cluster_reconciler.actors.control.jobs import CANNOT_FETCH, jobs_of, why_unsuccessful
 from cluster_reconciler.actors.control.launch import STARTED, StartReport
-from cluster_reconciler.actors.driver.events import EventKind
+from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.earlier_results import complete_ending
 from cluster_reconciler.actors.service.file_watcher import FileWatcher
+from cluster_reconciler.actors.service.outcome import has_jobs
 from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
 from cluster_reconciler.actors.service.start_cluster import start_cluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 
 
-def up(options: Options, output: Output, start: Callable[..., Cluster] | None = None) -> int:
-    """Run `up` and return the exit code.  The cluster of a `start` has no folder."""
-    session = UpSession(options, output, start)
+def up(
+    options: Options, output: Output, start: Callable[..., Cluster] | None = None, *,
+    rerun: str | None = None,
+) -> int:  # fmt: skip
+    """Run `up` and return the exit code.  The cluster of a `start` has no folder.  `rerun`: the
+    command that runs the failed jobs again, if that is not `up --failed`."""
+    session = UpSession(options, output, start, rerun)
     with told_of_signals(session.signal_came):
         try:
             return session.run()
@@ -61,9 +72,11 @@ class UpSession:
     """One run of `up`."""
 
     def __init__(
-        self, options: Options, output: Output, start: Callable[..., Cluster] | None
-    ) -> None:
+        self, options: Options, output: Output, start: Callable[..., Cluster] | None,
+        rerun: str | None = None,
+    ) -> None:  # fmt: skip
         self._options = options
+        self._rerun = rerun or results.rerun_command(options.file)
         self._start_cluster = start
         self._news: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._output = output
@@ -73,7 +86,8 @@ class UpSession:
         settings = ServiceSettings(
             background=options.service, once=options.once, unattended=options.unattended,
             watched=options.file if options.watch else None, finish=options.finish,
-            takes_over=options.run,
+            takes_over=options.run, ends_with_jobs=True, keep=options.keep,
+            only_failed=options.failed,
         )  # fmt: skip
         self._service = RunService(settings, self._screen.warn, down)
         self._start_report = StartReport(options.report_to)
@@ -82,6 +96,10 @@ class UpSession:
         self._threads = ThreadPoolExecutor(max_workers=100)
         """For calls that end with the cluster at the latest."""
         self._cluster: Cluster | None = None
+        self._desired: DesiredShape | None = None
+        self._results: RunStatus | None = None
+        self._job_limit = JobLimit(None, is_default=True)
+        self._has_told_way_out = False
         self._events: Future[None] | None = None
         """The printing of events.  None: no thread could be started for it."""
         self._watcher = FileWatcher(options.file, self._screen)
@@ -100,7 +118,9 @@ class UpSession:
             self._start()
             while True:
                 with suppress(Empty):  # Python may notice a signal only after the wait.
-                    self._news.get(timeout=1.0)()
+                    self._news.get(timeout=0.25)()
+                if self._job_limit.has_just_passed():
+                    self._time_is_up()
         except SystemExit as stopped:
             code = int(stopped.code or 0)
         except errors.NotConverged as error:
@@ -108,17 +128,24 @@ class UpSession:
             self._observe(error.status)
             self._failed(f"not all nodes are running in time: {words.summary(error.status)}")
         except Exception as error:  # noqa: BLE001  # the machines must be drained after any error
-            # A failed start leaves no machines.
-            code = exit_codes.INVALID if self._cluster is None else exit_codes.LEFT_OR_DIED
+            # A failed start leaves no machines, unlike an earlier end that cannot be completed.
+            is_clean = self._cluster is None and type(error) is not ControlError
+            code = exit_codes.INVALID if is_clean else exit_codes.LEFT_OR_DIED
             self._failed(self._line_of(error))
         self._drains = self._drains or self._service.is_ending
         if self._cluster is not None:
             code = (self._drain if self._drains else self._leave)(self._cluster, code)
-        self._service.end(self._left(), self._report.error)
+        end = partial(self._service.end, self._left(), self._report.error)
+        if self._results is None:
+            end()
+        else:
+            code = self._tell_results(self._results, code)
         self._start_report.send(self._report.error or "")
         if code == exit_codes.READER_GONE and self._signal is signal.SIGHUP:
             code = exit_codes.after_signal(signal.SIGHUP)  # A closed terminal causes both.
         is_read = self._end(code)
+        if self._results is not None:
+            end()  # Last of all: until then, a start after a kill finds the results and tells them.
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
 
@@ -130,16 +157,20 @@ class UpSession:
             raise errors.ClusterError("FILE, --trace and --log: expected different files")
         if options.watch and options.once:
             raise errors.ClusterError("--watch with --once: expected one of the two")
+        if options.keep and options.once:
+            raise errors.ClusterError("--keep with --once: expected one of the two")
         if options.service and options.timeout is not None:
             raise errors.ClusterError("--timeout with --service: use `wait --timeout`")
         configure_log(options, self._output, screen.warn)
         loaded = None if options.finish else self._load()
+        if self._start_cluster is None and loaded is not None:
+            self._complete_earlier(loaded)
         if self._start_cluster is None or loaded is None:
             desired = self._service.start(loaded, self._start_in)
         else:
             given = loaded, options.trace, options.drain_timeout
             desired = DesiredShape(self._start_cluster(*given), loaded)
-        cluster = self._cluster = desired.cluster
+        cluster, self._cluster, self._desired = desired.cluster, desired.cluster, desired
         self._service.begin(desired)
         self._start_report.send(STARTED)
         # They are not printed here, because the log has reported them.
@@ -151,6 +182,16 @@ class UpSession:
         if options.watch:
             applied = partial(self._news.put, partial(self._await_convergence, cluster))
             self._begin(Future.result, self._watcher.run, desired, applied)
+
+    def _complete_earlier(self, loaded: LoadedShape) -> None:
+        """Exits if the jobs have ended already, under a reconciler that was then killed."""
+        options, say = self._options, self._screen.warn
+        if options.failed and not has_jobs(loaded.shape):
+            raise RequestRefused(f'--failed: {options.file} has no job (restart = "on-failure")')
+        self._results = complete_ending(loaded, options.run, say, reruns=options.failed)
+        if self._results is not None:
+            say("its jobs had ended, so nothing runs now; the next start runs them anew")
+            sys.exit(exit_codes.DONE)
 
     def _start_in(self, loaded: LoadedShape, folder: RunFolder | None) -> Cluster:
         options = self._options
@@ -192,7 +233,10 @@ class UpSession:
         limit = cluster.drain_timeout()
         self._service.refuse_changes()
         self._watcher.ended.set()
-        self._screen.say(f"stopping all nodes, for at most {format_duration(limit)}")
+        with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
+            assert self._desired is not None, "the cluster is that of a desired shape"
+            self._service.seal(self._desired)
+        self._tell_drain(limit)
         if self._report.counts is None:
             with suppress(Exception):  # The drain meets the same error, and reports it.
                 self._observe(self._threads.submit(cluster.status).result(4.0))
@@ -201,7 +245,7 @@ class UpSession:
             self._threads.submit(self._tell_waits, cluster, drained, limit)
         try:
             with suppress(errors.DrainIncomplete):  # The last may end during the close.
-                cluster.drain(limit)
+                cluster.drain()
         except Exception as error:  # noqa: BLE001  # what may be left must still be reported
             code = exit_codes.LEFT_OR_DIED
             self._failed(self._line_of(error))
@@ -209,10 +253,47 @@ class UpSession:
         cluster.close(drain=False)
         if self._events is not None:
             wait([self._events])
-        if (left := self._left()) and code != exit_codes.LEFT_OR_DIED:
+        left = self._left() or ()
+        self._results = self._service.settle({lease.node for lease in left})
+        if left and code != exit_codes.LEFT_OR_DIED:
             code = exit_codes.LEFT_OR_DIED
             self._failed(errors.why_left(left))
         return code
+
+    def _tell_drain(self, limit: timedelta) -> None:
+        status, most = self._service.outcome.status, f"for at most {format_duration(limit)}"
+        if status is not None and all(node.state == node.result for node in status.nodes):
+            return
+        if not self._fetches():
+            self._screen.say(f"stopping all nodes, {most}")
+        else:
+            more = ", or longer while outputs arrive" * (
+                self._options.drain_timeout is DRAIN_TIMEOUT
+            )
+            self._screen.say(f"stopping all nodes and fetching their outputs, {most}{more}")
+
+    def _fetches(self) -> bool:
+        """Whether a group has `outputs`."""
+        if (status := self._service.outcome.status) is not None:
+            return any(group.outputs_to for group in status.groups)
+        groups = self._desired.file.shape.groups if self._desired else ()
+        return any(group.boot.lifecycle and group.boot.lifecycle.outputs for group in groups)
+
+    def _tell_results(self, status: RunStatus, code: int) -> int:
+        """Print how the jobs have ended and which outputs are lost.  Returns the exit code."""
+        jobs = tuple(jobs_of(status))
+        self._report = replace(
+            self._report, finished=status.finished, failure=status.failure, results=jobs,
+            unfetched=status.unfetched,
+        )  # fmt: skip
+        if jobs:
+            self._screen.results(status)
+        for text in status.unfetched:
+            self._failed(printable(text))
+        if why := why_unsuccessful(status):
+            self._failed(printable(why))
+            self._screen.warn(printable(results.rerun_hint(self._rerun)))
+        return code or results.exit_code_of(status)
 
     def _tell_waits(self, cluster: Cluster, drained: Event, limit: timedelta) -> None:
         """Say which nodes a slow drain waits for, ever more rarely."""
@@ -221,7 +302,8 @@ class UpSession:
             status = cluster.status(details=False)
             if status.nodes and not drained.is_set():
                 left = limit - timedelta(seconds=monotonic() - began)
-                self._screen.say(words.drain_waits(status, left))
+                if left > timedelta(0):  # Later only fetches go on, which tell their progress.
+                    self._screen.say(words.drain_waits(status, left))
             pause = min(pause * 4, 60.0)
 
     def _left(self) -> tuple[errors.LeftLease, ...] | None:
@@ -243,13 +325,51 @@ class UpSession:
         return future
 
     def _await_convergence(self, cluster: Cluster) -> None:
+        if has_jobs(cluster.shape):  # `_tell_events` hears of their end.
+            if self._limit is not None:
+                self._job_limit = JobLimit(self._limit, is_default=self._gives_up)
+            self._converging = self._limit = None
+            return
+        self._job_limit = JobLimit(None, is_default=True)
         self._converging = self._begin(self._converged, cluster.wait_converged, self._limit)
+
+    def _time_is_up(self) -> None:
+        assert self._cluster is not None, "the limit begins after the start"
+        status, shape = self._cluster.status(), self._cluster.shape
+        if not status.finished and has_jobs(shape) and self._job_limit.is_missed(status, shape):
+            self._observe(status)
+            late = "services are running" if self._job_limit.is_default else "jobs have ended"
+            self._failed(f"not all {late} in time: {words.summary(status)}")
+            sys.exit(exit_codes.NOT_CONVERGED)
+
+    def _end_if_finished(self, *, is_news: bool) -> None:
+        desired = self._desired
+        assert desired is not None, "events begin after the start"
+        with desired.lock:  # A restart may have come since the event.
+            if not has_jobs(desired.cluster.shape):
+                return
+            if not desired.cluster.status(details=False).finished:
+                return
+            if desired.ends_with_jobs:
+                desired.is_sealed = self._drains = True
+                sys.exit(exit_codes.DONE)
+        self._job_limit = JobLimit(None, is_default=True)
+        if is_news:
+            status = self._service.status(desired)
+            self._screen.results(status)
+            if why := why_unsuccessful(status):
+                again = results.rerun_hint(self._service.hint("restart --failed"))
+                self._screen.warn(printable(f"{why}; {again}"))
+            end = self._service.hint("down") if self._options.service else "Ctrl-C"
+            self._screen.say(f"the run is kept; {end} ends it")
 
     def _converged(self, done: Future[ClusterStatus]) -> None:
         if done is not self._converging:
             return  # It was for an earlier shape.
         status = done.result()
         self._limit = None  # A slow edit must not end the cluster.
+        if any(node.is_job for node in status.nodes):
+            return  # `apply` has brought them.
         if self._options.once:
             self._observe(status)
             sys.exit(exit_codes.DONE)
@@ -261,17 +381,31 @@ class UpSession:
         has_failed = False
         for event in cluster.events(past=True):
             self._screen.event(event)
-            if event.kind is EventKind.CONVERGED:
+            self._hear_of_jobs(event)
+            if event.kind is EventKind.CONVERGED and not has_jobs(cluster.shape):
                 is_drain = event.generation == cluster.shape.generation and cluster.is_draining
                 if not is_drain:  # A script would take that for its nodes being ready.
                     self._screen.converged(event)
             if event.kind is EventKind.FAILED and not has_failed:
                 has_failed = True
                 self._tell_kept_logs(cluster, str(event.node))
-            if self._gives_up and (why := self._failures.why_give_up(event)):
+            why = self._gives_up and self._failures.why_give_up(event)
+            if why and not is_job(event.node, cluster.shape):
                 self._news.put(partial(self._give_up, cluster, str(event.node), why))
         cluster.status()
         raise errors.ClusterError("the cluster has ended by itself")
+
+    def _hear_of_jobs(self, event: ClusterEvent) -> None:
+        self._service.outcome.hear(event)
+        self._job_limit.hear(event)
+        is_end = event.kind is EventKind.FINISHED
+        if is_end or (event.kind is EventKind.DROPPED and not is_about_output(event)):
+            self._news.put(partial(self._end_if_finished, is_news=is_end))
+        is_stuck = event.kind is EventKind.RETRY and CANNOT_FETCH in event.text
+        if is_stuck and not self._has_told_way_out:
+            self._has_told_way_out = True
+            abandon = self._service.hint("down --abandon-outputs")
+            self._screen.warn(f"its machine stays for the next try; {abandon} gives the outputs up")
 
     def _tell_kept_logs(self, cluster: Cluster, name: str) -> None:
         try:
@@ -311,7 +445,8 @@ class UpSession:
             self._news.put(partial(sys.exit, exit_codes.after_signal(number)))
             second = f"a second {name} ends at once and may leave machines"
             if self._drains:
-                self._screen.warn(f"{name}: stopping; {second}")
+                fetching = " and fetching the outputs" * self._fetches()
+                self._screen.warn(f"{name}: stopping{fetching}; {second}")
         elif count == 2:
             self._force(name, exit_codes.after_signal(self._signal or number))
 
@@ -332,7 +467,8 @@ class UpSession:
     def _observe(self, status: ClusterStatus) -> None:
         same = ("generation", "converged", "counts", "nodes", "warnings")
         self._report = replace(self._report, **{name: getattr(status, name) for name in same})
-        self._screen.nodes(status)
+        if not any(node.is_job for node in status.nodes):  # Jobs have a table of their own.
+            self._screen.nodes(status)
 
     def _line_of(self, error: Exception) -> str:
         """Python's own errors are unclear without their type, or the option whose file it is."""
@@ -351,4 +487,10 @@ class UpSession:
         """Print the report, and return whether it was read."""
         name, left = self._signal.name if self._signal else None, self._left()
         report = replace(self._report, drained=left == (), left=left or (), signal=name)
-        return self._screen.end(replace(report, exit_code=code))
+        if self._cluster is None and self._results is not None:
+            report = replace(report, drained=True)
+        way_out = None
+        if left and self._fetches():
+            again, abandon = map(self._service.hint, ("down", "down --abandon-outputs"))
+            way_out = f"{again} fetches their outputs and ends them; {abandon} only ends them"
+        return self._screen.end(replace(report, exit_code=code), way_out)

@@ -6,34 +6,47 @@ from time import monotonic
 
 from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.cli.running.reporting import progress, reported, tell_result
+from cluster_reconciler.actors.cli.running.reporting import (
+    progress,
+    reported,
+    tell_end,
+    tell_result,
+)
 from cluster_reconciler.actors.control.client import ANSWER_S, Run
-from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
+from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused, RunFailed
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import why_unsuccessful
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.earlier_results import complete_ending
 from cluster_reconciler.actors.service.stored_run import finish_down
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages import BootSpec, ClusterShape
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
+from cluster_reconciler.messages.lifecycle import SETUP_TIME
 
 
 def once_timeout(shape: ClusterShape) -> timedelta:
     """The default limit of `--once` and `-d`: the slowest group gets its checks' time on top."""
     boots = (group.boot for group in shape.groups if group.count)
-    checks = (time_to_verify(boot) + time_to_get_ready(boot) for boot in boots)
+    checks = (time_to_verify(boot) + time_to_get_ready(boot) + _setup_time(boot) for boot in boots)
     return ONCE_TIMEOUT + max(checks, default=timedelta(0))
+
+
+def _setup_time(boot: BootSpec) -> timedelta:
+    return SETUP_TIME if boot.lifecycle and boot.lifecycle.setup else timedelta(0)
 
 
 @reported
 def up(options: Options, output: Output) -> int:
-    """Returns 0 when all nodes run, 4 if they do not in time, and 2 if nothing was started."""
+    """Returns 0 when all nodes run and jobs have begun, 4 if they do not in time, and 2 if nothing
+    was started.  If it only completes the end of an earlier run, it returns what `wait` would."""
     if options.logs:
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
     loading = load(options.file, starts=True)
@@ -41,6 +54,11 @@ def up(options: Options, output: Output) -> int:
         output.say(str(caution))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
+    if ended := complete_ending(loaded, options.run, output.say, reruns=options.failed):
+        output.say("its jobs had ended, so nothing runs now; the next start runs them anew")
+        if why := why_unsuccessful(ended):
+            raise RunFailed(why, ended)
+        return tell_end(ended, options, output)
     try:
         run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), options.run)
         finish_down(run_identity.folder_of(loaded), output.say)
@@ -63,8 +81,15 @@ def up(options: Options, output: Output) -> int:
         output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if not options.quiet:
-        output.say(_next_steps(folder))
+        output.say(_for_jobs(folder, status) if status.run.jobs else _next_steps(folder))
     return code
+
+
+def _for_jobs(folder: RunFolder, status: RunStatus) -> str:
+    run = Run(folder)
+    wait, logs, down = (run.hint(verb) for verb in ("wait", "logs -f", "down"))
+    end = "" if status.finished and status.ends_with_jobs else f", {down} ends the run"
+    return printable(f"{wait} gives the results, {logs} shows the output{end}")
 
 
 def _next_steps(folder: RunFolder) -> str:
@@ -89,6 +114,7 @@ def _launched(folder: RunFolder, options: Options) -> bool:
     words = [f"--{key}={span.total_seconds()}" for key, span in times.items() if span is not None]
     words += [f"--{key}={text}" for key, text in texts.items() if text]
     words += ["--watch"] * options.watch + ["-v"] * options.verbose
+    words += ["--keep"] * options.keep + ["--failed"] * options.failed
     try:
         launch = Launch([*words, "--", options.file])
     except OSError as failure:
@@ -113,5 +139,6 @@ def _tell_living(folder: RunFolder, loaded: LoadedShape, options: Options, outpu
     ):
         file, apply = printable(options.file), printable(hint(folder, "apply", options.file))
         output.say(f"{file} differs from what runs, and is not used; {apply} changes the run")
-    if options.watch or options.trace or options.log_file or options.unattended is not None:
+    given = options.watch or options.trace or options.log_file or options.keep
+    if given or options.unattended is not None:
         output.say("its options stay as they are until the reconciler is started again")

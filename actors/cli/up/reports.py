@@ -5,6 +5,7 @@ Programs rely on it: fields may be added, but not renamed or removed.  Times are
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.control.reports import NodeView
 from cluster_reconciler.actors.driver.events import ClusterEvent
 from cluster_reconciler.actors.driver.status import NodeStatus, StatusCounts
 from cluster_reconciler.actors.runtime.errors import LeftLease
@@ -30,6 +31,14 @@ class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
     error: str | None = None
     faults: tuple[Fault, ...] = ()
     warnings: tuple[str, ...] = ()
+    finished: bool = False
+    """There were jobs, and each had its result before the drain."""
+    failure: str | None = None
+    """The first cause for which a job has failed."""
+    results: tuple[NodeView, ...] = ()
+    """The jobs after the drain, as `status` shows them."""
+    unfetched: tuple[str, ...] = ()
+    """The outputs that were given up during the drain, each with its node and the cause."""
 
 
 class EventLine(Struct, frozen=True, tag_field="type", tag="event"):

@@ -13,10 +13,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted
+from cluster_reconciler.actors.cli.results import result_text
 from cluster_reconciler.actors.cli.up.live_view import LiveView
 from cluster_reconciler.actors.cli.up.node_output import NodeOutput
 from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.words import counted, event_line, node_lines, one_line
+from cluster_reconciler.actors.control.jobs import FetchProgress, why_unsuccessful
+from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
@@ -24,8 +27,10 @@ from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.system.writer import Writer, missing
 
 TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
+TROUBLE |= {EventKind.GIVEN_UP}
 """Events that are printed even with --quiet."""
 NEWS = {*TROUBLE, EventKind.READY, EventKind.REAPED, EventKind.PROGRESS}
+NEWS |= {EventKind.SUCCEEDED, EventKind.FETCHED, EventKind.FINISHED}
 DETAILS = {EventKind.OUTPUT, EventKind.REFUSED}
 
 
@@ -43,11 +48,15 @@ class UpScreen:
             told = set(EventKind) - (set() if options.verbose else DETAILS)
         self._told = TROUBLE if options.quiet else told
         self._logs: NodeOutput | None = None
+        self._shows_output = not options.once or (options.verb == "run" and not options.json)
+        """Whether the output of the nodes goes to stdout."""
         if options.logs:
             self._told = {*self._told, EventKind.OUTPUT}
-            is_coloured = output.colours_messages if options.once else output.colours_data
+            is_coloured = output.colours_data if self._shows_output else output.colours_messages
             self._logs = NodeOutput(is_coloured=is_coloured)
         self._output = output
+        self._is_command = options.verb == "run"
+        self._progress = FetchProgress()
         self._view: LiveView | None = None
         self._data = Writer(self._write_data, lost, _missing_event if options.json else missing)
         self._prose = Writer(lambda text, _: output.say(text, end="", fit=False), lost)
@@ -55,7 +64,7 @@ class UpScreen:
     def follow(self, status: Callable[[], ClusterStatus]) -> None:
         """Start the live view if stdout is a terminal.  Call this once, on the main thread."""
         options, output = self._options, self._output
-        if options.json or options.quiet or not output.stdout_is_terminal:
+        if options.json or options.quiet or self._is_command or not output.stdout_is_terminal:
             return
         if sys.stderr.isatty():
             # It is the same terminal, so the same thread must write to it.
@@ -70,7 +79,10 @@ class UpScreen:
             logs.meet(event.node)  # All nodes are inserted before one prints, so lines align.
         if (EventKind.OUTPUT if is_bulk else event.kind) not in self._told:
             return
-        writer, stream = (self._prose, sys.stderr) if options.once else (self._data, sys.stdout)
+        if not is_bulk and self._progress.is_too_soon(event.node, event.text, event.at):
+            return
+        is_data = self._shows_output if event.kind is EventKind.OUTPUT else not options.once
+        writer, stream = (self._data, sys.stdout) if is_data else (self._prose, sys.stderr)
         if options.json and not options.once:
             text = as_json(EventLine(event))
         elif logs is not None and event.kind is EventKind.OUTPUT:
@@ -99,6 +111,12 @@ class UpScreen:
             table = "\n".join(line for line, _ in node_lines(status.nodes, status.at))
             self._data.write(fitted(table, sys.stdout))
 
+    def results(self, status: RunStatus) -> None:
+        """Print the table of the jobs.  --quiet hides it if all have succeeded."""
+        options = self._options
+        if not options.json and not (options.quiet and not why_unsuccessful(status)):
+            (self._prose if self._is_command else self._data).write(result_text(status))
+
     def faults(self, faults: tuple[Fault, ...], cautions: tuple[Caution, ...]) -> None:
         """Print the faults and warnings of the shape file."""
         for line in (*told(faults, sources=sys.stderr.isatty()), *cautions):
@@ -113,15 +131,15 @@ class UpScreen:
         """Print a message, also with --quiet."""
         self._prose.write(fitted(text, sys.stderr))
 
-    def end(self, report: UpReport) -> bool:
+    def end(self, report: UpReport, way_out: str | None = None) -> bool:
         """Print the final report, and nothing after it.  Returns whether the reader of stdout has
-        taken everything in time."""
+        taken everything in time.  `way_out`: what to do about the machines that are left."""
         if report.left:
             lines = (f"  {one_line(str(lease))}" for lease in report.left)
             head = f"{counted(len(report.left), 'machine')} left, or perhaps left:"
-            hint = "the next `up` of this run names them and takes back what it can"
+            hint = way_out or "the next `up` of this run names them and takes back what it can"
             self.warn("\n".join([head, *lines, hint]))
-        elif report.drained:
+        elif report.drained and not report.results:
             self.say("drained: nothing is left")
         last, patience = [as_json(report)] if self._options.json else [], self.patience_s
         if not self._data.end(patience / 5, *last):

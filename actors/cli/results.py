@@ -1,0 +1,101 @@
+"""The results of jobs as text, and the exit code that follows from them."""
+
+import os
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+
+from cluster_reconciler.actors.cli import exit_codes
+from cluster_reconciler.actors.cli.plain_text import aligned
+from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.control.jobs import jobs_of, tally, why_unsuccessful
+from cluster_reconciler.actors.control.reports import NodeView, RunStatus
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.durations import format_duration
+
+ROWS_MAX = 20
+"""With more jobs than this, the nodes of a group that have ended alike share a row."""
+FAILED_MAX = 10
+"""So many failed nodes keep a row of their own then."""
+
+_COLUMNS = ("NODE", "STATE", "EXIT CODE", "DURATION", "OUTPUTS")
+
+
+def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
+    """A table of the jobs, with the cause below each that has failed."""
+    jobs = jobs_of(status)
+    rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
+    heading, *lines = aligned(_COLUMNS, [[*map(printable, _cells(row))] for row in rows]).split(
+        "\n"
+    )
+    yield heading
+    for row, line in zip(rows, lines, strict=True):
+        yield line
+        if len(row) == 1 and row[0].error and row[0].state != "stopped":
+            yield f"    {printable(row[0].error)}"
+        if missing := Counter(name for node in row for name in node.missing_outputs):
+            yield printable(f"    missing outputs: {', '.join(missing)}")
+
+
+def result_text(status: RunStatus) -> str:
+    """The table, and a line that counts its jobs."""
+    return "\n".join([*result_lines(status), tally(node.state for node in jobs_of(status))])
+
+
+def _alike(jobs: Sequence[NodeView]) -> list[list[NodeView]]:
+    alone = {*[node.node for node in jobs if node.state == "failed"][:FAILED_MAX]}
+    rows: dict[object, list[NodeView]] = {}
+    for node in jobs:
+        rows.setdefault(node.node if node.node in alone else (node.group, node.state), []).append(
+            node
+        )
+    return list(rows.values())
+
+
+def _cells(row: Sequence[NodeView]) -> tuple[str, ...]:
+    first = row[0]
+    codes = sorted({node.exit_code for node in row if node.result and node.exit_code is not None})
+    times = sorted(node.duration for node in row if node.duration is not None)
+    folders = [node.outputs for node in row if node.outputs]
+    if len(folders) > 1:
+        folders = [os.path.join(os.path.dirname(folders[0]), f"{first.group}-*")]
+    return (
+        first.node if len(row) == 1 else f"{first.group} ({len(row)} nodes)",
+        first.state,
+        ", ".join(map(str, codes[:5])) or "-",
+        " to ".join(dict.fromkeys(map(duration_text, times[:1] + times[-1:]))) or "-",
+        short_path(folders[0]) if folders else "-",
+    )
+
+
+def duration_text(seconds: float) -> str:
+    """To a tenth of a second for a short job, and else to a second."""
+    return f"{seconds:.1f}s" if seconds < 10 else format_duration(timedelta(seconds=round(seconds)))
+
+
+def short_path(path: str) -> str:
+    """Relative if it is in the current directory."""
+    try:
+        return path.removeprefix(os.path.join(os.getcwd(), ""))
+    except OSError:
+        return path
+
+
+def rerun_command(file: str, *flags: str) -> str:
+    """The `up` that runs again what has not succeeded, in backticks."""
+    file = short_path(file)
+    named = [] if file == PROJECT_FILE else ["--", file] if file.startswith("-") else [file]
+    return f"`{shlex.join(['up', *flags, '--failed', *named])}`"
+
+
+def rerun_hint(command: str) -> str:
+    """What follows the cause of a failure."""
+    return f"{command} runs only the jobs that have not succeeded"
+
+
+def exit_code_of(status: RunStatus) -> int:
+    """For a run whose jobs have ended, or that has ended."""
+    if why_unsuccessful(status):
+        return exit_codes.JOBS_FAILED
+    return exit_codes.LEFT_OR_DIED if status.unfetched else exit_codes.DONE
