@@ -49,7 +49,8 @@ class Transfer:
         """While the provider sets this, polls raise it, but the fetch goes on."""
         self.cancelled = threading.Event()
         """A provider that waits for something should look at it."""
-        self._staged = ""
+        self.staged = ""
+        """The folder in which the files gather; empty before the first one."""
         self._links: dict[str, str] = {}
         self._refused: list[str] = []
         self._held = ExitStack()
@@ -83,7 +84,7 @@ class Transfer:
         with self._held:
             missing = tuple(bring(self))
             with self._writing():
-                if not self._staged:
+                if not self.staged:
                     return Fetched(missing=missing)
                 self._make_links()
                 if self._refused:
@@ -96,12 +97,12 @@ class Transfer:
     def _stage(self, path: str, member: tarfile.TarInfo, stream: TarStream) -> None:
         """Links are made last, so nothing is ever written through one."""
         with self._writing():
-            self._staged = self._staged or _new_staging(self.folder, self._held)
-            full = os.path.join(self._staged, path)
+            self.staged = self.staged or _new_staging(self.folder, self._held)
+            full = os.path.join(self.staged, path)
             if os.path.lexists(full):
                 return
             os.makedirs(full if member.isdir() else os.path.dirname(full), exist_ok=True)
-            source = os.path.join(self._staged, member.linkname)
+            source = os.path.join(self.staged, member.linkname)
             if member.issym():
                 self._links[path] = member.linkname
             elif member.islnk() and _is_inside(member.linkname) and os.path.isfile(source):
@@ -133,7 +134,7 @@ class Transfer:
                 os.close(file)
 
     def _make_links(self) -> None:
-        top, made = os.path.realpath(self._staged), []
+        top, made = os.path.realpath(self.staged), []
         for path, target in self._links.items():
             full = os.path.join(top, path)
             # Each folder above a link exists already, so none of them can become a link.
@@ -153,7 +154,7 @@ class Transfer:
 
     def _sync(self) -> tuple[int, int]:
         files = size = 0
-        for above, _, names in os.walk(self._staged):
+        for above, _, names in os.walk(self.staged):
             for path in (os.path.join(above, name) for name in names):
                 self._raise_if_cancelled()
                 files += 1
@@ -166,7 +167,7 @@ class Transfer:
     def _put_in_place(self) -> str:
         """Returns where the earlier content has gone."""
         (above, name), earlier = os.path.split(self.folder), ""
-        if os.path.lexists(self.folder) and not _are_same(self._staged, self.folder):
+        if os.path.lexists(self.folder) and not _are_same(self.staged, self.folder):
             os.makedirs(os.path.join(above, EARLIER), exist_ok=True)
             stem = os.path.join(above, EARLIER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
             names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
@@ -174,7 +175,7 @@ class Transfer:
             os.rename(self.folder, earlier)
             _sync(os.path.dirname(earlier))
         if not os.path.lexists(self.folder):
-            os.rename(self._staged, self.folder)
+            os.rename(self.staged, self.folder)
         _sync(above)
         with suppress(PermissionError):
             _sync(os.path.dirname(above))  # The folder of all outputs may be new too.
