@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.actors.cli.bench.arguments import add_bench
+from cluster_reconciler.actors.cli.run.arguments import add_run
 from cluster_reconciler.actors.cli.running.arguments import add_running
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
 from cluster_reconciler.actors.control import PROJECT_FILE
@@ -23,7 +24,20 @@ class Options(argparse.Namespace):
     completion: str | None
     json: bool
 
-    command: list[str]  # init
+    command: list[str]  # init and run
+
+    count: int  # run
+    together: bool
+    parallel: int | None
+    retries: int
+    time_limit: timedelta | None
+    env: list[str]
+    secret: list[str]
+    hosts: list[str]
+    copy: str | None
+    setup: str | None
+    outputs: list[str]
+    name: str | None
 
     file: str  # up
     once: bool
@@ -93,6 +107,7 @@ def make_parser() -> Parser:
     add = verb("init", f"write a first {PROJECT_FILE}", "-- python -m worker").add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
     _add_up(verb("up", "keep a cluster, or run its jobs", "jobs.toml --once --timeout 1m", data))
+    add_run(verb("run", "run a command as a job", "-n 4 -- python train.py", data), duration)
     add_running(verb, data, duration)
 
     new = verb("validate", "name every fault of shape files", "new.toml --against old.toml", data)

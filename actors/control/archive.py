@@ -27,7 +27,7 @@ def archive(folder: RunFolder) -> None:
     """Move the folder of a run that has ended.  If that fails, it is removed."""
     root = folder.path.parent.with_name(ENDED_RUNS)
     # The slow part comes first: after the move, a new start runs all jobs again.
-    size = _size_of(folder.path / "output") + _size_of(folder.path / "events")
+    size = _size_of(folder.path)
     for number, path in enumerate(_unexpired(root), 1):
         size += _size_of(path)
         if number >= RUNS_MAX or size > BYTES_MAX:

@@ -324,7 +324,7 @@ class Run:
                 # A job has its own count of tries, and may wait for the machine of another.
                 if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
                     why = why or failures.why_give_up(event)
-            if status.finished and status.run.state != "running":
+            if status.finished and status.run.state in {"stopping", "ended"}:
                 return status
             if status.run.state in {"stopping", "ended"}:
                 raise RequestRefused(f"run {self.name} is ending")

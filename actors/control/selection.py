@@ -79,10 +79,15 @@ def _candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolde
         return [folder for folder in folders if is_called(folder, name)]
     if (local := local_runs(folders)) or current_project() or local_runs(ended_runs()):
         return local
+    if (own := _commands_here(folders)) or _commands_here(ended_runs()):
+        return own
+    return [folder for folder in folders if not folder.origin().is_command]
+
+
+def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
+    """Those that `run` has started in the current directory."""
     here = str(current_directory())
-    commands = {folder: run for folder in folders if (run := folder.origin()).is_command}
-    own = [folder for folder, run in commands.items() if run.directory == here]
-    return own or [folder for folder in folders if folder not in commands]
+    return [f for f in folders if (run := f.origin()).is_command and run.directory == here]
 
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:

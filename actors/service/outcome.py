@@ -56,19 +56,21 @@ def at_the_end(status: RunStatus, lives: Mapping[LogicalNodeId, Life]) -> RunSta
 
 def stored_results(folder: RunFolder) -> RunStatus | None:
     """For a run whose reconciler was killed.  The store may know more than the last status."""
-    if found := folder.results():
-        return found
-    status = folder.last_status()
+    found, status = folder.results(), folder.last_status()
     if not jobs_of(status) and not any(group.outputs_to for group in status.groups):
         return None
     try:
         stored = RunStore(folder.store).read()
     except StoreRefused:
         stored = None
-    if stored is None or stored.draining:
-        return at_the_end(status, {})
+    if stored is None or stored.draining or not stored.shape.groups:
+        return found or at_the_end(status, {})
     lives = {one.node: one.life for one in (*stored.resting, *stored.attempts) if one.life}
-    nodes = (n if n.result == "skipped" else replace(n, result=None) for n in status.nodes)
+    resting = {one.node for one in stored.resting if one.life and one.life.result}
+    nodes = (
+        node if node.result == "skipped" or node.node in resting else replace(node, result=None)
+        for node in status.nodes
+    )
     return at_the_end(replace(status, nodes=tuple(nodes)), lives)
 
 

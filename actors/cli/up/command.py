@@ -204,7 +204,8 @@ class UpSession:
     def _load(self) -> LoadedShape:
         options, screen = self._options, self._screen
         loading = load(options.file, starts=True)
-        screen.faults(loading.faults, loading.cautions)
+        is_own = options.verb != "run"  # That verb has made the file, and tells its warnings.
+        screen.faults(loading.faults, loading.cautions if is_own else ())
         loaded = loading.loaded
         if loaded is None:
             error = "the shape file has faults"
@@ -216,7 +217,7 @@ class UpSession:
         self._report = replace(self._report, run_id=shape.run_id, generation=shape.generation)
         run = printable(loaded.name) or shape.run_id
         nodes = words.counted(sum(group.count for group in shape.groups), "node")
-        screen.say(f"{printable(options.file)}: run {run}, {nodes}")
+        screen.say(f"{printable(options.file)}: " * is_own + f"run {run}, {nodes}")
         return loaded
 
     def _leave(self, cluster: Cluster, code: int) -> int:
@@ -378,7 +379,7 @@ class UpSession:
 
     def _tell_events(self, cluster: Cluster) -> None:
         """Print the events, on a thread of their own.  At their end, raise the reason."""
-        has_failed = False
+        has_failed = self._options.verb == "run"  # It shows the output anyway.
         for event in cluster.events(past=True):
             self._screen.event(event)
             self._hear_of_jobs(event)

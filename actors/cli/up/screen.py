@@ -46,6 +46,8 @@ class UpScreen:
         told = (NEWS, {*NEWS, EventKind.OUTPUT}, set(EventKind))[min(options.verbose, 2)]
         if options.json:
             told = set(EventKind) - (set() if options.verbose else DETAILS)
+        if options.verb == "run" and not options.verbose:
+            told = {*TROUBLE, EventKind.PROGRESS, EventKind.FETCHED} - {EventKind.GIVEN_UP}
         self._told = TROUBLE if options.quiet else told
         self._logs: NodeOutput | None = None
         self._shows_output = not options.once or (options.verb == "run" and not options.json)

@@ -1,0 +1,1 @@
+"""The verb `run`: a job without a shape file."""

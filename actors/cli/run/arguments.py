@@ -1,0 +1,37 @@
+"""The arguments of `run`."""
+
+import argparse
+from collections.abc import Callable
+from datetime import timedelta
+
+from cluster_reconciler.actors.cli.running.arguments import count
+from cluster_reconciler.actors.cli.usage import Parser
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
+
+
+def add_run(parser: Parser, duration: Callable[[str], timedelta]) -> None:
+    """Most options are the keys of a group with the same names."""
+    add = parser.add_argument
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="a program and its arguments")
+    add("-n", "--count", type=count, default=1, metavar="N", help="how many nodes; default: 1")
+    add("--together", action="store_true", help="as one, with RANK, WORLD_SIZE and MASTER_ADDR")
+    add("--parallel", type=count, metavar="N", help="at most so many nodes at a time")
+    add("--retries", type=count, default=0, metavar="N", help="further tries; default: 0")
+    add("--time-limit", type=duration, metavar="TIME", help="a try that takes longer has failed")
+    many = {"action": "append", "default": []}
+    add("-e", "--env", metavar="NAME[=TEXT]", help="set a variable, or pass yours on", **many)
+    add("--secret", metavar="NAME", help="pass a variable on, and mask its value", **many)
+    add("--hosts", metavar="HOST,...", help="run on these SSH hosts, in a copy", **many)
+    add("--copy", metavar="FOLDER", help="each node gets a copy, and does not run here")
+    add("--setup", metavar="LINE", help="a shell command line, once on each machine")
+    add("--outputs", metavar="PATH", help="fetch this to outputs/NODE/", **many)
+    add("--name", help="the name of the run; default: a new one")
+    add("--failed", action="store_true", help="with --name: only what did not succeed last time")
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("-q", "--quiet", action="store_true", help="only the output, and failures")
+    add("-v", "--verbose", action="count", default=0, help="also events and the log")
+    parser.set_defaults(
+        once=True, logs=True, drain_timeout=DRAIN_TIMEOUT,
+        **dict.fromkeys(("watch", "detach", "service", "keep"), False),
+        **dict.fromkeys(("timeout", "unattended", "run", "report_to", "finish", "trace", "log_file")),
+    )  # fmt: skip
