@@ -2,7 +2,7 @@
 
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 
 from cluster_reconciler.actors.cli.arguments import Options, make_parser
@@ -29,8 +29,11 @@ _MODULES = {
 Only the module of the chosen verb is imported, so that the program starts quickly."""
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line and return the exit code."""
+def main(
+    arguments: Sequence[str] | None = None, *, exit_now: Callable[[int], object] | None = None
+) -> int:
+    """Run the command line and return the exit code.  `exit_now` is called with that code if a kill
+    during Python's slow shutdown would do harm."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
     output = Output(colour="--no-color" not in words)
@@ -50,9 +53,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if "-vv" in words or "-vvv" in words:
             raise
         return LEFT_OR_DIED
-    if output.failure is None or code == LEFT_OR_DIED:
-        return code
-    return READER_GONE if isinstance(output.failure, BrokenPipeError) else LEFT_OR_DIED
+    if output.failure is not None and code != LEFT_OR_DIED:
+        code = READER_GONE if isinstance(output.failure, BrokenPipeError) else LEFT_OR_DIED
+    if output.last_step is not None:
+        output.last_step()
+        if exit_now is not None and code != after_signal(signal.SIGINT):
+            exit_now(code)
+    return code
 
 
 def _run(words: list[str], output: Output) -> int:

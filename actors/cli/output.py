@@ -9,6 +9,7 @@ import json
 import os
 import select
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TextIO
 
@@ -23,6 +24,8 @@ class Output:
         """Why stdout can no longer be written."""
         self.colour = colour and not os.environ.get("NO_COLOR")
         """Whether a terminal may get coloured text."""
+        self.last_step: Callable[[], None] | None = None
+        """What a verb leaves for the moment before the process exits."""
 
     @property
     def stdout_is_terminal(self) -> bool:

@@ -4,6 +4,7 @@ Shells expect that: a loop around the program then ends too, and `$?` is 130.
 """
 
 import gc
+import os
 import signal
 
 if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
@@ -20,7 +21,7 @@ def run() -> int:
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 
     gc.freeze()  # Modules live until the end, so collections need not visit them again.
-    code = main()
+    code = main(exit_now=os._exit)
     if code == after_signal(signal.SIGINT):
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.raise_signal(signal.SIGINT)

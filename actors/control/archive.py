@@ -19,14 +19,14 @@ BYTES_MAX = 512 * 1024 * 1024
 
 _KEPT = {
     "output", "events", "status.json", "results.json", "run.json", "reconciler.log",
-    "reconciler.log.1",
+    "reconciler.log.1", "untold",
 }  # fmt: skip
 
 
 def archive(folder: RunFolder) -> None:
     """Move the folder of a run that has ended.  If that fails, it is removed."""
     root = folder.path.parent.with_name(ENDED_RUNS)
-    # The slow part comes first: after the move, a new start runs all jobs again.
+    # The slow part comes first, because clients take the move for the reconciler's end.
     size = _size_of(folder.path)
     for number, path in enumerate(_unexpired(root), 1):
         size += _size_of(path)

@@ -256,6 +256,8 @@ class Run:
         while True:
             left = None if limit is None else limit - timedelta(seconds=time.monotonic() - began)
             if status := self._wait_for_jobs(news, left):
+                if status.run.state == "ended":
+                    RunFolder(Path(status.run.folder)).mark_told()
                 if why := why_unsuccessful(status):
                     raise RunFailed(why, status)
                 return status
@@ -286,8 +288,10 @@ class Run:
             time.sleep(min(pause, 2.0, left))
 
     def complete_ending(self) -> RunStatus:
-        """Carry on with an end that was interrupted, and return the results of the run."""
-        report = self.down()
+        """Carry on with an end that was interrupted, and return the results of the run.  They
+        count as untold until the caller says otherwise."""
+        self._folder.mark_untold()
+        report = self._down(None, abandon_outputs=False)
         if not report.drained or (results := self._readable().results()) is None:
             lines = report.error or "the results are lost", *(f"  {one}" for one in report.left)
             raise ControlError("\n".join([*lines, way_out(self._folder)]))
@@ -345,6 +349,10 @@ class Run:
         """End all nodes and the run, and wait for that.  If no reconciler runs, one is started for
         it.  `timeout` ends only the wait; the default is longer than the drain may take, and grows
         while outputs arrive.  `abandon_outputs`: do not wait for those."""
+        self._folder.mark_told()
+        return self._down(timeout, abandon_outputs=abandon_outputs)
+
+    def _down(self, timeout: Span | None, *, abandon_outputs: bool) -> DownReport:
         folder, record, news = self._folder, self._folder.record(), self.news()
         default = (record.drain_seconds if record else 0) + ANSWER_S
         limit = duration("timeout", default if timeout is None else timeout)

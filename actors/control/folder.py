@@ -1,6 +1,7 @@
 """The folder of one run.  It exists from before the first machine until the last one has ended.
 
-Only the reconciler writes to it, while it holds `lock`.  Others may add the empty file `down`.
+Only the reconciler writes to it, while it holds `lock`.  Others may add the empty files `down` and
+`untold`.
 """
 
 import fcntl
@@ -184,6 +185,20 @@ class RunFolder:
         """Make `down` outlast a kill.  Without room for the mark, the request alone must do."""
         with suppress(OSError):
             (self.path / "down").touch(0o600)
+
+    def is_untold(self) -> bool:
+        """Whether the command that was to report the results has not got that far."""
+        return os.path.exists(self.path / "untold")
+
+    def mark_untold(self) -> None:
+        """The mark moves to the archive with the results, and stays until `mark_told`."""
+        with suppress(OSError):
+            (self.path / "untold").touch(0o600)
+
+    def mark_told(self) -> None:
+        """From now on, a start runs all jobs anew."""
+        with suppress(OSError):
+            (self.path / "untold").unlink()
 
     def info(self) -> RunInfo:
         """What can be told without the reconciler's answer."""

@@ -89,7 +89,7 @@ class NodeView(Struct, frozen=True, gc=False):
     """The folder that its outputs were fetched to."""
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
-    """Its group has a later snapshot of `copy`."""
+    """`copy` has changed since the node got it."""
 
 
 class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):

@@ -29,7 +29,7 @@ from cluster_reconciler.actors.service.run_identity import is_same, settled
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.messages import AttemptIdentity
+from cluster_reconciler.messages import AttemptIdentity, ShapeError
 
 TICK_S = 0.2
 START_S = 40.0
@@ -103,7 +103,7 @@ class ControlHandler:
         for event in events:
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
             if is_news and not progress.is_too_soon(event.node, event.text, event.at):
-                is_same = attempts.get(event.node, event.attempt) == event.attempt
+                is_same = attempts.get(event.node) == event.attempt
                 attempts[event.node] = event.attempt
                 if event.kind is EventKind.REAPED:
                     del attempts[event.node]
@@ -173,10 +173,12 @@ class ControlHandler:
         run = replace(folder.info(), pid=os.getpid())
         is_ending = self.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
-        record = self._run.record
-        status = run_status(run, desired, details=details, carried=record and record.carried)
+        carried = self._run.record.carried if self._run.record else None
+        status = run_status(run, desired, details=details, carried=carried)
         if is_ending and (results := self._outcome.status):
             return _during_drain(results, status)
+        if details and not is_ending:
+            status = _with_edited_code(status, desired, folder)
         faults = filter(None, (self._run.fault, self._journal.fault))
         edits = _edits(desired, folder) if details and desired.file.file else ()
         return replace(
@@ -263,6 +265,20 @@ def _during_drain(results: RunStatus, status: RunStatus) -> RunStatus:
     nodes = tuple(n if n.state == n.result else going.get(n.node, n) for n in results.nodes)
     run = with_counts(status.run, nodes)
     return replace(results, run=run, at=status.at, nodes=nodes, warnings=status.warnings)
+
+
+def _with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder) -> RunStatus:
+    """A node without a lifecycle gets `copy` as it is at its start, so a group may run two
+    versions."""
+    try:
+        edited = desired.cluster.edited_code()
+    except ShapeError:  # The folder is gone, which `_edits` reports.
+        return status
+    old = {node for nodes in edited.values() for node in nodes}
+    how = f"; {hint(folder, 'apply', anywhere=True)} rolls that out" if desired.file.file else ""
+    texts = (f"the files that {group} copies were edited{how}" for group in edited)
+    nodes = (replace(n, has_old_code=True) if n.node in old else n for n in status.nodes)
+    return replace(status, nodes=tuple(nodes), differences=(*status.differences, *texts))
 
 
 def _edits(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:

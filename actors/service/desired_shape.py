@@ -180,7 +180,7 @@ class DesiredShape:
             *(f"! {node} stays stopped" for node in shape.canonical().stopped),
         )  # fmt: skip
         compared = msgspec.json.encode(
-            (running, file.retry, loading.loaded, sorted(edited), repeated),
+            (running, file.retry, loading.loaded, sorted(edited), bool(repeated)),
             enc_hook=ProviderEntry.stored,
         )
         return RunPlan(

@@ -220,6 +220,8 @@ class RunService:
             self.refuse_changes()
             if status.finished and self._run is not None:
                 self._run.folder.mark_ending()
+                if not self._settings.background:
+                    self._run.folder.mark_untold()
 
     def settle(self, left: Collection[str]) -> RunStatus | None:
         """The results after a drain that has left the machines of these nodes."""

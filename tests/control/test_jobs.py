@@ -11,7 +11,7 @@ import pytest
 
 from cluster_reconciler import Cluster, connect, load_shape
 from cluster_reconciler.actors.control.errors import RunFailed
-from cluster_reconciler.actors.control.folder import commands_dir
+from cluster_reconciler.actors.control.folder import RunFolder, commands_dir
 from cluster_reconciler.actors.control.launch import PROGRAM
 from tests.cli.process_kit import until
 
@@ -114,6 +114,15 @@ def test_only_what_has_not_succeeded_runs_again(user):
     assert results[1]["outputs"] == str(user.folder / "outputs/task-0")
 
 
+def test_once_ends_when_its_last_job_is_taken_away(user):
+    write_jobs(user, "exec sleep 300", 'restart = "never"')
+    with spawn("up", "--once") as first:
+        user.commands(1)
+        connect().scale({"task": 0}, wait=False)
+
+        assert first.wait(60) == 0
+
+
 def test_once_leaves_a_job_all_its_tries_and_only_a_given_timeout_ends_it(user):
     write_jobs(user, "[ $CLUSTER_RECONCILER_TRY = 7 ]", 'restart = "on-failure"\nretries = 6')
     assert "1 of 1 job succeeded" in user("up --once")
@@ -134,6 +143,19 @@ def test_an_ending_that_was_interrupted_is_completed_and_nothing_runs(user, verb
 
     assert "1 of 2 jobs failed: task-1" in user(verb, 5)
     assert starts() == ["task-0", "task-1"] and user.json("ps")["runs"] == []
+
+
+def test_results_that_were_never_reported_are_told_once_before_the_jobs_run_anew(user, monkeypatch):
+    # given a run without a name, whose reconciler did not get to its very last step
+    Path("cluster.toml").write_text(
+        '[groups.task]\nworkdir = "."\nrestart = "never"\ncommand = "echo ran >> witness"'
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(RunFolder, "mark_told", lambda _: None)
+        user("up")
+
+    assert "nothing runs now" in user("up") and starts() == ["ran"]
+    assert "nothing runs now" not in user("up") and starts() == ["ran", "ran"]
 
 
 def test_a_background_run_is_waited_for_and_ends_with_its_services(user):
@@ -169,6 +191,7 @@ def test_a_kept_run_takes_edited_code_and_says_what_would_run_again(user):
 
     # when the code is corrected, then all but the success get it, once
     Path("app/task.sh").write_text("true")
+    assert "nodes with older code: same-0, task-1, web-0" in user("status")
     assert "1 kept, 3 restarted" in user("apply --yes")
     nodes = user.json("wait")["nodes"]
     assert [node["restarts"] for node in nodes if not node["is_job"]] == [1, 1]

@@ -3,6 +3,7 @@
 import argparse
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 
 from cluster_reconciler.actors.cli.running.arguments import count
 from cluster_reconciler.actors.cli.usage import Parser
@@ -18,13 +19,13 @@ def add_run(parser: Parser, duration: Callable[[str], timedelta]) -> None:
     add("--parallel", type=count, metavar="N", help="at most so many nodes at a time")
     add("--retries", type=count, default=0, metavar="N", help="further tries; default: 0")
     add("--time-limit", type=duration, metavar="TIME", help="a try that takes longer has failed")
-    many = {"action": "append", "default": []}
-    add("-e", "--env", metavar="NAME[=TEXT]", help="set a variable, or pass yours on", **many)
-    add("--secret", metavar="NAME", help="pass a variable on, and mask its value", **many)
-    add("--hosts", metavar="HOST,...", help="run on these SSH hosts, in a copy", **many)
+    many = partial(add, action="append", default=[])
+    many("-e", "--env", metavar="NAME[=TEXT]", help="set a variable, or pass yours on")
+    many("--secret", metavar="NAME", help="pass a variable on, and mask its value")
+    many("--hosts", metavar="HOST,...", help="run on these SSH hosts, in a copy")
     add("--copy", metavar="FOLDER", help="each node gets a copy, and does not run here")
     add("--setup", metavar="LINE", help="a shell command line, once on each machine")
-    add("--outputs", metavar="PATH", help="fetch this to outputs/NODE/", **many)
+    many("--outputs", metavar="PATH", help="fetch this to outputs/NODE/")
     add("--name", help="the name of the run; default: a new one")
     add("--failed", action="store_true", help="with --name: only what did not succeed last time")
     add = parser.add_mutually_exclusive_group().add_argument
@@ -33,5 +34,6 @@ def add_run(parser: Parser, duration: Callable[[str], timedelta]) -> None:
     parser.set_defaults(
         once=True, logs=True, drain_timeout=DRAIN_TIMEOUT,
         **dict.fromkeys(("watch", "detach", "service", "keep"), False),
-        **dict.fromkeys(("timeout", "unattended", "run", "report_to", "finish", "trace", "log_file")),
+        **dict.fromkeys(("timeout", "unattended", "run", "report_to", "finish")),
+        **dict.fromkeys(("trace", "log_file")),
     )  # fmt: skip

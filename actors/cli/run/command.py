@@ -7,6 +7,8 @@ import fcntl
 import json
 import os
 import shlex
+import shutil
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
@@ -25,6 +27,8 @@ from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.provider import ProviderError
 
 GROUP = "job"
+START_S = 3600.0
+"""For so long, a file without a stored run may be that of a `run` which is still starting."""
 
 
 @reported
@@ -122,12 +126,18 @@ def _own_file(name: str, here: Path, content: str) -> Iterator[Path]:
             _write(file, content)
             yield file
         finally:
-            if not any(file in stored.origin().files for stored in run_folders()):
-                with suppress(OSError):
-                    file.unlink(missing_ok=True)
-                    folder.rmdir()
+            _remove_unused(file.parent)
     finally:
         os.close(lock)
+
+
+def _remove_unused(own: Path) -> None:
+    """The files of runs that have ended, also by `down` after a kill."""
+    used = {file.parent for stored in run_folders() for file in stored.origin().files}
+    with suppress(OSError):
+        for folder in {*own.parent.iterdir()} - used:
+            if folder == own or time.time() - folder.stat().st_mtime > START_S:
+                shutil.rmtree(folder, ignore_errors=True)
 
 
 def _write(file: Path, content: str) -> None:

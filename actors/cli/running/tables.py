@@ -72,7 +72,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     yield from (printable(f"differs from the file: {text}") for text in status.differences)
     if old := [node.node for node in status.nodes if node.has_old_code]:
         names = ", ".join(old[:10]) + f" and {len(old) - 10} more" * (len(old) > 10)
-        yield printable(f"older code than their group: {names}")
+        yield printable(f"nodes with older code: {names}")
     yield from _warnings(status)
     groups = [
         (
@@ -117,7 +117,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "duration": None if node.duration is None else duration_text(node.duration),
         "outputs": node.outputs and short_path(node.outputs),
         "missing outputs": ", ".join(node.missing_outputs),
-        "code": "older than its group's" * node.has_old_code,
+        "code": "older than `copy`" * node.has_old_code,
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
         "provider": node.provider, "host": node.host,

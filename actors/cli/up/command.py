@@ -42,7 +42,7 @@ from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.earlier_results import complete_ending
+from cluster_reconciler.actors.service.earlier_results import complete_ending, mark_told
 from cluster_reconciler.actors.service.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.outcome import has_jobs
 from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
@@ -145,7 +145,10 @@ class UpSession:
             code = exit_codes.after_signal(signal.SIGHUP)  # A closed terminal causes both.
         is_read = self._end(code)
         if self._results is not None:
-            end()  # Last of all: until then, a start after a kill finds the results and tells them.
+            end()
+            if self._results.finished and not self._options.finish:
+                # Until then, a start after a kill tells these results and runs nothing.
+                self._output.last_step = partial(mark_told, self._results)
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
 
@@ -334,6 +337,11 @@ class UpSession:
         self._job_limit = JobLimit(None, is_default=True)
         self._converging = self._begin(self._converged, cluster.wait_converged, self._limit)
 
+    def _jobs_may_be_gone(self, cluster: Cluster) -> None:
+        """After `apply` or `scale` has removed the last job, `--once` ends as for services."""
+        if self._converging is None:
+            self._await_convergence(cluster)
+
     def _time_is_up(self) -> None:
         assert self._cluster is not None, "the limit begins after the start"
         status, shape = self._cluster.status(), self._cluster.shape
@@ -370,7 +378,8 @@ class UpSession:
         status = done.result()
         self._limit = None  # A slow edit must not end the cluster.
         if any(node.is_job for node in status.nodes):
-            return  # `apply` has brought them.
+            self._converging = None  # `apply` has brought them.
+            return
         if self._options.once:
             self._observe(status)
             sys.exit(exit_codes.DONE)
@@ -387,6 +396,7 @@ class UpSession:
                 is_drain = event.generation == cluster.shape.generation and cluster.is_draining
                 if not is_drain:  # A script would take that for its nodes being ready.
                     self._screen.converged(event)
+                    self._news.put(partial(self._jobs_may_be_gone, cluster))
             if event.kind is EventKind.FAILED and not has_failed:
                 has_failed = True
                 self._tell_kept_logs(cluster, str(event.node))

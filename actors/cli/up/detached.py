@@ -2,6 +2,7 @@
 
 import sys
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 
 from cluster_reconciler.actors.cli.arguments import ONCE_TIMEOUT, Options
@@ -20,7 +21,7 @@ from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.earlier_results import complete_ending
+from cluster_reconciler.actors.service.earlier_results import complete_ending, mark_told
 from cluster_reconciler.actors.service.stored_run import finish_down
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
@@ -56,6 +57,7 @@ def up(options: Options, output: Output) -> int:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     if ended := complete_ending(loaded, options.run, output.say, reruns=options.failed):
         output.say("its jobs had ended, so nothing runs now; the next start runs them anew")
+        output.last_step = partial(mark_told, ended)
         if why := why_unsuccessful(ended):
             raise RunFailed(why, ended)
         return tell_end(ended, options, output)
