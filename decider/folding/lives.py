@@ -96,8 +96,7 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     reason = "`setup` " * life.is_setup + (end.reason or f"ended: {end.cause}")
     ago = max(_NO_TIME, min(end.ago, now - (life.began_at or now)))
     return replace(
-        life,
-        number=max(life.number, end.life),
+        _caught_up(life, end),
         end=Ending(end.cause, now - ago, reason, end.exit_code, end.ran, result),
         tries=life.tries + (result is JobResult.FAILED),
         set_up=set_up,
@@ -110,8 +109,14 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
     if end is not None and end.life == life.number and _corrects(node, life.end, end):
         uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
         life = _with_end(node, uncounted, end, now)
-    number = max(life.number, end.life if end else 0)
-    return replace(node, life=replace(life, number=number, may_run=False, stuck_since=None))
+    return replace(node, life=replace(_caught_up(life, end), may_run=False, stuck_since=None))
+
+
+def _caught_up(life: Life, end: LifeEnd | None) -> Life:
+    """A machine that is ahead of the state file has run something, which may have left outputs."""
+    if end is None or end.life <= life.number:
+        return life
+    return replace(life, number=end.life, has_run=True)
 
 
 def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:

@@ -81,6 +81,7 @@ class Carrier:
         self._session_ids = session_ids
         self._listener = listener
         self._starts = 0
+        self._latest_start: BootstrapSessionId | None = None
         self.secrets: frozenset[str] = frozenset()
         """All secrets that the node was given.  Reasons and output must not contain them."""
         self.lease: Holding[LeaseCreated] = Holding()
@@ -237,11 +238,11 @@ class Carrier:
         if self.session.known is not None:
             return BootstrapStarted(self.session.known)
         if adopt_only or self.session.unresolved:
-            return self._find_session(adopt_only=adopt_only)
+            return self._find_session(adopt_only=adopt_only, has_lives=session.life is not None)
         session_id = self._session_ids.next(self._identity.attempt, self._starts)
         made = make_context(self._identity, session_id, session, self._listener)
         self.secrets |= frozenset(made.secrets)
-        self._starts += 1
+        self._starts, self._latest_start = self._starts + 1, session_id
         self.session = self.session.making()
         try:
             self._provider.start_bootstrap(session, made.context)
@@ -251,7 +252,9 @@ class Carrier:
         self.session = self.session.made(session_id, self._now())
         return BootstrapStarted(session_id)
 
-    def _find_session(self, *, adopt_only: bool) -> BootstrapStarted | BootstrapAbsent:
+    def _find_session(
+        self, *, adopt_only: bool, has_lives: bool
+    ) -> BootstrapStarted | BootstrapAbsent:
         asked_at = self._now()
         try:
             found = self._provider.find_bootstrap()
@@ -261,7 +264,8 @@ class Carrier:
             if adopt_only and self._lease_is_gone():
                 return BootstrapAbsent()
             raise _failed_look(failed, adopt_only=adopt_only) from failed
-        if found is not None:
+        # The session of an earlier life would report that life's end as the end of this one.
+        if found is not None and (found == self._latest_start or not has_lives):
             self.session = self.session.found(found)
             return BootstrapStarted(found)
         self.session, conclusive = self.session.not_seen(asked_at, self._settle_time)
