@@ -75,6 +75,16 @@ PROOFS = {
         """tests.proofs.simulation --kills --seeds 40
         tests.proofs.search one --kills 1 --faults 2""",
     ),
+    "jobs": Proof(
+        "jobs, gangs and same-machine services, with kills of the reconciler",
+        """tests.proofs.simulation --jobs --kills --seeds 10000 --first SEED --workers N
+        tests.proofs.simulation --jobs --kills --mode safety --seeds 3000 --first SEED --workers N
+        tests.proofs.search job --kills 1 --faults 2
+        tests.proofs.search service --kills 1 --faults 2""",
+        """tests.proofs.simulation --jobs --kills --seeds 80
+        tests.proofs.search job --faults 1
+        tests.proofs.search service --kills 1 --faults 1""",
+    ),
     "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
     "tick": Proof(
         "the safety tick finds plans that are out of date",
@@ -94,6 +104,13 @@ PROOFS = {
     "kills": Proof(
         "real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills --seed SEED"
     ),
+    "real-jobs": Proof(
+        "a real training and a real sweep outlast kills",
+        """tests.proofs.real_jobs training
+        tests.proofs.real_jobs sweep --seed SEED""",
+    ),
+    "job-costs": Proof("what gangs, sweeps and their plans cost", "tests.proofs.job_costs"),
+    "fetch-speed": Proof("a large fetch over SSH, compared with scp", "tests.proofs.fetch_speed"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 

@@ -1,6 +1,7 @@
 """Every state that one node or two nodes can reach.
 
     python -m tests.proofs.search one
+    python -m tests.proofs.search job --faults 2 --kills 1
     python -m tests.proofs.search two --faults 2 --in-flight 1 --states 3000000
 
 The exit code is 1 when something does not hold: the shortest path to it is told, with the command
@@ -14,7 +15,7 @@ from loguru import logger
 from msgspec.structs import replace
 
 from tests.proofs.command_line import parser_of
-from tests.proofs.search.place import one_node, two_nodes
+from tests.proofs.search.place import LIFECYCLES, one_node, one_with_lives, two_nodes
 from tests.proofs.search.search import Broken, Search
 from tests.proofs.search.ways import check_fairness, check_ways_home, from_ready, story
 
@@ -25,9 +26,13 @@ FAIRNESS_ASKED = 250
 def main(words=None):
     asked = _parser().parse_args(words)
     logger.disable("cluster_reconciler")  # Executors die by the thousand here.
-    faults = {"one": -1, "two": 2}[asked.what] if asked.faults is None else asked.faults
+    faults = {"one": -1}.get(asked.what, 2) if asked.faults is None else asked.faults
     two, command = asked.what == "two", f"python -m tests.proofs.search {asked.what}"
     setting = two_nodes(faults, asked.in_flight) if two else one_node(faults)
+    if asked.what in LIFECYCLES:
+        if faults < 0:
+            _parser().error(f"{asked.what} needs a bound: give --faults 0 or more")
+        setting = one_with_lives(asked.what, faults)
     if asked.kills:
         setting, command = replace(setting, kills=asked.kills), f"{command} --kills {asked.kills}"
     if asked.from_ready:
@@ -74,8 +79,8 @@ def report(found):
 def _parser():
     parser = parser_of(".search", __doc__)
     add = parser.add_argument
-    add("what", choices=("one", "two"), help="how many nodes")
-    add("--faults", type=int, help="the most faults, delays and changes of shape (two: 2)")
+    add("what", choices=("one", "two", *LIFECYCLES), help="how many nodes, or one with lives")
+    add("--faults", type=int, help="the most faults, delays and changes of shape (2; one: any)")
     add("--in-flight", type=int, default=1, help="two: the provider's limit")
     add("--from-ready", action="store_true", help="begin with all nodes ready, and not with none")
     add("--kills", type=int, choices=(0, 1), default=0, help="1: the reconciler is killed once")

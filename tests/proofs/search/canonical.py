@@ -14,19 +14,24 @@ Left out, because nothing that is decided, carried out or answered reads it:
 - what an operation said whose result is lost; whether an ending succeeded that is not asked for
   again; until when a known session may be unseen.
 
+The numbers of lives count from the node's own.
+
 An attempt that is over and left nothing is left out, so attempts need no bound.
 """
 
 from datetime import timedelta
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.decider import ProgressWait, later
+from cluster_reconciler.decider import JobResult, ProgressWait, later
 from cluster_reconciler.decider.state import is_lost
 from cluster_reconciler.executors.operations.ledger import OperationState
+from cluster_reconciler.executors.operations.session_context import SessionIds
 from tests.proofs.search.place import NOTHING, POLICY, SETTLE_TIME, Side, Thing
 
 COUNTED = 1
 APART = 9
+FAR = 99
+"""Only the deadline of a setup is so far away. All others pass before it."""
 _SECOND = timedelta(seconds=1)
 
 
@@ -41,10 +46,14 @@ _STATE = _numbered(OperationState)
 _DISPOSITION = _numbered(msg.Disposition)
 _LATE = _numbered(("", "create", "start"))
 _LOOKS = ("find_lease", "find_bootstrap", "lookup_endpoint")
-_ENDS = ("accept_convergence", "cancel_bootstrap", "destroy_lease")
+_ENDS = ("accept_convergence", "cancel_bootstrap", "destroy_lease", "stop_command", "fetch_outputs")
 _CALL = _numbered(("", *_LOOKS, *_ENDS, "create_lease", "start_bootstrap"))
 _ENDING = _numbered((msg.BootstrapConvergenceObserved, msg.CancelBootstrap, msg.DestroyLease))
-_NEWS = _numbered((msg.SwactorJoined, msg.BootstrapClosed, msg.BootstrapFailed))
+_NEWS = _numbered((msg.SwactorJoined, msg.BootstrapClosed, msg.BootstrapFailed, msg.CommandEnded))
+_CAUSE = _numbered(msg.EndCause, 1)
+_RESULT = _numbered((None, *JobResult))
+_FETCH = _numbered((type(None), msg.Fetching, msg.Fetched, msg.NotFetched))
+_COMMAND = _numbered(("", "a", "b", "install"))
 _OUTCOME = {
     msg.LeaseCreated: (0, "endpoint"),
     msg.LeaseAbsent: (1, "conclusive"),
@@ -54,6 +63,10 @@ _OUTCOME = {
     msg.BootstrapConvergenceAccepted: (5, ""),
     msg.BootstrapCancelled: (6, ""),
     msg.LeaseDestroyed: (7, "confirmed"),
+    msg.CommandStopped: (8, "end"),
+    msg.Fetching: (9, ""),
+    msg.Fetched: (10, ""),
+    msg.NotFetched: (11, ""),
 }
 """The field of each that makes a difference."""
 
@@ -69,11 +82,14 @@ def deadlines(node):
         node.progress.deadline if node.progress else None,
         node.cancel_deadline if _asks_session(node) else None,
         later(node.ready_at, POLICY.stable_after) if unstable else None,
+        node.life and node.life.next_at,
     )
 
 
 def _asks_session(node):
     """Whether cleanup has, or may come to have, a session to end before the lease."""
+    if node.life is not None:
+        return node.intent is msg.NodeIntent.DELETING and node.life.may_run
     starting = node.pending and node.pending.kind is msg.OperationKind.START_BOOTSTRAP
     return (
         node.intent is msg.NodeIntent.DELETING
@@ -86,6 +102,7 @@ def _only_destroys(node, side):
     """Whether only a destroy can still be asked of the attempt's carrier, and nothing else runs."""
     return (
         node.intent is msg.NodeIntent.DELETING
+        and node.life is None
         and node.record.lease is not None
         and not _asks_session(node)
         and all(
@@ -94,6 +111,11 @@ def _only_destroys(node, side):
             if operation is not None
         )
     )
+
+
+def latest_start(side):
+    """The id of the session that the attempt has asked for last."""
+    return SessionIds().next(side.identity.attempt, side.starts - 1) if side.starts else None
 
 
 def windows(side):
@@ -123,6 +145,18 @@ class _Form:
         self.told, self.now, self.names = [], now, {}
         self.contended = False
         """Another node of the group may wait for a place for its repair."""
+        self.life = None
+        """The number of the node's life; None: it has no lives."""
+
+    def number(self, life):
+        """0: none, or ANY_LIFE; 1: an earlier one than the node's; 2: the same; above: later."""
+        return life and max(life - (self.life or 0), -1) + 2
+
+    def end(self, end):
+        if end is None:
+            return 0
+        how = {msg.EndCause.STOPPED: 3, msg.EndCause.OUTDATED: 4}.get(end.cause, 1 + end.is_success)
+        return how + 4 * self.number(end.life)
 
     def name(self, session):
         """0: none."""
@@ -134,7 +168,7 @@ class _Form:
 
     def wait(self, due):
         """The same for a wait: none is as good as one that is over."""
-        return 1 if due is None or due <= self.now else (due - self.now) // _SECOND + 2
+        return 1 if due is None or due <= self.now else min((due - self.now) // _SECOND + 2, FAR)
 
 
 def canonical(place, setting):
@@ -145,12 +179,17 @@ def canonical(place, setting):
     things = {identity.attempt: thing for identity, thing in place.things}
     shape = setting.shapes[place.wanted]
     told += (max(place.faults_left + 1, 0), place.kills_left)
+    if setting.lifecycle is not None:
+        told += (place.wanted, place.succeeded, place.forgot)
     if not place.nodes:
         told.append(bool(shape.nodes))
     for node_id, node in place.nodes:
         form.names = {}
         told += (255, int(node_id[-1]), _wanted(place, shape.nodes.get(node_id), node))
+        form.life = node.life and node.life.number
         _add_node(form, node)
+        if node.life is not None:
+            _add_life(form, node, node.life)
         side, thing = sides.pop(node.attempt, None), things.pop(node.attempt, NOTHING)
         if side is not None and _only_destroys(node, side):
             thing = Thing(thing.machines, late=thing.late, doubled=thing.doubled)
@@ -195,7 +234,7 @@ def _add_node(form, node):
     record, retry, pending = node.record, node.retry, node.pending
     facts, joined, active = record.bootstrap, record.swactor, node.active_bootstrap
     deleting = node.intent is msg.NodeIntent.DELETING
-    pending_at, effect_at, restart_at, progress_at, cancel_at, stable_at = deadlines(node)
+    pending_at, effect_at, restart_at, progress_at, cancel_at, stable_at, _ = deadlines(node)
     known = active is not None and facts is not None
     form.told += (
         form.rank(pending_at),
@@ -227,6 +266,31 @@ def _add_node(form, node):
     )
 
 
+def _add_life(form, node, life):
+    end, facts = life.end, node.record.bootstrap
+    form.told += (
+        _COMMAND[node.record.desired.boot.start_swactor_command],
+        (life.number > 0)
+        + 2 * life.is_setup
+        + 4 * life.may_run
+        + 8 * life.has_run
+        + 16 * bool(life.set_up),
+        0 if end is None else _CAUSE[end.cause] * 4 + _RESULT[end.result],
+        life.tries if node.record.desired.boot.lifecycle.is_job else 0,
+        _RESULT[life.result] * 4 + _FETCH[type(life.fetch)],
+        form.wait(life.next_at),
+        form.rank(life.stuck_since and later(life.stuck_since, _patience(node))),
+        form.name(facts and facts.session_id),
+        form.rank(node.attach_until),
+    )
+
+
+def _patience(node):
+    """For how long its fetch, or else its stop, may fail."""
+    is_deleting = node.intent is msg.NodeIntent.DELETING
+    return node.record.desired.boot.lifecycle.fetch_timeout if is_deleting else POLICY.join_timeout
+
+
 def _of_missing(form, node):
     """How long the machine has been missing, as far as the wait before the next look grows."""
     if node.missing is None or node.intent is msg.NodeIntent.DELETING or node.record.failed_at:
@@ -243,6 +307,8 @@ def _of_repair(node):
 def _of_news(form, seen):
     if isinstance(seen, msg.BootstrapObserved):
         return form.name(seen.session_id) * 32 + 8 + _SESSION_STAGE[seen.stage]
+    if isinstance(seen, msg.CommandEnded):
+        return 128 + form.name(seen.session_id) * 24 + form.end(seen.end)
     return form.name(seen.session_id) * 32 + _NEWS[type(seen)]
 
 
@@ -252,6 +318,18 @@ def _add_thing(form, thing):
         form.name(thing.session),
         form.name(thing.late_session),
     )
+    if form.life is not None or thing.record is not None:
+        record, late = thing.record, thing.late_spec and thing.late_spec.life
+        form.told += (
+            thing.outdated + 2 * thing.owes,
+            form.number(thing.fence),
+            form.number(late.number) + 1 if late else 0,
+            *(
+                (form.number(record.number), _COMMAND[record.command], form.end(record.end))
+                if record
+                else (0,)
+            ),
+        )
 
 
 def _add_side(form, side, node):
@@ -267,6 +345,14 @@ def _add_side(form, side, node):
         form.rank(session_window),
         _of_done(side, node),
     )
+    if form.life is not None:
+        stop, answer = side.stopped or (None, None)
+        is_asked_again = stop is not None and stop.life == form.life
+        form.told += (
+            form.name(latest_start(side)),
+            1 + form.end(answer.end) if is_asked_again else 0,
+            side.fetched is not None,
+        )
     pending = node.pending.id if node is not None and node.pending is not None else None
     for operation in (side.running, side.waiting, side.answered):
         if operation is None:
@@ -321,4 +407,6 @@ def _add_result(form, result):
         said = form.name(said)
     elif field == "endpoint":
         said = said is not None
+    elif field == "end":
+        said = form.end(said)
     form.told += (251, number, said or 0)

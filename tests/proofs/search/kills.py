@@ -10,7 +10,7 @@ from cluster_reconciler.actors.store.run_record import RunRecord
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect
-from tests.proofs.search.place import NOTHING, POLICY, Place, Thing
+from tests.proofs.search.place import NOTHING, POLICY, Forgot, Place
 from tests.proofs.search.provider import created
 
 
@@ -34,10 +34,14 @@ def restarts(rig, place):
         listings = {"memory": first_state.Listing(leases, timedelta(0))}
         first = first_state.first_state(file, listings, shape)
         empty = Place((), first.first_attempt, place.wanted, place.now, things=things)
+        if file is None and rig.setting.lifecycle is not None:
+            empty = replace(empty, forgot=Forgot.THE_FILE)
         rig.stand(replace(empty, faults_left=place.faults_left, kills_left=place.kills_left - 1))
         inherit(rig.driver, first.inherited, place.now, POLICY)
         rig.executors.inherited = first.leases
         for one in first.inherited.nodes:  # A place keeps what the executors know only by attempt.
+            if one.is_gone:
+                continue
             operation, command = OperationId(one.attempt, 1), CreateLease(one.spec)
             rig.executors._admit(PlannedEffect(one.spec.logical_node_id, operation, command))
         yield f"the reconciler is killed, and starts again {name}", rig.leave()
@@ -46,7 +50,15 @@ def restarts(rig, place):
 def _left_behind(place):
     """The machines without their sessions. A create that is under way may still happen."""
     things = {
-        who: Thing(one.machines, late="create" * (one.late == "create"), doubled=one.doubled)
+        who: replace(
+            one,
+            session=None,
+            alive=False,
+            outdated=False,
+            late="create" * (one.late == "create"),
+            late_session=None,
+            late_spec=None,
+        )
         for who, one in place.things
     }
     for side in place.sides:

@@ -11,17 +11,19 @@ from cluster_reconciler.decider import ClusterState, expire, is_converged, recon
 from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors.operations.ledger import OperationState
 from cluster_reconciler.messages import BootstrapStage
+from tests.proofs.search import lives, records
 from tests.proofs.search.canonical import moments, windows
 from tests.proofs.search.kills import restarts
 from tests.proofs.search.place import NOTHING, POLICY, Place
 from tests.proofs.search.provider import REFUSED, UNSEEN, after_effect, fates_of, removed
 from tests.proofs.search.rig import with_side
 
-READ, ANSWERED_WELL, BEGINS, PASSES, TOLD, JUDGED, TIME_GOES = range(7)
+READ, ANSWERED_WELL, BEGINS, PASSES, TOLD, JUDGED, EXITS, TIME_GOES = range(8)
 """What happens in a world without faults, the lowest first."""
 NEVER = 99
 STAGES = (BootstrapStage.CONVERGED, BootstrapStage.CANCELLED)
 """Those that end a session; another one is a fact and nothing more."""
+_ENDS = (msg.BootstrapClosed, msg.CommandEnded)
 
 
 class Move(Struct, frozen=True, gc=False):
@@ -35,6 +37,12 @@ class Move(Struct, frozen=True, gc=False):
 
 def moves(rig, place):
     """Raises AssertionError when an invariant is broken as real code runs."""
+    if rig.setting.lifecycle is None:
+        return _moves(rig, place)
+    return (replace(m, to=lives.judged(rig.setting, place, m.to)) for m in _moves(rig, place))
+
+
+def _moves(rig, place):
     idle = True
     for move in _events(rig, place):
         idle = idle and move.friendly == NEVER
@@ -56,6 +64,8 @@ def _check_kept(rig, place, restarted):
     """Without a further fault, a node that was ready, wanted and alive keeps its attempt."""
     wanted = rig.setting.shapes[place.wanted].nodes
     there = {identity.attempt for identity, thing in place.things if thing.machines}
+    if lifecycle := rig.setting.lifecycle:  # A job may end meanwhile; it has a law of its own.
+        there = {i.attempt for i, t in place.things if records.runs(t) and not lifecycle.is_job}
     for node_id, node in place.nodes:
         if (
             node.record.ready
@@ -65,6 +75,8 @@ def _check_kept(rig, place, restarted):
             while not (now := dict(restarted.nodes).get(node_id)) or not now.record.ready:
                 assert now and is_live(now), f"{node_id} was ready and alive, and is restarted"
                 restarted = friendly_move(rig, restarted).to
+            ran, runs = ([t.record for _, t in p.things if t.record] for p in (place, restarted))
+            assert ran == runs, f"{node_id} was ready and alive, and its command is restarted"
 
 
 def _events(rig, place):
@@ -75,6 +87,7 @@ def _events(rig, place):
         yield from _executor(rig, place, side, things.get(side.identity, NOTHING))
     for identity, thing in place.things:
         yield from _things(place, identity, thing)
+        yield from _exits(rig, place, identity, thing)
     for _, node in place.nodes:
         yield from _news(rig, place, node, things)
     if any(expire(node, place.now, POLICY) is not node for _, node in place.nodes):
@@ -180,7 +193,9 @@ def _acts(rig, place, side, thing):
     if looks or (call == "start_bootstrap" and thing.machines == 0):
         return
     session = rig.session_ids.next(identity.attempt, side.starts)
-    after = after_effect(thing, call, session)
+    command = side.running.effect.command
+    about = command.life if call == "stop_command" else getattr(command, "session", None)
+    after = after_effect(thing, call, session, about)
     begun = with_side(place, replace(side, running=replace(side.running, acted=True)))
     to = _fault(_with_thing(begun, identity, after))
     yield Move(f"{identity.node}: {call} has its effect, no answer yet", to)
@@ -199,7 +214,8 @@ def _with_thing(place, identity, thing):
 def _things(place, identity, thing):
     if thing.late == "create" or (thing.late == "start" and thing.machines):
         call = "create_lease" if thing.late == "create" else "start_bootstrap"
-        after = replace(after_effect(thing, call, thing.late_session), late="", late_session=None)
+        after = after_effect(thing, call, thing.late_session, thing.late_spec)
+        after = replace(after, late="", late_session=None, late_spec=None)
         yield Move(
             f"{identity.node}: the {thing.late} that was given up has its effect now",
             _with_thing(place, identity, after),
@@ -207,6 +223,14 @@ def _things(place, identity, thing):
     if thing.machines and place.faults_left:
         to = _fault(_with_thing(place, identity, removed(thing)))
         yield Move(f"{identity.node}: somebody removes the machine", to)
+
+
+def _exits(rig, place, identity, thing):
+    for code, after, is_usual in lives.exits(rig.setting, thing):
+        if is_usual or place.faults_left:
+            to = _with_thing(place if is_usual else _fault(place), identity, after)
+            by = f"{identity.node}: {thing.record.command} exits with {code}"
+            yield Move(by, to, EXITS if is_usual else NEVER)
 
 
 def _news(rig, place, node, things):
@@ -218,7 +242,9 @@ def _news(rig, place, node, things):
     missed = record.ready and thing.machines == 0
     told = [(msg.NodeLost("gone"), thing, False), (msg.NodeMissing("not listed"), thing, missed)]
     session = thing.session
-    if session is not None:
+    if session is not None and node.life is not None:
+        told += [(news, thing, expected) for news, expected in lives.news(node, thing)]
+    elif session is not None:
         ended, waits = replace(thing, alive=False), node.active_bootstrap == session
         told += [
             (msg.SwactorJoined(session, "swactor"), thing, waits and thing.alive and is_live(node)),
@@ -248,7 +274,7 @@ def _is_walked(node, seen):
         return True
     together = {type(other) for other in (seen, *node.kept)}
     same = {seen.session_id} == {other.session_id for other in node.kept}
-    return same and together == {msg.SwactorJoined, msg.BootstrapClosed}
+    return same and together in ({msg.SwactorJoined, end} for end in _ENDS)
 
 
 def _time(rig, place, *, idle):
@@ -265,7 +291,9 @@ def _time(rig, place, *, idle):
         over = windows(side)[thing.late == "start"]
         if thing.late and over is not None and over <= to.now:
             # The provider has promised that nothing comes later than this.
-            to = _with_thing(to, side.identity, replace(thing, late="", late_session=None))
+            to = _with_thing(
+                to, side.identity, replace(thing, late="", late_session=None, late_spec=None)
+            )
     yield Move("time goes on to the next deadline", to, TIME_GOES)
 
 
@@ -285,8 +313,10 @@ def is_home(rig, place):
     busy = place.unread or any(side.running or side.waiting for side in place.sides)
     if busy or not is_converged(state, desired):
         return False
+    if rig.setting.lifecycle is not None and not lives.is_at_rest(rig.setting, place):
+        return False
     plan = reconcile(state, desired, place.now)
-    wanted = {(node_id, node.attempt) for node_id, node in place.nodes}
+    wanted = {(name, n.attempt) for name, n in place.nodes if not (n.life and n.life.result)}
     there = {
         (identity.node, identity.attempt)
         for identity, thing in place.things

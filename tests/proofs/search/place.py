@@ -1,13 +1,22 @@
 """A place of the search: everything that can make a difference later, as frozen values."""
 
 from datetime import datetime, timedelta
+from enum import IntEnum
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.decider import ExpandedShape, ManagedNode, RetryPolicy, expand_shape
 from cluster_reconciler.executors.operations.adoption import Holding
 from cluster_reconciler.executors.operations.ledger import OperationState
-from cluster_reconciler.messages import AttemptIdentity, ExecutorResult, PlannedEffect
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapSessionSpec,
+    ExecutorResult,
+    Lifecycle,
+    LifeEnd,
+    PlannedEffect,
+)
 from tests.decider.decider_words import group, shape
 
 SETTLE_TIME = timedelta(seconds=2)
@@ -22,6 +31,7 @@ POLICY = RetryPolicy(
     join_timeout=timedelta(seconds=5),
     cancel_timeout=timedelta(seconds=4),
     stable_after=timedelta(seconds=3),
+    least_delay=timedelta(seconds=1),
 )
 """Small whole numbers of one size: deadlines pass in many orders, and together, and there are few
 distances between them."""
@@ -54,6 +64,18 @@ class Side(Struct, frozen=True, gc=False):
     waiting: Operation | None = None
     answered: Operation | None = None
     """The record of the operation that the driver waits for, when it is over."""
+    stopped: tuple | None = None
+    fetched: tuple | None = None
+    """The latest stop and fetch that have succeeded: command and outcome."""
+
+
+class Record(Struct, frozen=True, gc=False):
+    """A machine's latest life."""
+
+    number: int
+    command: str
+    is_setup: bool
+    end: LifeEnd | None = None
 
 
 class Thing(Struct, frozen=True, gc=False):
@@ -68,9 +90,24 @@ class Thing(Struct, frozen=True, gc=False):
     late_session: int | None = None
     doubled: bool = False
     """There were two machines, or two running sessions, at once."""
+    record: Record | None = None
+    fence: int = 0
+    """No life up to this number may start."""
+    outdated: bool = False
+    """The latest session has asked for another life than the machine has."""
+    owes: bool = False
+    """It has outputs that are not fetched."""
+    late_spec: BootstrapSessionSpec | None = None
 
 
 NOTHING = Thing()
+
+
+class Forgot(IntEnum):
+    NOTHING = 0
+    THE_FILE = 1
+    AND_A_FAULT = 2
+    """A machine that is given up before it is attached cannot tell whose success it has."""
 
 
 class Place(Struct, frozen=True, gc=False):
@@ -87,6 +124,9 @@ class Place(Struct, frozen=True, gc=False):
     faults_left: int = -1
     """How many faults may still happen; below 0: any number."""
     kills_left: int = 0
+    succeeded: bool = False
+    """The wanted job has succeeded, and must not run again."""
+    forgot: Forgot = Forgot.NOTHING
 
 
 class Setting(Struct, frozen=True):
@@ -98,10 +138,29 @@ class Setting(Struct, frozen=True):
     """Where the search begins; None: at the empty cluster."""
     kills: int = 0
     """How often the reconciler may be killed, as long as a fault may happen."""
+    lifecycle: Lifecycle | None = None
+
+
+LIFECYCLES = {
+    "job": Lifecycle(
+        restart="on-failure",
+        retries=1,
+        setup="install",
+        outputs=("model.pt",),
+        outputs_to="/results",
+        fetch_timeout=timedelta(seconds=1),
+    ),
+    "service": Lifecycle(),
+}
 
 
 def one_node(faults=-1):
     return Setting(_shapes(1, 64), faults)
+
+
+def one_with_lives(name, faults):
+    """Spec B is another command for the same machine. Lives are numbered, so faults need a bound."""
+    return Setting(_shapes(1, 64, LIFECYCLES[name]), faults, lifecycle=LIFECYCLES[name])
 
 
 def two_nodes(faults, in_flight):
@@ -109,8 +168,9 @@ def two_nodes(faults, in_flight):
     return Setting(_shapes(2, in_flight), faults)
 
 
-def _shapes(count, in_flight):
-    groups = (group(count=count, command="a"),), (group(count=count, command="b"),), ()
+def _shapes(count, in_flight, lifecycle=None):
+    both = (group(count=count, command=command) for command in "ab")
+    groups = (*((replace(one, boot=replace(one.boot, lifecycle=lifecycle)),) for one in both), ())
     return tuple(
         expand_shape(shape(*wanted, generation=generation, limits={"memory": in_flight}))
         for generation, wanted in enumerate(groups, start=1)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler import messages as msg
 from cluster_reconciler.executors.provider import ProviderError
 from tests.decider.decider_words import ENDPOINT
+from tests.proofs.search import records
 from tests.proofs.search.place import NOTHING, SETTLE_TIME, Thing
 
 GOOD = "answered well"
@@ -17,6 +18,7 @@ NO_ENDPOINT = "answered without an endpoint"
 UNSEEN = "not visible yet"
 NOT_YET = "not yet"
 UNFINISHED = "unfinished"
+GIVEN_UP = "the outputs cannot be had"
 WRONG = "a wrong value is answered"
 REFUSED = "refused"
 COME_LATER = "refused, come much later"
@@ -83,7 +85,9 @@ class SearchProvider:
         return msg.EndpointLookup(None if fate == NOT_YET else ENDPOINT)
 
     def start_bootstrap(self, session, context):
-        self._call("start_bootstrap", context.identity, (GOOD,), "start", context.session_id)
+        self._call(
+            "start_bootstrap", context.identity, (GOOD,), "start", context.session_id, session
+        )
 
     def find_bootstrap(self, identity):
         fate = self._call("find_bootstrap", identity)
@@ -98,13 +102,24 @@ class SearchProvider:
     def destroy_lease(self, identity, handle):
         return self._call("destroy_lease", identity, (GOOD,)) != UNFINISHED
 
+    def stop_command(self, identity, lease, life):
+        self._call("stop_command", identity, (GOOD,), about=life)
+        record = self.thing(identity).record
+        return record and record.end
+
+    def fetch_outputs(self, identity, lease, paths, folder):
+        fate = self._call("fetch_outputs", identity, (GOOD,))
+        return {UNFINISHED: msg.Fetching(), GIVEN_UP: msg.NotFetched(fate)}.get(
+            fate, msg.Fetched(1)
+        )
+
     def close(self):
         pass
 
     def thing(self, identity):
         return self.things.get(identity, NOTHING)
 
-    def _call(self, call, identity, acts=(), late="", session=None):
+    def _call(self, call, identity, acts=(), late="", session=None, about=None):
         """The fate of the call. `acts`: the fates with which it has its effect; `late`: what it may
         still make after it was given up."""
         self.calls.append(call)
@@ -115,24 +130,31 @@ class SearchProvider:
             self.returning()
         fate, thing = self.fates.pop(0) if self.fates else GOOD, self.thing(identity)
         if fate in acts and not (first and self.acted):
-            self.things[identity] = after_effect(thing, call, session)
+            self.things[identity] = after_effect(thing, call, session, about)
         if fate in (LATE, DIES_LATE):
-            self.things[identity] = replace(thing, late=late, late_session=session)
+            self.things[identity] = replace(thing, late=late, late_session=session, late_spec=about)
         if fate in _ERRORS:
             error = _ERRORS[fate]()
             raise error
         return fate
 
 
-def after_effect(thing, call, session):
-    """What exists after the call has had its effect."""
+def after_effect(thing, call, session, about=None):
+    """What exists after the call has had its effect. `about`: a start's spec, or a stop's life."""
     match call:
         case "create_lease":
             twice = thing.doubled or thing.machines > 0
             return replace(thing, machines=thing.machines + 1, doubled=twice)
         case "start_bootstrap":
             twice = thing.doubled or thing.alive
+            thing = records.started(thing, about) if about.life else thing
             return replace(thing, session=session, alive=True, doubled=twice)
+        case "stop_command":
+            # The provider takes one call of an attempt at a time, so no earlier start follows.
+            on_time = replace(thing, late="", late_session=None, late_spec=None)
+            return records.stopped(on_time, about) if thing.machines else thing
+        case "fetch_outputs":
+            return replace(thing, owes=False)
         case "destroy_lease":
             return removed(thing)
         case _:
@@ -157,6 +179,12 @@ def fates_of(call, thing, *, acted, visible):
                 return (*good, LOST, ENDS, DIES)
             wrong = (WRONG,) if creates else ()
             return (*good, REFUSED, LOST, LATE, ENDS, *wrong, DIES, DIES_LATE)
+        case "stop_command" | "fetch_outputs" if not there:
+            return (REFUSED, DIES)
+        case "stop_command":
+            return (GOOD, REFUSED, COME_LATER, DIES)
+        case "fetch_outputs":
+            return (GOOD, UNFINISHED, GIVEN_UP, REFUSED, DIES)
         case "destroy_lease":
             return (GOOD, *(() if acted else (UNFINISHED,)), REFUSED, DIES)
         case "cancel_bootstrap":

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.provider import SwarmTicket
 from cluster_reconciler.messages import ExecutorResult, RunPass
 from tests.decider.decider_words import T0
 from tests.decider.kept_decisions import keep_the_same, kept_by
-from tests.proofs.search.canonical import deadlines
+from tests.proofs.search.canonical import deadlines, latest_start
 from tests.proofs.search.place import NOTHING, POLICY, Operation, Place, Side
 from tests.proofs.search.provider import SearchProvider, Suspended, ThreadKilled
 
@@ -156,6 +156,8 @@ class Rig:
             unread=tuple(self.told),
             retired=(tuple(retired._starts), tuple(retired._ends)),
             kills_left=place.kills_left,
+            succeeded=place.succeeded,
+            forgot=place.forgot,
             faults_left=max(place.faults_left - faults, -1) if place.faults_left >= 0 else -1,
         )
 
@@ -187,6 +189,8 @@ class Rig:
         )
         carrier.lease, carrier.session, carrier._starts = side.lease, side.session, side.starts
         carrier._done = {kind: (command, outcome) for kind, command, outcome in side.done}
+        carrier._stopped, carrier._fetched = side.stopped, side.fetched
+        carrier._latest_start = latest_start(side)
         attempt = Attempt(side.identity, carrier, ledger.OperationLedger())
         for operation in (side.answered, side.running, side.waiting):
             if operation is not None:
@@ -326,6 +330,8 @@ def _side_of(attempt, pending, standing):
         attempt.running and replace(standing, expired=attempt.running.expired),
         attempt.waiting and _operation(attempt.waiting),
         _operation(over[-1]) if over else None,
+        carrier._stopped,
+        carrier._fetched,
     )
 
 

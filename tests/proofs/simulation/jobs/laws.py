@@ -10,8 +10,8 @@ from collections import Counter
 from msgspec import Struct
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.decider import Insert, Restart
-from cluster_reconciler.decider.plan import NextLife
+from cluster_reconciler.decider import Insert, JobResult, Restart
+from cluster_reconciler.decider.plan import Conclude, NextLife
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
@@ -42,12 +42,14 @@ class Laws:
         """By node: how often the user has asked for a new run of it."""
         self._decided = {}
         """By attempt and number of a life: the wish that it was started for."""
-        self._successes = {}
+        self._successes, self._has_succeeded = {}, set()
         self._unreadable = set()
         """Machines that have vanished, or whose stop has met a fault."""
         self._owing = set()
         self._strangers = set()
-        """Machines whose spec was lost with the state file."""
+        """Machines of which a lost or old state file hides the spec, the command or the end."""
+        self._unnumbered = set()
+        """Machines that were stopped before they could tell which life the lost file had."""
         self._places = {}
         """By attempt: the `parallel` under which it began."""
         self.wants(shape)
@@ -79,6 +81,8 @@ class Laws:
         for action in plan.actions:
             if type(action) is NextLife:
                 self._decided[action.expected_attempt, action.number] = self._wishes[action.node]
+            elif type(action) is Conclude and action.result is JobResult.SUCCEEDED:
+                self._check_is_real(action.node)
             elif type(action) is Insert or type(action) is Restart:
                 attempt = action.attempt if type(action) is Insert else action.new_attempt
                 self._places[attempt] = self._groups[action.desired.group_id].parallel
@@ -98,6 +102,13 @@ class Laws:
             identity, spec = lease.identity, self._specs.get(lease.identity.node)
             fits = spec is not None and digest_of(spec) == digest_of(lease.spec)
             if not fits and identity.attempt not in entries:
+                self._strangers.add(identity)
+        for entry in entries.values():
+            identity = msg.AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
+            latest = self._world.provider.lives._latest.get(identity)
+            is_quiet = entry.life is not None and not entry.life.may_run
+            is_behind = latest is not None and is_quiet and entry.life.number < latest.number
+            if is_behind or (entry.lease is None and identity not in self._world.live):
                 self._strangers.add(identity)
         running = {life.identity: life for life in self._world.provider.lives.running}
         latest = {node: success.life for node, success in self._successes.items()}
@@ -143,6 +154,7 @@ class Laws:
         session = life.session
         if life.end.is_success and session.boot.lifecycle.is_job and not session.life.is_setup:
             self.seen["law: a success"] += 1
+            self._has_succeeded.add(life.identity.node)
             self._successes[life.identity.node] = Success(life, self._wish_of(life))
 
     def fetched(self, identity):
@@ -153,6 +165,9 @@ class Laws:
 
     def stop_failed(self, identity):
         self._unreadable.add(identity)
+
+    def stopped_unnumbered(self, identity):
+        self._unnumbered.add(identity)
 
     def destroyed(self, identity):
         self.seen["law: a destroy"] += 1
@@ -167,6 +182,10 @@ class Laws:
     def _wish_of(self, life):
         return self._decided[life.identity.attempt, life.number]
 
+    def _check_is_real(self, node):
+        if node not in self._has_succeeded:
+            self.broken.append(f"{node} is said to have succeeded, and its command never has")
+
     def _check_repeat(self, life, success):
         node, whole = life.identity.node, [success]
         if not success.wish == self._wish_of(life) == self._wishes[node]:
@@ -177,9 +196,12 @@ class Laws:
             if not all(one and self._is_of_epoch(one, success) for one in whole):
                 return
         live = self._world.live
-        unknown = (one.life.identity for one in whole if not one.is_stored)
-        if any(identity in self._unreadable and identity not in live for identity in unknown):
+        unknown = {one.life.identity for one in whole if not one.is_stored}
+        if unknown & (self._unreadable - live):
             self.seen["excuse: a success went with its machine before it could be stored"] += 1
+            del self._successes[node]
+        elif unknown & self._unnumbered:
+            self.seen["excuse: without the file, a stop cannot tell whose success it finds"] += 1
             del self._successes[node]
         else:
             first = f"life {success.life.number} of attempt {success.life.identity.attempt}"
@@ -203,7 +225,7 @@ class Laws:
 
     def _excused(self, by_a_stranger):
         if by_a_stranger:
-            self.seen["excuse: a machine's spec was lost with the state file"] += 1
+            self.seen["excuse: a lost or old file hides what a machine is or runs"] += 1
         return by_a_stranger
 
 

@@ -35,10 +35,10 @@ class Scenario(Life, frozen=True):
 
 def draw_jobs(seed):
     chance = Chance(seed)
-    names = "abc"[: chance.pick("groups", (1, 1, 1, 1, 2, 2, 3))]
+    names = "abc"[: chance.pick("groups", (*(1,) * 8, 2, 2, 2, 3))]
     groups = {name: _group(chance, name, name, len(names)) for name in names}
     shape, at, moves, halfway = _shape(chance, groups), 0.0, [], {}
-    for number in range(1, 2 + chance.below("moves", chance.pick("length", (2, 3, 4, 8)))):
+    for number in range(1, 2 + chance.below("moves", chance.pick("length", (2, 2, 3, 3, 4, 8)))):
         name = f"m{number}"
         at = round(at + chance.pick(f"{name}/gap", GAPS), 3)
         if chance.hit(f"{name}/halfway", 300):
@@ -64,7 +64,7 @@ def draw_jobs(seed):
         halfway=halfway,
         rates=rates | {"submissions": rates["submissions"] // 4},
         moves=tuple(moves),
-        traced=seed % 20 == 0,
+        traced=seed % 50 == 0,
     )
 
 

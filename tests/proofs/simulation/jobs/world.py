@@ -12,6 +12,8 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.executors.providers.memory_world import CallKind
+from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.lives import ANY_LIFE
 from tests.proofs.simulation.acts import ACTS, to_a_node
 from tests.proofs.simulation.jobs.laws import Laws
 from tests.proofs.simulation.jobs.provider import CALL_FAULTS, ENDS, FOR_LONG, JobsProvider
@@ -61,8 +63,11 @@ class JobsWorld(StoredWorld):
 
     def judge_stop(self, node_id, node):
         """A stop has failed if the driver says so, whether the call or its reply was at fault."""
+        identity, life = identity_in(RUN, node_id, node.attempt), node.life
         if node.cancel_failures:
-            self.laws.stop_failed(msg.AttemptIdentity(RUN, node_id.partition("~")[0], node.attempt))
+            self.laws.stop_failed(identity)
+        if life is not None and life.number == ANY_LIFE and life.end is not None:
+            self.laws.stopped_unnumbered(identity)
 
     def session_fate(self, call, provider):
         if call.argument.life is None:

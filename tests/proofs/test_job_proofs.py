@@ -1,0 +1,108 @@
+"""Short forms of the proofs of jobs, and the planted faults that their laws must find."""
+
+from importlib import import_module
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.store import run_record
+from cluster_reconciler.decider import incremental, places
+from cluster_reconciler.decider.lives import rules
+from cluster_reconciler.executors.operations.carrier import Carrier
+from cluster_reconciler.messages import CommandStopped
+from tests.proofs.search.place import one_with_lives
+from tests.proofs.search.search import Broken
+from tests.proofs.simulation.__main__ import main
+from tests.proofs.simulation.jobs.schedule import draw_jobs
+from tests.proofs.simulation.kills import with_kills
+from tests.proofs.simulation.running import Mode, run
+from tests.proofs.test_search import searched
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+
+def forget_results(put):
+    right = run_record.RunRecord.stored
+    put(run_record.RunRecord, "stored", lambda self: replace(right(self), resting=()))
+
+
+def skip_the_fetch(put):
+    put(rules, "owes_outputs", lambda _node: False)
+
+
+def stop_nothing(put):
+    def wrong(self, _command):
+        self.session = self.session.ended()
+        return CommandStopped()
+
+    put(Carrier, "_stop", wrong)
+
+
+def give_one_place_more(put):
+    def wrong(gate, *values, right=places.places_of):
+        return right(gate, *values) + (gate[1] == places.PARALLEL)
+
+    put(incremental, "places_of", wrong)
+    put(import_module("cluster_reconciler.decider.reconcile"), "places_of", wrong)
+
+
+def take_any_session(put):
+    right = Carrier._find_session
+    put(Carrier, "_find_session", lambda self, **how: right(self, **how | {"has_lives": False}))
+
+
+FAULTS = {
+    forget_results: ("repeats the success", 1),
+    skip_the_fetch: ("goes with outputs that nobody has missed", 0),
+    stop_nothing: ("two epochs at once", 254),
+    give_one_place_more: ("parallel is", 8),
+}
+"""What the law says of each, and a seed that is known to find it. If it does not, others follow."""
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_a_scenario_with_kills_keeps_all_laws_and_finishes(seed):
+    assert run(with_kills(draw_jobs(seed)), Mode.LIVENESS).failure is None
+
+
+def test_the_command_replays_the_traces_of_a_scenario(capsys):
+    assert main(["--jobs", "--kills", "--seed", "50"]) == 0
+    assert "law: a line replayed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("plant", FAULTS)
+def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monkeypatch):
+    said, first = FAULTS[plant]
+    plant(monkeypatch.setattr)
+
+    scenarios = (with_kills(draw_jobs(seed)) for seed in range(first, first + 300))
+    outcomes = (run(scenario, Mode.LIVENESS, plans_alone=True) for scenario in scenarios)
+
+    assert any(said in outcome.failure.text for outcome in outcomes if outcome.failure)
+
+
+def test_a_service_has_a_way_home_from_a_kill_at_any_place():
+    _, found = searched(replace(one_with_lives("service", faults=1), kills=1), states_max=1_500)
+
+    assert found.ways_home == found.states >= 1_500
+
+
+def test_the_search_finds_a_job_that_goes_without_its_outputs(monkeypatch):
+    setting = one_with_lives("job", faults=0)
+    assert searched(setting)[1].left == 0
+    skip_the_fetch(monkeypatch.setattr)
+
+    with pytest.raises(Broken, match="is destroyed before its fetch"):
+        searched(setting)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("plant", "said"),
+    [(forget_results, "repeats a success"), (take_any_session, "is said to have succeeded")],
+)
+def test_the_search_finds_a_repeated_or_false_success(plant, said, monkeypatch):
+    plant(monkeypatch.setattr)
+
+    with pytest.raises(Broken, match=said):
+        searched(replace(one_with_lives("job", faults=1), kills=1))
