@@ -150,7 +150,7 @@ class Lives:
 _GANG_WAITS = {
     GangStep.WHOLE: (Standing.DONE, True, "finish"),
     GangStep.GATHER: (Standing.PREPARED, True, "get ready"),
-    GangStep.GIVE_UP: (Standing.BUSY, False, "stop"),
+    GangStep.STOP: (Standing.BUSY, False, "stop"),
 }
 """The members that are waited for lack this standing, or have it."""
 

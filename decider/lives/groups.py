@@ -49,6 +49,8 @@ class Standing(Enum):
     """Its command runs, or has succeeded."""
     DONE = auto()
     """Its command has succeeded, and nothing of it runs."""
+    MAY_BE_DONE = auto()
+    """Its command has succeeded, or has not been stopped yet."""
     PREPARED = auto()
     """Its command could start now."""
     EXHAUSTED = auto()
@@ -67,8 +69,9 @@ class GangStep(Enum):
     GATHER = auto()
     """Members stop, and get their machines ready."""
     START = auto()
-    GIVE_UP = auto()
-    """No try is left, and members stop."""
+    STOP = auto()
+    """Members stop, and nothing begins: no try is left, or a stop may yet show that all have
+    succeeded."""
     FAIL = auto()
     SUCCEED = auto()
     REST = auto()
@@ -187,7 +190,9 @@ class Groups:
         is_quiet = not counts[Standing.BUSY]
         if counts[Standing.EXHAUSTED]:
             is_current = not counts[Standing.OUTDATED] and counts[Standing.EXISTS] >= spec.count
-            return GangStep.FAIL if is_quiet and is_current else GangStep.GIVE_UP
+            return GangStep.FAIL if is_quiet and is_current else GangStep.STOP
+        if counts[Standing.MAY_BE_DONE] == spec.count:
+            return GangStep.STOP
         is_prepared = counts[Standing.PREPARED] == spec.count
         return GangStep.START if is_quiet and is_prepared else GangStep.GATHER
 
@@ -276,6 +281,9 @@ def _standings(
         facts |= {
             Standing.IN_STEP: in_step,
             Standing.DONE: done and life.size == count,
+            Standing.MAY_BE_DONE: lifecycle_of(node).is_job
+            and not (outdated or life.is_setup)
+            and (life.may_run or life.has_succeeded),
             Standing.EXHAUSTED: not outdated and is_exhausted(node, life),
             Standing.PREPARED: _is_prepared(node, life, spec, now)
             and not (outdated or awaited(node, observed, desired)),

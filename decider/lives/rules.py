@@ -147,7 +147,7 @@ class LifeRules:
             outdated = outdated or (is_gang and step is not GangStep.REST)
             if not outdated:
                 return steps.NOTHING
-        if not outdated and is_gang and step in {GangStep.WHOLE, GangStep.GIVE_UP}:
+        if not outdated and is_gang and step in {GangStep.WHOLE, GangStep.STOP}:
             return WAITS
         if self._groups.awaited_jobs(spec.group_id, self._desired):
             return WAITS
@@ -178,7 +178,7 @@ class LifeRules:
                 return NodeDecision(BeginDelete(node_id, node.attempt, reason, in_turn))
             return NodeDecision(EndLife(node_id, node.attempt, life.number, reason, in_turn))
         step = self._step(spec)
-        if step is GangStep.GIVE_UP or (step is not GangStep.WHOLE and not life.is_setup):
+        if step is GangStep.STOP or (step is not GangStep.WHOLE and not life.is_setup):
             reason = self._blame(spec, "has failed", with_cause=False)
             return NodeDecision(EndLife(node_id, node.attempt, life.number, reason))
         return self._by_the_table(node)
@@ -192,7 +192,7 @@ class LifeRules:
     def _quiet(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
         observed, desired, now = self._observed, self._desired, self._now
         step, outdated = self._step(spec), is_outdated(node, spec, desired)
-        holds = lifecycle_of(node).together and step in {GangStep.WHOLE, GangStep.GIVE_UP}
+        holds = lifecycle_of(node).together and step in {GangStep.WHOLE, GangStep.STOP}
         is_unfit = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
         if is_unfit or (must_move(node, life) and (outdated or not holds)):
             return steps.begin_delete(node, spec, now)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.messages import EndCause
-from tests.decider.lives_kit import World, job
+from tests.decider.lives_kit import World, gang, job
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -36,3 +36,19 @@ def test_a_machine_that_is_ahead_of_the_state_keeps_its_outputs():
 
     # Then its outputs are fetched first
     assert (list(lives.fetched), world.live) == ([identity], frozenset())
+
+
+def test_a_gang_keeps_its_successes_until_the_stop_of_a_lost_member_has_answered():
+    # Given a gang in which one member has succeeded, and the other has too, unreported
+    world = World(gang(count=2, restart_on="new-machine"))
+    world.exit("g-1")
+    world.provider.lives._finish(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
+    world.provider.script.stop("g-0").refuse(times=2)
+
+    # When the second one is believed lost, and its stop takes some tries
+    world.lose("g-0")
+    world.run(30)
+
+    # Then nothing runs again
+    assert world.states == {"g-0": "succeeded", "g-1": "succeeded"}
+    assert len(world.provider.lives.started) == 2
