@@ -128,7 +128,7 @@ FAULTS = {
         state.check_owner,
     ),
     "5 folding a lease records the next operation as well, which nobody submits": (
-        results.fold_success,
+        results._success,
         "return _lease_created(node, outcome, now, retry)",
         """return replace(
                 _lease_created(node, outcome, now, retry),
@@ -186,11 +186,8 @@ FAULTS = {
     ),
     "14 converged means that the generation was evaluated": (
         convergence.is_converged,
-        "    if len(observed.nodes)",
-        (
-            "    return observed.observed_generation == expanded.shape.generation\n"
-            "    if len(observed.nodes)"
-        ),
+        "    if groups :=",
+        ("    return observed.observed_generation == expanded.shape.generation\n    if groups :="),
         state.check_converged,
     ),
     "15 the decider remembers what it has answered, and does not answer it again": (
