@@ -1,6 +1,6 @@
 """Real jobs outlast kills of their nodes and of their reconciler.  All goes through `up`.
 
-    python -m tests.proofs.real_jobs training [--local] [--torch FOLDER]
+    python -m tests.proofs.real_jobs training [--local] [--quick] [--torch FOLDER]
     python -m tests.proofs.real_jobs sweep [--ssh] [--tasks 100] [--kills 100] [--seed 0]
 
 `training` runs examples/train twice on three SSH hosts, which as root have their own networks.  In
@@ -142,6 +142,15 @@ def after_a_checkpoint(project, rank, not_pid=None):
     return pid, checkpoint
 
 
+def disturb_once(project):
+    """Each start of the gang imports torch three times, so a build has time for one restart."""
+    pid, checkpoint = after_a_checkpoint(project, 0)
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not read(pid, "cmdline"), "rank 0 ends")
+    checkpoint.unlink()
+    print("killed rank 0, and deleted its checkpoint", flush=True)
+
+
 def disturb(project):
     killed, _ = after_a_checkpoint(project, 1)
     os.kill(killed, signal.SIGKILL)
@@ -180,12 +189,13 @@ def training(folder, lab, options):
     if options.torch is None:
         pip = [sys.executable, "-m", "pip", "install", "-q", "--target", torch]
         subprocess.run([*pip, "-r", EXAMPLE / "requirements.txt"], check=True)
+    steps, disturbance, restarts = (400, disturb_once, 1) if options.quick else (1500, disturb, 2)
     weights, left = {}, []
     for name in ("undisturbed", "disturbed"):
         with project_in(folder / name, lab) as project:
-            start_training(project, torch, options.steps)
+            start_training(project, torch, steps)
             if name == "disturbed":
-                disturb(project)
+                disturbance(project)
             project.finish()
             weights[name], said = weights_of(project), project.log.read_text()
             left += project.left()
@@ -195,7 +205,7 @@ def training(folder, lab, options):
         print(f"{name:12}", *hashes)
     is_same = len({*weights["undisturbed"], *weights["disturbed"]}) == 1
     print(f"{'the same' if is_same else 'DIFFERENT'} weights; left behind: {left or 'nothing'}")
-    return is_same and len(resumed) == 2 and not left
+    return is_same and len(resumed) == restarts and not left
 
 
 # -- sweep ----------------------------------------------------------------------------------------
@@ -294,7 +304,7 @@ def arguments():
     one = parts.add_parser("training", help="the PyTorch example, disturbed and undisturbed")
     one.set_defaults(part=training)
     one.add_argument("--local", dest="ssh", action="store_false", help="without SSH hosts")
-    one.add_argument("--steps", type=int, default=1500)
+    one.add_argument("--quick", action="store_true", help="fewer steps, and one kill of a rank")
     one.add_argument(
         "--torch", type=Path, metavar="FOLDER",
         help="has the example's requirements, from `pip install --target`; default: install them",

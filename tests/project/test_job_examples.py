@@ -1,0 +1,31 @@
+"""The examples of the guide to jobs.  `.ci/run` runs the training, which needs PyTorch."""
+
+import json
+import shutil
+import tomllib
+
+from cluster_reconciler import Cluster, load_shape
+from tests.project.test_documents import blocks
+
+
+def test_the_guide_shows_the_files_of_the_examples_and_they_have_no_warnings(repository):
+    files = [repository / "examples" / name / "cluster.toml" for name in ("train", "sweep")]
+
+    shown = [tomllib.loads(block) for block in blocks("docs/jobs.md", "toml")]
+
+    assert shown[:2] == [tomllib.loads(file.read_text()) for file in files]
+    assert [warning for file in files for warning in load_shape(file).warnings] == []
+
+
+def test_the_sweep_picks_the_best_of_all_its_trials(repository, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    folder, earlier = tmp_path / "sweep", shutil.ignore_patterns("outputs")
+    shutil.copytree(repository / "examples" / "sweep", folder, ignore=earlier)
+
+    with Cluster.from_file(folder / "cluster.toml") as cluster:
+        cluster.wait_finished(60)
+
+    scores = [json.loads(path.read_text()) for path in folder.glob("outputs/trial-*/score.json")]
+    best = json.loads((folder / "outputs/best-0/best.json").read_text())
+    assert len({score["k"] for score in scores}) == 12
+    assert best == min(scores, key=lambda score: score["error"]) | {"trials": 12}
