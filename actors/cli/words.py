@@ -21,6 +21,9 @@ STYLES = {"running": "green", "succeeded": "green", "failed": "red"}
 STYLES |= dict.fromkeys(("stopped", "queued", "skipped"), "dim")
 """Colours of the states.  All other states are yellow."""
 
+GIVEN_UP = "nothing, it is given up"
+"""What a node waits for that `up --once` does not start again."""
+
 counted = describe.counted
 """Return a number with its noun: `1 node`, `5 nodes`."""
 
@@ -84,12 +87,16 @@ def node_lines(
         if room is not None and len(lines) + 3 > room:
             break
         told += 1
-        lines.append((row, STYLES.get(events.state_word(node), "yellow")))
+        lines.append((row, STYLES.get(_state(node), "yellow")))
         if (cause := node.verdict or node.last_error) is not None and node.desired:
             lines.append((f"    {one_line(events.cause_of(cause))}", "red"))
     if told < len(nodes):
         lines.append((f"and {counted(len(nodes) - told, 'more node')}", "dim"))
     return lines
+
+
+def _state(node: NodeStatus) -> str:
+    return "failed" if node.waits_for == GIVEN_UP else events.state_word(node)
 
 
 def _calmness(node: NodeStatus) -> int:
@@ -107,7 +114,7 @@ def _cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
     waits = events.waits_for(node)
     if waits and node.until is not None:
         waits += f", at most {_seconds(node.until - now)}"
-    return one_line(node.node), events.state_word(node), str(node.restarts), age, one_line(waits)
+    return one_line(node.node), _state(node), str(node.restarts), age, one_line(waits)
 
 
 def _seconds(span: timedelta) -> str:

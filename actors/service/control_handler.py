@@ -102,6 +102,7 @@ class ControlHandler:
         progress, attempts = FetchProgress(), dict[str | None, int | None]()
         for event in events:
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
+            is_news = is_news and not self._outcome.is_noise(event)
             if is_news and not progress.is_too_soon(event.node, event.text, event.at):
                 is_same = attempts.get(event.node) == event.attempt
                 attempts[event.node] = event.attempt

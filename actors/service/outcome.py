@@ -99,6 +99,16 @@ class Outcome:
         self._ends: dict[str, ClusterEvent] = {}
         self._fetched: set[str] = set()
         self._lost: dict[str, str] = {}
+        self._resting: set[str] = set()
+
+    def begin(self, status: RunStatus | None) -> None:
+        """These are the results as far as they are known."""
+        self.status, self.listens = status, True
+        self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()
+
+    def is_noise(self, event: ClusterEvent) -> bool:
+        """The drain removes each job that has its result, which would read as if it was stopped."""
+        return event.kind is EventKind.REAPED and event.node in self._resting
 
     def hear(self, event: ClusterEvent) -> None:
         """Any event of the cluster."""

@@ -211,9 +211,9 @@ class RunService:
     def seal(self, desired: DesiredShape) -> None:
         """Refuse changes, and store the results, which the drain is about to forget."""
         cluster = desired.cluster
-        with desired.lock:
-            desired.is_sealed = True
         if not self._finishes and has_results(cluster.shape):
+            with desired.lock:
+                desired.is_sealed = True
             self.outcome.listens = True
             status, nodes = self.status(desired), cluster._assembly.state().nodes
             self._keep_results(at_the_end(status, {k: n.life for k, n in nodes.items() if n.life}))
@@ -230,7 +230,7 @@ class RunService:
         return self.outcome.status
 
     def _keep_results(self, results: RunStatus | None) -> None:
-        self.outcome.status, self.outcome.listens = results, True
+        self.outcome.begin(results)
         if results is not None and self._run is not None:
             try:
                 self._run.folder.write_results(results)

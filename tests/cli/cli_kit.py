@@ -43,7 +43,8 @@ def status(ready):
 class Fake:
     leftovers = ()
 
-    def __init__(self):
+    def __init__(self, shape):
+        self.shape = shape
         self.ended = threading.Event()
         self.left = LEFT
 
@@ -99,7 +100,7 @@ def start(loaded, trace, drain_timeout):
         raise RunLocked("run 7 is driven by process 42 already")
     print("started", file=sys.stderr, flush=True)
     time.sleep(behaviour.get("start_takes", 0))
-    return Fake()
+    return Fake(loaded.shape)
 
 prepare_streams()
 sys.exit(up(make_parser().parse_args(sys.argv[1:], Options()), Output(colour=True), start))

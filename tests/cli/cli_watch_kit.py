@@ -54,6 +54,7 @@ class FakeCluster:
         self.may_converge.set()
         self.drained = False
         self.leftovers = ()
+        self._updated_retry = None
 
     def wait_converged(self, timeout=None):
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout

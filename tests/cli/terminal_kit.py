@@ -58,7 +58,8 @@ def status():
 class Fake:
     leftovers = ()
 
-    def __init__(self):
+    def __init__(self, loaded, *_):
+        self.shape = loaded.shape
         self.ended = threading.Event()
 
     def wait_converged(self, timeout=None):
@@ -94,7 +95,7 @@ class Fake:
         self.ended.set()
 
 prepare_streams()
-sys.exit(up(make_parser().parse_args(sys.argv[1:], Options()), Output(colour=True), lambda *_: Fake()))
+sys.exit(up(make_parser().parse_args(sys.argv[1:], Options()), Output(colour=True), Fake))
 """
 )
 

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.cli.usage import UsageFault
 VERBS = [
     "init",
     "up",
+    "run",
     "ps",
     "status",
     "logs",
@@ -35,7 +36,7 @@ VERBS = [
 @pytest.mark.parametrize(
     ("words", "told", "verb", "nearest"),
     [
-        ("", "expected a verb: init, up, ps", None, None),
+        ("", "expected a verb: init, up, run, ps", None, None),
         ("pln", "invalid choice: 'pln'", None, "plan"),
         ("--vresion", "unrecognized arguments: --vresion", None, "--version"),
         ("--completion bahs", "--completion: invalid choice: 'bahs'", None, "bash"),

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.events import (
     state_word,
 )
 from cluster_reconciler.actors.driver.reasons import cause_and_details
+from cluster_reconciler.actors.driver.status import NO_ATTEMPT_ID
 from cluster_reconciler.messages import NodeIntent, NodeStage
 from tests.cli.live_words import T0, failing, leaving, ready, starting
 from tests.driver.random_life import Life
@@ -32,7 +33,7 @@ SOON = {"waits_for": "its restart after a failure", "until": T0 + timedelta(seco
         (replace(starting("w-0"), stage=NodeStage.FAILED), "restarting"),
         (replace(ready("w-0"), intent=NodeIntent.DELETING), "restarting"),
         (replace(ready("w-0"), **DELETED, **SOON), "restarting"),
-        (replace(ready("w-0"), **DELETED, waits_for="an attempt id"), "failed"),
+        (replace(ready("w-0"), **DELETED, waits_for=NO_ATTEMPT_ID), "failed"),
         (replace(ready("w-0"), desired=False), "stopping"),
         (leaving("w-0"), "stopping"),
         (replace(leaving("w-0"), **DELETED), "stopped"),

@@ -87,6 +87,7 @@ def test_all_broken_files_are_reported_in_one_run_as_text_and_as_a_document(tmp_
 # -- every verb with --json -----------------------------------------------------------------------
 
 DOCUMENTS = [
+    ("run --json false", UpReport, 5),
     ("validate sound.toml warned.toml", ValidateReport, 0),
     ("validate broken.toml", ValidateReport, 2),
     ("validate nowhere.toml", ValidateReport, 2),

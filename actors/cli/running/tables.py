@@ -112,7 +112,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
     facts = {
         "node": node.node, "state": node.state, "waits for": _wait(node, now),
-        "age": _age(node.started_at, now), "restarts": str(node.restarts),
+        "age": None if node.result else _age(node.started_at, now), "restarts": str(node.restarts),
         "exit code": None if node.exit_code is None else str(node.exit_code),
         "duration": None if node.duration is None else duration_text(node.duration),
         "outputs": node.outputs and short_path(node.outputs),

@@ -237,8 +237,8 @@ class UpSession:
         limit = cluster.drain_timeout()
         self._service.refuse_changes()
         self._watcher.ended.set()
+        assert self._desired is not None, "the cluster is that of a desired shape"
         with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
-            assert self._desired is not None, "the cluster is that of a desired shape"
             self._service.seal(self._desired)
         self._tell_drain(limit)
         if self._report.counts is None:
@@ -390,7 +390,8 @@ class UpSession:
         """Print the events, on a thread of their own.  At their end, raise the reason."""
         has_failed = self._options.verb == "run"  # It shows the output anyway.
         for event in cluster.events(past=True):
-            self._screen.event(event)
+            if not self._service.outcome.is_noise(event):
+                self._screen.event(event)
             self._hear_of_jobs(event)
             if event.kind is EventKind.CONVERGED and not has_jobs(cluster.shape):
                 is_drain = event.generation == cluster.shape.generation and cluster.is_draining
@@ -432,7 +433,7 @@ class UpSession:
 
     def _give_up(self, cluster: Cluster, name: str, why: str) -> None:
         status = cluster.status()
-        given_up = {"waits_for": "nothing, it is given up", "until": None}
+        given_up = {"waits_for": words.GIVEN_UP, "until": None}
         nodes = (replace(n, **given_up) if n.node == name else n for n in status.nodes)
         self._observe(replace(status, nodes=tuple(nodes)))
         self._failed(why)
