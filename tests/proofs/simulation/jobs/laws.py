@@ -116,6 +116,8 @@ class Laws:
         live = self._world.live
         for node in self._specs:
             life = latest.get(node)
+            if life is not None and _has_success(entries.get(life.identity.attempt), life):
+                continue
             is_only = life is not None and [i for i in live if i.node == node] == [life.identity]
             if stored is not None or not is_only:
                 self._wishes[node] += 1
@@ -227,6 +229,13 @@ class Laws:
         if by_a_stranger:
             self.seen["excuse: a lost or old file hides what a machine is or runs"] += 1
         return by_a_stranger
+
+
+def _has_success(entry, life):
+    """Whether the file has the success of this life. A gang needs those of all its members."""
+    if entry is None or entry.life is None or _is_gang(life.session.boot):
+        return False
+    return entry.life.has_succeeded and entry.life.number == life.number
 
 
 def _is_gang(boot: msg.BootSpec):
