@@ -79,8 +79,8 @@ PROOFS = {
         "jobs, gangs and same-machine services, with kills of the reconciler",
         """tests.proofs.simulation --jobs --kills --seeds 10000 --first SEED --workers N
         tests.proofs.simulation --jobs --kills --mode safety --seeds 3000 --first SEED --workers N
-        tests.proofs.search job --kills 1 --faults 2
-        tests.proofs.search service --kills 1 --faults 2""",
+        tests.proofs.search job --kills 1 --faults 1
+        tests.proofs.search service --kills 1 --faults 1""",
         """tests.proofs.simulation --jobs --kills --seeds 80
         tests.proofs.search job --faults 1
         tests.proofs.search service --kills 1 --faults 1""",

@@ -1,7 +1,7 @@
 """Every state that one node or two nodes can reach.
 
     python -m tests.proofs.search one
-    python -m tests.proofs.search job --faults 2 --kills 1
+    python -m tests.proofs.search job --faults 1 --kills 1
     python -m tests.proofs.search two --faults 2 --in-flight 1 --states 3000000
 
 The exit code is 1 when something does not hold: the shortest path to it is told, with the command
