@@ -267,14 +267,12 @@ class IncrementalReconciler:
     def _open_groups(self, observed: ClusterState, desired: ExpandedShape) -> None:
         groups = self._groups
         groups.update(self._open, observed, desired, self._now)
-        if not groups.changed and self._views:
-            return
-        for name, group in desired.lives.items():
-            if name in groups.changed or group.after or name not in self._views:
-                view = groups.step(name, desired), not groups.awaited_jobs(name, desired)
-                if self._views.get(name) != view:
-                    self._views[name] = view
-                    self._open |= dict.fromkeys(groups.members[name])
+        changed = sorted(groups.changed) if self._views else desired.lives
+        for name in (one for job in changed for one in (job, *desired.followers.get(job, ()))):
+            view = groups.step(name, desired), not groups.awaited_jobs(name, desired)
+            if self._views.get(name) != view:
+                self._views[name] = view
+                self._open |= dict.fromkeys(groups.members[name])
         groups.changed.clear()
 
     def _decide(

@@ -63,6 +63,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     verdict: str = ""
     """Why the job has failed.  In a gang it names the member that failed first."""
     fetch: FetchAnswer | None = None
+    fetched_to: str = ""
+    """The folder that its fetch has filled.  Empty if there was no file: then that folder may still
+    hold the results of an earlier run."""
     fetched_most: int = 0
     """A fetch that begins again makes progress only beyond this size."""
     stuck_since: datetime | None = None

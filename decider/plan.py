@@ -20,7 +20,6 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.addresses import Addresses, References
-from cluster_reconciler.messages.lifecycle import folder_name
 
 UNASSIGNED = NodeAttemptId(0)
 """A placeholder in the decision of one node; `reconcile` replaces it by the next free id."""
@@ -189,8 +188,8 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     """The nodes of these groups, and those whose restart was asked for.  No jobs or gangs."""
     lives: dict[NodeGroupId, RunNodeGroupSpec] = {}
     """The groups that have a lifecycle."""
-    inputs: dict[NodeGroupId, tuple[str, ...]] = {}
-    """For groups with `after`: the folders with the outputs of those jobs."""
+    followers: dict[NodeGroupId, tuple[NodeGroupId, ...]] = {}
+    """Each job that an `after` names, with the groups that name it."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
@@ -214,22 +213,14 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
                 named_by.setdefault(named, []).append(node_id)
     naming = {named: tuple(by) for named, by in named_by.items()}
     lives = {group.group_id: group for group in shape.groups if group.boot.lifecycle is not None}
-    inputs = {
-        name: tuple(folder for job in group.after for folder in _output_folders(lives[job]))
-        for name, group in lives.items()
-        if group.after
-    }
-    return ExpandedShape(shape, nodes, references, naming, stopped, most, paced, lives, inputs)
+    followers: dict[NodeGroupId, list[NodeGroupId]] = {}
+    for group in lives.values():
+        for job in group.after:
+            followers.setdefault(job, []).append(group.group_id)
+    after = {job: tuple(groups) for job, groups in followers.items()}
+    return ExpandedShape(shape, nodes, references, naming, stopped, most, paced, lives, after)
 
 
 def _restarts_in_turn(spec: LogicalNodeSpec) -> bool:
     lifecycle = spec.boot.lifecycle
     return lifecycle is None or not (lifecycle.is_job or lifecycle.together)
-
-
-def _output_folders(job: RunNodeGroupSpec) -> list[str]:
-    lifecycle = job.boot.lifecycle
-    if lifecycle is None or not lifecycle.outputs:
-        return []
-    names = (folder_name(f"{job.group_id}-{index}") for index in range(job.count))
-    return [f"{lifecycle.outputs_to}/{name}" for name in names]

@@ -26,6 +26,7 @@ from cluster_reconciler.messages import (
     SessionObservation,
 )
 from cluster_reconciler.messages.addresses import Addresses
+from cluster_reconciler.messages.lifecycle import folder_name
 
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """Never handed out: after each id the next one must still fit in 64 bits."""
@@ -204,6 +205,11 @@ def owes_outputs(node: ManagedNode) -> bool:
     if life is None or not life.has_run or not lifecycle_of(node).outputs:
         return False
     return life.fetch is None or type(life.fetch) is Fetching
+
+
+def outputs_folder(node: ManagedNode) -> str:
+    """Where the node's outputs go."""
+    return f"{lifecycle_of(node).outputs_to}/{folder_name(node.record.logical_node_id)}"
 
 
 def without_session(node: ManagedNode) -> ManagedNode:

@@ -66,6 +66,16 @@ def keep_log(path: Path, options: Options) -> None:
     logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
 
 
+def note_provider_warnings(note: Callable[[str], None]) -> None:
+    """Also pass on the warnings of providers.  Nobody reads the stderr of a background run, and
+    they say where files were kept and which were deleted."""
+    logger.add(
+        lambda message: note(message.record["message"]),
+        level="WARNING",
+        filter="cluster_reconciler.executors.providers",
+    )
+
+
 def restore_log() -> None:
     """Log to stderr again, for a process that continues after the command.  Its own stderr, because
     `sys.stderr` may be redirected for this command alone, and closed after it."""

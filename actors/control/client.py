@@ -186,10 +186,6 @@ class Run:
             yield from read()
         yield from read()  # A slow reader finds the rest in the folder of the ended run.
 
-    def log_file(self) -> Path | None:
-        """The log of a background reconciler, also after the run's end."""
-        return log if (log := self._readable().log).exists() else None
-
     def has_ended(self) -> bool:
         """Whether only its `logs`, `events` and results are left."""
         return is_archived(self._folder) or not self._folder.path.exists()

@@ -71,8 +71,6 @@ class Record(Struct, frozen=True):
     """Set if a Python program keeps the run: its store, or else its directory."""
     keep: bool = False
     """The run goes on when its jobs have ended."""
-    carried: dict[str, str] = {}
-    """The folders with the outputs of the jobs that had succeeded before `up --failed`."""
     is_command: bool = False
     """`run` has made its file, so it is no project's run."""
 

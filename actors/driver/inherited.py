@@ -18,6 +18,8 @@ from cluster_reconciler.decider import (
     later,
     transitions,
 )
+from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, RetryState
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, OperationId
 from cluster_reconciler.messages.addresses import Addresses
@@ -54,11 +56,16 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
         wanted = driver.desired.nodes.get(node_id)
         # The decider is faster with the shape's own object.
         spec = wanted if wanted is not None and wanted == one.spec else one.spec
-        node = _first_node(one, spec, now, retry)
-        if node.life is not None and node.life.runs:
-            inputs = driver.desired.inputs.get(spec.group_id, ())
-            node = replace(node, life=replace(node.life, inputs=inputs))
-        driver.state.nodes[node_id] = node
+        driver.state.nodes[node_id] = _first_node(one, spec, now, retry)
+    rules = LifeRules(driver.state, driver.desired, Groups(), now)
+    for node_id, node in driver.state.nodes.items():
+        if (
+            node.life is not None
+            and node.life.runs
+            and node.record.group_id in driver.desired.lives
+        ):
+            life = replace(node.life, inputs=rules.inputs(node.record.group_id))
+            driver.state.nodes[node_id] = replace(node, life=life)
     driver.restarts.update(inherited.restarts)
 
 

@@ -8,10 +8,9 @@ from cluster_reconciler.actors.driver.reasons import cause_of, failure_text
 from cluster_reconciler.actors.system.text import counted, listed
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.groups import is_exhausted
-from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched
-from cluster_reconciler.messages.lifecycle import folder_name
 
 News = tuple[EventKind, str]
 
@@ -41,7 +40,7 @@ def life_events(
         else:
             yield EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
     if now.fetch != was.fetch:
-        yield from _fetch(node, now)
+        yield from _fetch(now)
 
 
 def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator[News]:
@@ -63,7 +62,7 @@ def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator
         )
 
 
-def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
+def _fetch(life: Life) -> Iterator[News]:
     match life.fetch:
         case Fetching():
             yield EventKind.PROGRESS, f"fetching its outputs: {progress_text(life.fetch)}"
@@ -71,7 +70,7 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
             if files:
                 moved = f"; what was there is now in {earlier}" if earlier else ""
                 what = f"{counted(files, 'file')} ({size_text(size)})"
-                yield EventKind.FETCHED, f"fetched {what} to {outputs_folder(node)}{moved}"
+                yield EventKind.FETCHED, f"fetched {what} to {life.fetched_to}{moved}"
             if missing:
                 yield EventKind.WARNING, f"has no output {listed(missing)}"
         case NotFetched(reason):
@@ -81,11 +80,6 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
 def lost_outputs(reason: str) -> str:
     """For a `NotFetched`."""
     return f"its outputs were not fetched: {reason}"
-
-
-def outputs_folder(node: ManagedNode) -> str:
-    """Where the node's outputs go."""
-    return f"{lifecycle_of(node).outputs_to}/{folder_name(node.record.logical_node_id)}"
 
 
 def progress_text(fetch: Fetching) -> str:
@@ -105,4 +99,6 @@ def _after(ran: timedelta | None) -> str:
     if ran is None:
         return ""
     seconds = ran.total_seconds()
-    return f" after {format_duration(timedelta(seconds=round(seconds, 1 if seconds < 10 else 0)))}"
+    if seconds < 10:
+        return f" after {seconds:.2g} s"
+    return f" after {format_duration(timedelta(seconds=round(seconds)))}"

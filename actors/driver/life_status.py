@@ -5,7 +5,6 @@ from typing import Any
 
 from cluster_reconciler.actors.driver.life_events import (
     lost_outputs,
-    outputs_folder,
     progress_text,
 )
 from cluster_reconciler.actors.driver.reasons import cause_of
@@ -53,9 +52,8 @@ class Lives:
             found["duration"] = life.end.ran or (life.began_at and life.end.at - life.began_at)
         if life.end is not None and life.end.exit_code is not None and not _is_set_up(life):
             found["exit_code"] = life.end.exit_code
-        if node is not None and type(life.fetch) is Fetched:
-            folder = outputs_folder(node) if life.fetch.files else None
-            found |= {"outputs": folder, "missing_outputs": life.fetch.missing}
+        if type(life.fetch) is Fetched:
+            found |= {"outputs": life.fetched_to or None, "missing_outputs": life.fetch.missing}
         found["has_old_code"] = life.code not in {
             "",
             self._desired.shape.code.get(group, life.code),

@@ -45,6 +45,7 @@ __all__ = [
     "RequestRefused",
     "RetryPolicy",
     "Run",
+    "RunFailed",
     "RunLocked",
     "RunNodeGroupSpec",
     "RunStatus",
@@ -83,6 +84,7 @@ if TYPE_CHECKING:
         NoAnswer,
         NotReady,
         RequestRefused,
+        RunFailed,
     )
     from cluster_reconciler.actors.control.machine import collect_garbage, list_runs
     from cluster_reconciler.actors.control.reports import RunStatus
@@ -134,6 +136,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "NoAnswer",
                 "NotReady",
                 "RequestRefused",
+                "RunFailed",
             ),
             "cluster_reconciler.actors.control.machine": ("collect_garbage", "list_runs"),
             "cluster_reconciler.actors.control.reports": ("RunStatus",),

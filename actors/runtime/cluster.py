@@ -137,8 +137,9 @@ class Cluster:
         """Messages that the driver has not answered yet."""
         self._ending = threading.Lock()
         """Held while the parts are stopped, so that a second `close` waits for the first."""
+        self.before_drain: Callable[[], None] = lambda: None
         self.after_close: Callable[[], None] = lambda: None
-        """Set by the service of a served cluster."""
+        """Both are set by the service of a served cluster."""
         self._offered: Callable[[ClusterShape], ClusterShape] = lambda shape: shape
         """Gives a shape the run id, if that comes from a file or a name."""
         self._scaling = threading.Lock()
@@ -476,6 +477,8 @@ class Cluster:
             self.drain_timeout() if timeout is None else duration("timeout", timeout, least=None)
         )
         self._warn_if_short(limit)
+        if not self.is_draining:
+            self.before_drain()
         generation = self._ask(Drain())
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         is_fixed = timeout is not None or self._drain_timeout is not None

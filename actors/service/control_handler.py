@@ -174,8 +174,7 @@ class ControlHandler:
         run = replace(folder.info(), pid=os.getpid())
         is_ending = self.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
-        carried = self._run.record.carried if self._run.record else None
-        status = run_status(run, desired, details=details, carried=carried)
+        status = run_status(run, desired, details=details)
         if is_ending and (results := self._outcome.status):
             return _during_drain(results, status)
         if details and not is_ending:

@@ -153,6 +153,7 @@ def _serve(start: Callable[[RunService], DesiredShape]) -> Cluster:
             raise (RunLocked if isinstance(error, RunKept) else StartFailed)(str(error)) from None
         raise
     cluster = desired.cluster
+    cluster.before_drain = partial(service.seal, desired)
     cluster.after_close = partial(_end, service, cluster)
     try:
         service.begin(desired)
@@ -165,4 +166,6 @@ def _serve(start: Callable[[RunService], DesiredShape]) -> Cluster:
 
 def _end(service: RunService, cluster: Cluster) -> None:
     left = cluster.possibly_left() if cluster.is_draining else None
+    if left is not None:
+        service.settle({lease.node for lease in left})
     service.end(left, why_left(left) if left else None)

@@ -12,6 +12,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.control.selection import hint, start_hint
+from cluster_reconciler.actors.driver.event_kinds import EventKind
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
@@ -181,6 +182,11 @@ class RunService:
         if self._handler is not None:
             self._handler.note(text)
 
+    def note_warning(self, text: str) -> None:
+        """Add it to the run's events.  For any thread."""
+        if self._handler is not None:
+            self._handler.note(text, EventKind.WARNING)
+
     def begin(self, desired: DesiredShape) -> None:
         """Begin to answer for the cluster."""
         settings, record = self._settings, self._run and self._run.record
@@ -205,8 +211,7 @@ class RunService:
         """As `status` shows it.  Raises what the cluster raises."""
         run, name = self._run, desired.file.name or str(desired.file.shape.run_id)
         info = run.folder.info() if run else RunInfo(name, name, "", "running", None)
-        carried = run.record.carried if run and run.record else None
-        return run_status(replace(info, state="running"), desired, details=False, carried=carried)
+        return run_status(replace(info, state="running"), desired, details=False)
 
     def seal(self, desired: DesiredShape) -> None:
         """Refuse changes, and store the results, which the drain is about to forget."""
@@ -220,7 +225,7 @@ class RunService:
             self.refuse_changes()
             if status.finished and self._run is not None:
                 self._run.folder.mark_ending()
-                if not self._settings.background:
+                if self._settings.ends_with_jobs and not self._settings.background:
                     self._run.folder.mark_untold()
 
     def settle(self, left: Collection[str]) -> RunStatus | None:

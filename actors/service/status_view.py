@@ -1,7 +1,6 @@
 """Makes the status that a second terminal gets."""
 
 from collections import Counter
-from collections.abc import Mapping
 
 from msgspec.structs import replace
 
@@ -14,14 +13,12 @@ from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
-def run_status(
-    run: RunInfo, desired: DesiredShape, *, details: bool, carried: Mapping[str, str] | None = None
-) -> RunStatus:
-    """`carried`: see `Record`.  Raises what the cluster raises."""
+def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
+    """Raises what the cluster raises."""
     cluster, file = desired.cluster, desired.file.shape
     status, shape = cluster.status(details=details), cluster.shape
     file = file if desired.file.file else shape
-    nodes = tuple(_view(node, carried or {}) for node in status.nodes)
+    nodes = tuple(map(_view, status.nodes))
     running = Counter(node.group for node in nodes if node.state == "running")
     stopped = Counter(map(group_of, shape.stopped))
     written = counts_of(file)
@@ -97,9 +94,8 @@ def _waits_for_others(node: NodeStatus) -> bool:
     return node.phase == "queued" or (node.waits_for or "").endswith(TO_BE_RUNNING)
 
 
-def _view(node: NodeStatus, carried: Mapping[str, str]) -> NodeView:
+def _view(node: NodeStatus) -> NodeView:
     failure = node.last_failure
-    is_carried = node.result == "succeeded" and not node.restarts
     return NodeView(
         node.node, node.group, node.provider, state_word(node), node.attempt, node.restarts,
         node.started_at,
@@ -115,6 +111,6 @@ def _view(node: NodeStatus, carried: Mapping[str, str]) -> NodeView:
         address=node.address, ports=node.ports, exit_code=node.exit_code,
         is_job=node.is_job, result=node.result,
         duration=None if node.duration is None else node.duration.total_seconds(),
-        outputs=node.outputs or (carried.get(node.node) if is_carried else None),
+        outputs=node.outputs,
         missing_outputs=node.missing_outputs, has_old_code=node.has_old_code,
     )  # fmt: skip

@@ -117,7 +117,7 @@ class StoredRun:
         if record is not None and record.typed and full_name(record.typed) == given.file:
             self.record = replace(self.record, typed=record.typed)
         if record is not None and stored is not None and not stored.draining:
-            self.record = replace(self.record, keep=record.keep, carried=record.carried)
+            self.record = replace(self.record, keep=record.keep)
         self.record = replace(self.record, is_command=is_command(given.file))
         if record is not None:
             # Until the store has the new shape, its counts must be compared with the old file's.
@@ -131,11 +131,11 @@ class StoredRun:
     def carry_over(self, results: RunStatus, shape: ClusterShape) -> None:
         """Begin with the successes of an earlier run.  Raises RequestRefused."""
         done = successes(results, shape)
-        self.update(
-            carried={n.node: n.outputs for n in results.nodes if n.outputs and n.node in done}
-        )
+        outputs = {n.node: n.outputs for n in results.nodes if n.outputs and n.node in done}
         try:
-            RunStore(self.folder.store).write(with_successes(shape, done, datetime.now(UTC)))
+            RunStore(self.folder.store).write(
+                with_successes(shape, done, outputs, datetime.now(UTC))
+            )
         except OSError as error:
             cause = f"{self.folder.store} cannot be written: {error.strerror}"
             raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None

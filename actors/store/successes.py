@@ -16,9 +16,13 @@ from cluster_reconciler.messages import (
 
 
 def with_successes(
-    shape: ClusterShape, durations: Mapping[str, timedelta | None], at: datetime
+    shape: ClusterShape,
+    durations: Mapping[str, timedelta | None],
+    outputs: Mapping[str, str],
+    at: datetime,
 ) -> Stored:
-    """The keys of `durations` have succeeded.  Names that are no jobs of the shape are ignored."""
+    """The keys of `durations` have succeeded.  Names that are no jobs of the shape are ignored.
+    `outputs` are the folders that they have filled."""
     desired = expand_shape(shape)
     keys = {name: key for key, name in enumerate(desired.lives, 1)}
     specs: dict[int, LogicalNodeSpec] = {}
@@ -29,7 +33,14 @@ def with_successes(
             continue
         end = Ending(EndCause.EXIT, at, "", 0, durations[node_id], JobResult.SUCCEEDED)
         size = desired.lives[spec.group_id].count
-        life = Life(1, end=end, size=size, result=JobResult.SUCCEEDED, fetch=Fetched())
+        life = Life(
+            1,
+            end=end,
+            size=size,
+            result=JobResult.SUCCEEDED,
+            fetch=Fetched(),
+            fetched_to=outputs.get(node_id, ""),
+        )
         key, attempt = keys[spec.group_id], NodeAttemptId(len(resting) + 1)
         specs[key] = spec_for(LogicalNodeId(""), spec)
         resting.append(StoredAttempt(node_id, attempt, key, ending=True, life=life))

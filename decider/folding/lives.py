@@ -22,12 +22,14 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     is_live,
     lifecycle_of,
+    outputs_folder,
     without_session,
 )
 from cluster_reconciler.messages import (
     EffectError,
     EndCause,
     FetchAnswer,
+    Fetched,
     Fetching,
     LifeEnd,
     NotFetched,
@@ -143,7 +145,8 @@ def fold_fetch(
 ) -> ManagedNode:
     """The node after an answer about its outputs."""
     if type(answer) is not Fetching:
-        return replace(node, life=replace(life, fetch=answer, stuck_since=None))
+        folder = outputs_folder(node) if type(answer) is Fetched and answer.files else ""
+        return replace(node, life=replace(life, fetch=answer, fetched_to=folder, stuck_since=None))
     if type(life.fetch) is NotFetched:
         return node  # They were abandoned while the question was out.
     if answer.done > life.fetched_most:

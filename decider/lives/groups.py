@@ -40,6 +40,8 @@ class Standing(Enum):
     """It counts against `parallel`."""
     HAS_MACHINE = auto()
     """Or may have one."""
+    AT_WORK = auto()
+    """It is a wanted job, and has a machine."""
     UNSETTLED = auto()
     """It keeps the cluster from being converged."""
     OUTDATED = auto()
@@ -122,6 +124,8 @@ class Groups:
         )
         self._counts: defaultdict[NodeGroupId, Counter[Standing]] = defaultdict(Counter)
         self._group: dict[LogicalNodeId, NodeGroupId] = {}
+        self._needy: set[NodeGroupId] = set()
+        """The groups in which a node needs a machine."""
         self.total: Counter[Standing] = Counter()
         self.changed: set[NodeGroupId] = set()
         """The groups whose counts have changed since this was last cleared."""
@@ -168,6 +172,8 @@ class Groups:
             counts.subtract(old)
             counts.update(new)
         self.changed.add(group)
+        is_needy = self._counts[group][Standing.NEEDS_MACHINE]
+        (self._needy.add if is_needy else self._needy.discard)(group)
         members[node_id], self._group[node_id] = new, group
         if not new:
             del members[node_id], self._group[node_id]
@@ -207,12 +213,12 @@ class Groups:
         """Whether each node runs, has its result, or is queued."""
         if self.total[Standing.UNSETTLED]:
             return False
-        return not self.total[Standing.NEEDS_MACHINE] or all(
-            not self.count(name, Standing.NEEDS_MACHINE)
-            or self.awaited_jobs(name, desired)
-            or self.count(name, Standing.HAS_PLACE) >= (group.parallel or group.count + 1)
-            for name, group in desired.lives.items()
-        )
+        return all(self._is_queued(name, desired) for name in self._needy)
+
+    def _is_queued(self, name: NodeGroupId, desired: ExpandedShape) -> bool:
+        limit = group.parallel if (group := desired.lives.get(name)) else None
+        is_full = limit is not None and self.count(name, Standing.HAS_PLACE) >= limit
+        return is_full or bool(self.awaited_jobs(name, desired))
 
     def skipped(self, desired: ExpandedShape) -> dict[NodeGroupId, NodeGroupId]:
         """The groups that will get no machine, each with the failed job that is to blame."""
@@ -232,6 +238,8 @@ class Groups:
 
     def have_finished(self, desired: ExpandedShape) -> bool:
         """Whether there are jobs, and each has ended or is skipped."""
+        if self.total[Standing.AT_WORK] or not self.total[Standing.CONCLUDED]:
+            return False  # Most passes end here, without a look at each group.
         jobs = [g for g in desired.lives.values() if g.boot.lifecycle and g.boot.lifecycle.is_job]
         skipped = self.skipped(desired)
         return any(job.count for job in jobs) and all(
@@ -252,7 +260,7 @@ def _standings(
     wanted = spec or desired.stopped.get(node_id)
     outdated = wanted is None or is_outdated(node, wanted, desired)
     concluded = life.result is not None and not outdated
-    rests = concluded and is_gone
+    rests, has_machine = concluded and is_gone, node.pending is not None or not holds_nothing(node)
     in_step = not outdated and not life.is_setup and (life.runs or life.has_succeeded)
     done = life.has_succeeded and not life.may_run
     if spec is None:
@@ -268,7 +276,8 @@ def _standings(
         Standing.WANTED: spec is not None,
         Standing.NEEDS_MACHINE: spec is not None and is_gone and not rests,
         Standing.HAS_PLACE: node.life is not None and not is_gone,
-        Standing.HAS_MACHINE: node.pending is not None or not holds_nothing(node),
+        Standing.HAS_MACHINE: has_machine,
+        Standing.AT_WORK: has_machine and _is_job(spec),
         Standing.UNSETTLED: not is_settled,
         Standing.OUTDATED: outdated,
         Standing.BUSY: life.may_run,
@@ -289,6 +298,10 @@ def _standings(
             and not (outdated or awaited(node, observed, desired)),
         }
     return [standing for standing, holds in facts.items() if holds]
+
+
+def _is_job(spec: Desired) -> bool:
+    return spec is not None and spec.boot.lifecycle is not None and spec.boot.lifecycle.is_job
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:

@@ -46,6 +46,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     lifecycle_of,
+    outputs_folder,
     owes_outputs,
 )
 from cluster_reconciler.messages import (
@@ -55,7 +56,6 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     StopCommand,
 )
-from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 WAITS = NodeDecision()
@@ -80,6 +80,7 @@ class LifeRules:
     ) -> None:
         self._observed, self._desired, self._groups, self._now = observed, desired, groups, now
         self._gangs: dict[NodeGroupId, _Gang] = {}
+        self._inputs: dict[NodeGroupId, tuple[str, ...]] = {}
 
     def decide(self, node_id: LogicalNodeId) -> NodeDecision:
         """The node's next step."""
@@ -162,9 +163,8 @@ class LifeRules:
             if life.may_run and not steps.cancel_gave_way(node, now):
                 return steps.dispatch(node, StopCommand(lease, life.number))
             if owes_outputs(node):
-                lifecycle = lifecycle_of(node)
-                folder = f"{lifecycle.outputs_to}/{folder_name(node.record.logical_node_id)}"
-                return steps.dispatch(node, FetchOutputs(lease, lifecycle.outputs, folder))
+                paths = lifecycle_of(node).outputs
+                return steps.dispatch(node, FetchOutputs(lease, paths, outputs_folder(node)))
         return self._by_the_table(node)
 
     def _running(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NodeDecision:
@@ -244,9 +244,21 @@ class LifeRules:
             size=group.count,
             peers=start.peers,
             code=start.code or desired.shape.code.get(spec.group_id, ""),
-            inputs=desired.inputs.get(spec.group_id, ()),
+            inputs=self.inputs(spec.group_id),
             addresses=tuple((name, host_of(nodes[named].record)) for name, named in references),
         )
+
+    def inputs(self, group: NodeGroupId) -> tuple[str, ...]:
+        """The folders that the jobs in the group's `after` have filled in this run."""
+        if group not in self._inputs:
+            groups = self._desired.lives
+            jobs = (groups[job] for job in groups[group].after)
+            ids = (LogicalNodeId(f"{job.group_id}-{n}") for job in jobs for n in range(job.count))
+            lives = (node.life for node in map(self._observed.nodes.get, ids) if node)
+            self._inputs[group] = tuple(
+                life.fetched_to for life in lives if life and life.fetched_to
+            )
+        return self._inputs[group]
 
     def _blame(self, spec: LogicalNodeSpec, words: str, *, with_cause: bool = True) -> str:
         if (failure := self._gang(spec.group_id).first_failure) is None:

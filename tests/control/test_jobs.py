@@ -234,6 +234,20 @@ def test_outputs_that_cannot_be_fetched_keep_their_machine_until_they_are_abando
     report = user.json("down --abandon-outputs")
 
     assert report["drained"] and "task-0: its outputs were not fetched" in report["unfetched"][0]
+    [kept] = Path(os.environ["XDG_STATE_HOME"]).glob("*/unfetched/*")
+    assert str(kept) in user("events") + user.out
+
+
+def test_the_results_of_a_served_program_stay_readable(user):
+    write_jobs(user, "echo 1 > out", 'restart = "never"\noutputs = "out"')
+
+    with Cluster.from_file("cluster.toml", serve=True) as cluster:
+        cluster.wait_finished(60)
+
+    [node] = user.json("status")["nodes"]
+    assert (node["state"], node["outputs"]) == ("succeeded", f"{user.folder}/outputs/task-0")
+    user("up")
+    assert starts() == ["task-0"] * 2
 
 
 def test_down_does_not_leave_the_outputs_of_a_dead_program_to_gc(user):

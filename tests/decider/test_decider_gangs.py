@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import group
 from cluster_reconciler.decider import Insert, Restart, reconcile
-from cluster_reconciler.messages import EndCause, ShapeError
+from cluster_reconciler.messages import EndCause, Fetched, ShapeError
 from tests.decider.lives_kit import World, gang, job, service
 from tests.decider.test_decider_lives import refuses
 
@@ -166,6 +166,18 @@ def test_a_step_gets_its_machine_after_the_jobs_before_it_and_their_outputs():
     world.exit("prepare-1")
 
     assert world.running["train-2"].life.inputs == ("/results/prepare-0", "/results/prepare-1")
+
+
+def test_a_step_gets_no_folder_that_this_run_has_not_filled():
+    world = World(job("a", 2, outputs=("data",)), job("b", after=("a",)))
+    world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data",)), 1)
+    world.exit("a-0", "a-1")
+    world.change(job("a", 2, outputs=("data",), outputs_to="/other"), job("b", after=("a",)))
+
+    world.order("restart", "b")
+
+    assert world.running["b-0"].life.inputs == ("/results/a-1",)
+    assert [node.outputs for node in world.status().nodes[:2]] == [None, "/results/a-1"]
 
 
 def test_steps_behind_a_failure_are_skipped_until_it_is_run_again():

@@ -65,6 +65,7 @@ def test_every_exception_survives():
         "DriverDied": ["why", LEFT],
         "Fault": ["login", "why"],
         "NotReady": ["why", status],
+        "RunFailed": ["why", status],
         "Refused": ["why", 404],
         "FrameError": ["kind", "why"],
         "NotConverged": [status],

@@ -202,8 +202,6 @@ def down(options: Options, output: Output) -> int:
         report = run.down(options.timeout, abandon_outputs=options.abandon_outputs)
         for text in report.unfetched:
             output.say(printable(text))
-        if report.unfetched and (log := run.log_file()):
-            output.say(printable(f"if a provider has kept these files, {log} says where"))
         if not report.drained:
             lines = *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
             output.say("\n".join(map(printable, lines)))

@@ -23,7 +23,12 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, results, words
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.log import configure_log, keep_log, restore_log
+from cluster_reconciler.actors.cli.log import (
+    configure_log,
+    keep_log,
+    note_provider_warnings,
+    restore_log,
+)
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.detached import once_timeout
@@ -200,6 +205,7 @@ class UpSession:
         options = self._options
         if folder is not None and options.service:
             keep_log(folder.log, options)
+            note_provider_warnings(self._service.note_warning)
         OPEN_FILES.raise_limit()
         start = partial(Cluster.start, trace=options.trace, drain_timeout=options.drain_timeout)
         return start_cluster(loaded, partial(start, store=folder.store if folder else None))
