@@ -54,6 +54,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     code: str = ""
     """The snapshot that its first try got.  Later tries get the same."""
     inputs: tuple[str, ...] = ()
+    resumes: str = ""
+    """The folder with the outputs of its unfinished work on an earlier machine.  They are put back,
+    so that a checkpoint serves on a new machine as it does on the same."""
     set_up: str = ""
     """The `setup` that has succeeded on this machine."""
     has_run: bool = False

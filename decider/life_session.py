@@ -37,7 +37,9 @@ def life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
     if life.peers:
         variables |= _of_the_gang(life, spec)
     copy = spec.shape.options.get(COPY, "")
-    return LifeSpec(life.number, life.is_setup, variables, copy, life.code, life.inputs)
+    return LifeSpec(
+        life.number, life.is_setup, variables, copy, life.code, life.inputs, life.resumes
+    )
 
 
 def _of_the_gang(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.allowances import join_progress, stop_allowance
 from cluster_reconciler.decider.folding.lives import end_life
-from cluster_reconciler.decider.life import Ending, Life
+from cluster_reconciler.decider.life import Ending, JobResult, Life
 from cluster_reconciler.decider.plan import (
     Amend,
     BeginDelete,
@@ -174,7 +174,7 @@ def _apply_to_life(
     if type(action) is NextLife:
         following = Life(
             action.number, action.is_setup, now, may_run=True, tries=action.tries, size=action.size,
-            peers=action.peers, code=action.code, inputs=action.inputs,
+            peers=action.peers, code=action.code, inputs=action.inputs, resumes=life.resumes,
             set_up="" if action.is_setup else life.set_up,
             has_run=life.has_run or not action.is_setup,
         )  # fmt: skip
@@ -188,7 +188,9 @@ def _apply_to_life(
         if not action.renews:
             return amended
         # A new number, because a requested restart names the life that must end.
-        renewed = Life(life.number + 1, set_up=life.set_up, has_run=life.has_run)
+        renewed = Life(
+            life.number + 1, resumes=life.resumes, set_up=life.set_up, has_run=life.has_run
+        )
         failures = replace(node.retry, consecutive_failures=0, last_error=None)
         trial_time = _trial_of_change(node, action.desired, retry)
         return replace(amended, life=renewed, retry=failures, trial_time=trial_time)
@@ -197,9 +199,10 @@ def _apply_to_life(
 
 def _carried_over(life: Life, *, renews: bool) -> Life:
     """What a node takes to its next machine."""
+    resumes = "" if life.result is JobResult.SUCCEEDED else life.fetched_to or life.resumes
     if renews:
-        return Life(life.number)
-    return Life(life.number, tries=life.tries, size=life.size, code=life.code)
+        return Life(life.number, resumes=resumes)
+    return Life(life.number, tries=life.tries, size=life.size, code=life.code, resumes=resumes)
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:

@@ -4,11 +4,15 @@ Left out are `.git`, `__pycache__`, virtual environments, what git ignores, and 
 relative to the folder, as in `outputs`, or absolute paths.  A glob that matches every name, such as
 "." or "*", leaves nothing out.  `executors.node.files.unpack` unpacks the archives.
 
+Shape files are copied, but are no part of the fingerprint.  They usually lie in the folder, and a
+changed `count` must not restart the nodes as if it were new code.
+
 Functions are safe for threads.  They raise ProviderError, also soon after `stop` is set.
 """
 
 import hashlib
 import os
+import re
 import stat
 import tarfile
 import tempfile
@@ -27,6 +31,11 @@ from cluster_reconciler.executors.provider import ProviderError
 SUFFIX = ".tar.gz"
 SETTLED_NS = 50_000_000
 """A file that has changed so recently may change again without getting another time."""
+SHAPE_FILE_BYTES_MAX = 1024 * 1024
+_SHAPE_FILE_SIGNS = (
+    re.compile(rb"""^[ \t]*\[groups[.\]]|^groups\s*[:.=]|"groups"\s*:\s*\{""", re.MULTILINE),
+    re.compile(rb"""\b(command|image)"?\s*[:=]"""),
+)
 
 Folder = str | os.PathLike[str]
 
@@ -46,8 +55,10 @@ def fingerprint(folder: Folder, left_out: Sequence[str] = (), *, stop: Event | N
                 seen, content = known.get(path, (None, b""))
                 if seen != version:
                     is_settled = time.time_ns() - about.st_ctime_ns > SETTLED_NS
-                    content = _hash_of(full, stop)
+                    content = b"" if _is_shape_file(full) else _hash_of(full, stop)
                     known[path] = version if is_settled else None, content
+                if not content:
+                    continue
             total.update(_line(path, about.st_mode, content))
         return total.hexdigest()[:16]
 
@@ -95,20 +106,27 @@ def pack(
         return _pack(((os.path.join(folder, path), path) for path in paths), file, stop)
 
 
-def pack_inputs(folders: Sequence[str], file: IO[bytes], *, stop: Event | None = None) -> None:
-    """Write those of `LifeSpec.inputs` that exist as tar.gz, each whole, as `outputs/ITS_NAME`."""
+def pack_inputs(
+    folders: Sequence[str], file: IO[bytes], resumes: str = "", *, stop: Event | None = None
+) -> None:
+    """Write `LifeSpec.inputs` and `LifeSpec.resumes` as tar.gz, as far as they exist."""
+
+    def content(folder: str, above: str) -> Iterator[tuple[str, str]]:
+        for path in _walk(folder, "", None, lambda _entry, _path: False, stop):
+            yield os.path.join(folder, path), above + path
 
     def members() -> Iterator[tuple[str, str]]:
+        if os.path.isdir(resumes):
+            yield from content(resumes, "")
         for folder in filter(os.path.isdir, folders):
-            top, real = f"outputs/{os.path.basename(folder)}", os.path.realpath(folder)
-            yield real, top
-            for path in _walk(real, "", None, lambda _entry, _path: False, stop):
-                yield os.path.join(real, path), f"{top}/{path}"
+            top = f"outputs/{os.path.basename(folder)}"
+            yield os.path.realpath(folder), top
+            yield from content(folder, f"{top}/")
 
     try:
         _pack(members(), file, stop)
     except OSError as error:
-        cause = f"the outputs of the jobs in `after` cannot be copied: {error}"
+        cause = f"the fetched outputs that it needs cannot be copied: {error}"
         raise ProviderError(f"{cause}; check that they can be read") from error
 
 
@@ -177,6 +195,8 @@ def _pack(members: Iterable[tuple[str, str]], file: IO[bytes], stop: Event | Non
             if stat.S_ISREG(about.st_mode):
                 member.size = about.st_size
                 content = _add_file(archive, member, full, stop)
+                if _is_shape_file(full):
+                    continue
             else:
                 member.linkname = os.readlink(full) if stat.S_ISLNK(about.st_mode) else ""
                 member.type = tarfile.SYMTYPE if member.linkname else tarfile.DIRTYPE
@@ -200,6 +220,15 @@ def _add_file(
 
         archive.addfile(member, SimpleNamespace(read=read))
     return content.digest()
+
+
+def _is_shape_file(full: str) -> bool:
+    """By its content, because providers do not know the run's file, and there may be several."""
+    if not full.endswith((".toml", ".yaml", ".yml", ".json")):
+        return False
+    with open(full, "rb") as file:
+        text = file.read(SHAPE_FILE_BYTES_MAX + 1)
+    return len(text) <= SHAPE_FILE_BYTES_MAX and all(s.search(text) for s in _SHAPE_FILE_SIGNS)
 
 
 def _hash_of(full: str, stop: Event | None) -> bytes:

@@ -27,6 +27,9 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     inputs: tuple[str, ...] = ()
     """Folders with the fetched outputs of the jobs in `after`.  Each one that exists is copied to
     `outputs/ITS_NAME` in the working folder, once for each machine."""
+    resumes: str = ""
+    """A folder with the outputs of the node's own unfinished work on an earlier machine.  If it
+    exists, its content is copied into the working folder, together with the inputs."""
 
 
 class EndCause(StrEnum):

@@ -54,6 +54,8 @@ class Lives:
             found["exit_code"] = life.end.exit_code
         if type(life.fetch) is Fetched:
             found |= {"outputs": life.fetched_to or None, "missing_outputs": life.fetch.missing}
+        elif life.resumes and not life.has_run:
+            found["outputs"] = life.resumes
         found["has_old_code"] = life.code not in {
             "",
             self._desired.shape.code.get(group, life.code),

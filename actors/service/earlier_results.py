@@ -1,19 +1,26 @@
 """What a start does with the results that an earlier run of its file has left."""
 
+import os
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from graphlib import TopologicalSorter
 
 from cluster_reconciler.actors.control.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.folder import Record, RunFolder
+from cluster_reconciler.actors.control.folder import Record, RunFolder, is_command
 from cluster_reconciler.actors.control.jobs import jobs_of
 from cluster_reconciler.actors.control.projects import full_name
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.rerun import EarlierJob, continued
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 
 
 def complete_ending(
@@ -46,15 +53,66 @@ def complete_ending(
     return None
 
 
-def last_results(loaded: LoadedShape, folder: RunFolder) -> RunStatus:
-    """Those of the latest run of this file that has ended.  Raises RequestRefused."""
+def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, RunStatus]:
+    """The latest run of this file that has ended, and its results.  Raises RequestRefused."""
     results = last.results() if (last := _last_run(loaded, folder)) else None
-    if results is None or not jobs_of(results):
+    if last is None or results is None or not jobs_of(results):
         raise RequestRefused(
             f"--failed: no results of an earlier run of {loaded.file} are kept; "
             "without --failed all jobs run"
         )
-    return results
+    before, now = len(results.nodes), sum(group.count for group in loaded.shape.groups)
+    if is_command(loaded.file) and before != now:
+        raise RequestRefused(f"--failed: the earlier run had -n {before}; give the same options")
+    return last, results
+
+
+def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:
+    """Let a new run begin with the results and logs of the last.  Raises RequestRefused."""
+    done = _done(results, shape)
+    jobs = {
+        node.node: EarlierJob(
+            node.attempt,
+            node.node in done,
+            None if node.duration is None else timedelta(seconds=node.duration),
+            # A job that has succeeded, and runs again all the same, starts afresh.
+            "" if node.state == "succeeded" and node.node not in done else node.outputs or "",
+        )
+        for node in results.nodes
+        if node.attempt is not None
+    }
+    for group in shape.groups:
+        needed = (one for one in results.nodes if one.group in group.after and one.node in done)
+        for one in needed if _members(group) - done else ():
+            if one.outputs and not os.path.isdir(one.outputs):
+                raise RequestRefused(
+                    f"--failed: {group.group_id} needs the outputs of {one.node}, but "
+                    f"{one.outputs} is gone; put it back, or run all jobs without --failed"
+                )
+    try:
+        RunStore(folder.store).write(continued(shape, jobs, datetime.now(UTC)))
+    except OSError as error:
+        cause = f"{folder.store} cannot be written: {error.strerror}"
+        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+    with suppress(OSError):  # Missing logs are no reason to refuse the run.
+        shutil.copytree(last.path / "output", folder.path / "output", dirs_exist_ok=True)
+
+
+def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
+    """The jobs that need not run again.  A gang counts only as a whole, and a step only if no job
+    before it runs, which happens when a sweep has grown."""
+    done = {node.node for node in results.nodes if node.state == "succeeded"}
+    groups = {group.group_id: group for group in shape.groups}
+    for name in TopologicalSorter({name: one.after for name, one in groups.items()}).static_order():
+        group = groups[name]
+        is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
+        if any(_members(groups[one]) - done for one in (*group.after, *[name] * is_gang)):
+            done -= _members(group)
+    return done
+
+
+def _members(group: RunNodeGroupSpec) -> set[str]:
+    return {f"{group.group_id}-{index}" for index in range(group.count)}
 
 
 def mark_told(results: RunStatus) -> None:

@@ -1,7 +1,6 @@
 """The results of a run's jobs.  A drain forgets them, so they are taken and stored before it."""
 
 from collections.abc import Collection, Mapping
-from datetime import timedelta
 
 from msgspec.structs import replace
 
@@ -72,20 +71,6 @@ def stored_results(folder: RunFolder) -> RunStatus | None:
         for node in status.nodes
     )
     return at_the_end(replace(status, nodes=tuple(nodes)), lives)
-
-
-def successes(results: RunStatus, shape: ClusterShape) -> dict[str, timedelta | None]:
-    """The jobs that need not run again, with their durations.  A gang counts only as a whole."""
-    found = {
-        node.node: None if node.duration is None else timedelta(seconds=node.duration)
-        for node in results.nodes
-        if node.state == "succeeded"
-    }
-    for group in shape.groups:
-        members = {f"{group.group_id}-{index}" for index in range(group.count)}
-        if group.boot.lifecycle and group.boot.lifecycle.together and members - found.keys():
-            found = {node: ran for node, ran in found.items() if node not in members}
-    return found
 
 
 class Outcome:

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.driver.event_kinds import EventKind
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.earlier_results import last_results
+from cluster_reconciler.actors.service.earlier_results import carry_over, last_results
 from cluster_reconciler.actors.service.outcome import (
     Outcome,
     at_the_end,
@@ -137,7 +137,7 @@ class RunService:
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
         if earlier is not None:
-            run.carry_over(earlier, start.shape)
+            carry_over(*earlier, run.folder, start.shape)
         return file, start
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:

@@ -19,10 +19,8 @@ from cluster_reconciler.actors.control.projects import (
     inode_of,
     typed_name,
 )
-from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.control.selection import current_directory, hint
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.outcome import successes
 from cluster_reconciler.actors.service.providers import engine_variables, places_of, use_engine
 from cluster_reconciler.actors.service.resume_rules import (
     refuse_without_secrets,
@@ -31,10 +29,8 @@ from cluster_reconciler.actors.service.resume_rules import (
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
-from cluster_reconciler.actors.store.successes import with_successes
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
-from cluster_reconciler.messages import ClusterShape
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
 
@@ -127,18 +123,6 @@ class StoredRun:
         if self.fault and background and self._is_new:
             raise RequestRefused(f"{self.fault}; make room, or set XDG_STATE_HOME")
         return file, replace(start, unattended=limit)
-
-    def carry_over(self, results: RunStatus, shape: ClusterShape) -> None:
-        """Begin with the successes of an earlier run.  Raises RequestRefused."""
-        done = successes(results, shape)
-        outputs = {n.node: n.outputs for n in results.nodes if n.outputs and n.node in done}
-        try:
-            RunStore(self.folder.store).write(
-                with_successes(shape, done, outputs, datetime.now(UTC))
-            )
-        except OSError as error:
-            cause = f"{self.folder.store} cannot be written: {error.strerror}"
-            raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
 
     def _directory(self, file: str) -> str:
         """A takeover that is typed in another project does not give the run to that project."""

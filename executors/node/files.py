@@ -182,8 +182,10 @@ def note_start(
 ) -> None:
     """Call it before each start of a command, after its code is unpacked.  `logs`: files that are
     read as its output, and so are not lost with the folder."""
-    note_unfetched(folder, outputs)
-    if not is_setup and not os.path.exists(os.path.join(folder, BEGUN)):
+    has_begun = os.path.exists(os.path.join(folder, BEGUN))
+    if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
+        note_unfetched(folder, outputs)
+    if not is_setup and not has_begun:
         _replace(folder, BEGUN, os.fsencode("\0".join(logs)))
 
 

@@ -26,7 +26,7 @@ def session_for(
         supply = Supply(disk, labels.get(containers.COPY_OF, ""))
     else:
         left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
-        supply = Supply(disk, life.copy, life.code, life.inputs, left_out)
+        supply = Supply(disk, life.copy, life.code, life.inputs, left_out, life.resumes)
     if not spec["command"]:
         image = disk.engine.call(f"GET /images/{disk.container['Image']}/json")
         spec["command"] = containers.command_of(image, start.boot.args)

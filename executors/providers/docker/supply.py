@@ -35,11 +35,12 @@ class Supply:
         snapshot: str = "",
         inputs: Sequence[str] = (),
         left_out: Sequence[str] = (),
+        resumes: str = "",
     ) -> None:
         """A `snapshot` is used in place of the `folder`."""
         self._disk, self._folder, self._snapshot = disk, folder, snapshot
-        self._inputs, self._left_out = inputs, left_out
-        self.is_wanted = bool(folder or snapshot or inputs)
+        self._inputs, self._left_out, self._resumes = inputs, left_out, resumes
+        self.is_wanted = bool(folder or snapshot or inputs or resumes)
         self.is_cancelled = False
         """Any thread may set it."""
         self.fingerprint = ""
@@ -92,11 +93,11 @@ class Supply:
         self.fingerprint = name
 
     def _bring_inputs(self) -> None:
-        name = "\0".join(self._inputs)
-        if name and self._has.get("inputs", {}).get("name") != name:
+        """Only once: a second copy would replace the command's newer checkpoints."""
+        if (self._inputs or self._resumes) and not self._has.get("inputs", {}).get("name"):
             with tempfile.TemporaryFile() as file:
-                code.pack_inputs(self._inputs, self._watched(file))
-                self._unpack(file, "inputs", name)
+                code.pack_inputs(self._inputs, self._watched(file), self._resumes)
+                self._unpack(file, "inputs", "all")
 
     def _unpack(self, file: IO[bytes], kind: str, name: str) -> None:
         """The note is right at each step, so a copy that was cut off is only done again."""
@@ -107,7 +108,7 @@ class Supply:
                 self._go_on()
                 if not any(_is_in(member.name, mount) for mount in mounts):
                     members.append(member)
-            if kind == "inputs" and members and "outputs" not in mounts:
+            if kind == "inputs" and self._inputs and members and "outputs" not in mounts:
                 members.insert(0, entry("outputs", 0o755, tarfile.DIRTYPE))
             paths = {member.name + "/" * member.isdir() for member in members}
             earlier = set(self._has.get(kind, {}).get("paths", ()))

@@ -59,8 +59,9 @@ class WorkingFolder:
         elif not files.unpacked(self._lease):
             left_out = (*lifecycle.outputs, *filter(None, [lifecycle.outputs_to]))
             self._copy_as_it_is(life.copy or self._copy, left_out)
-        if life.inputs and not files.unpacked(self._lease, "inputs"):
-            self._bring_inputs(life.inputs)
+        resumes = "" if self.workdir else life.resumes  # A workdir still has the files.
+        if (life.inputs or resumes) and not files.unpacked(self._lease, "inputs"):
+            self._bring_inputs(life.inputs, resumes)
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def fingerprint(self) -> str:
@@ -70,7 +71,7 @@ class WorkingFolder:
     def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
         """See `Fetches.poll`.  A large file that goes with the lease is linked, not copied."""
         with suppress(OSError):  # The outputs may have changed since the start.
-            files.note_start(self._lease, paths, is_setup=True)
+            files.note_unfetched(self._lease, paths)
         outputs = files.match_outputs(self._path, paths)
         transfer.total = outputs.size
         large = self._to_link(outputs)
@@ -92,7 +93,7 @@ class WorkingFolder:
                 archive.seek(0)
                 files.unpack(archive, self._lease, self._path, name + code.SUFFIX)
 
-    def _bring_inputs(self, folders: Sequence[str]) -> None:
+    def _bring_inputs(self, folders: Sequence[str], resumes: str) -> None:
         """A `workdir` beside the shape file has the fetched outputs already."""
         here = os.path.join(self._path, "outputs")
         absent = [
@@ -101,7 +102,7 @@ class WorkingFolder:
             if os.path.realpath(one) != os.path.realpath(os.path.join(here, os.path.basename(one)))
         ]
         with tempfile.TemporaryFile(dir=self._lease) as archive:
-            code.pack_inputs(absent, archive)
+            code.pack_inputs(absent, archive, resumes)
             archive.seek(0)
             with _SHARED if self.workdir else nullcontext():
                 files.unpack(archive, self._lease, self._path, "all", "inputs")

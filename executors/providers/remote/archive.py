@@ -71,21 +71,26 @@ class Archives:
 
         return await self._current((folder, left_out), packed)
 
-    async def of_inputs(self, folders: Sequence[str]) -> Archive:
-        """See `LifeSpec.inputs`."""
+    async def of_inputs(self, folders: Sequence[str], resumes: str = "") -> Archive:
+        """See `LifeSpec.inputs` and `LifeSpec.resumes`."""
 
         def packed(last: Archive | None, stop: threading.Event) -> Archive:
             # A fetch replaces a folder as a whole.
-            found = map(os.stat, filter(os.path.isdir, folders))
-            name = f"{hash((*folders, *((one.st_ino, one.st_ctime_ns) for one in found))):x}"
+            found = map(os.stat, filter(os.path.isdir, (*folders, resumes)))
+            versions = [(one.st_ino, one.st_ctime_ns) for one in found]
+            name = f"{hash((*folders, resumes, *versions)):x}"
 
             def pack(file: IO[bytes]) -> str:
-                code.pack_inputs(folders, file, stop=stop)
+                code.pack_inputs(folders, file, resumes, stop=stop)
                 return name
 
             return last if last and last.name == name else _new(INPUTS, INPUTS, pack)
 
-        return await self._current(tuple(folders), packed)
+        try:
+            return await self._current((*folders, resumes), packed)
+        finally:
+            if resumes:  # No other node needs this archive.
+                self._latest.pop((*folders, resumes), None)
 
     async def _current(self, key: object, packed: Packer) -> Archive:
         asked_at = monotonic()

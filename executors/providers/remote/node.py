@@ -325,9 +325,9 @@ class Node:
         if archive := await self._code_for(session, found["code"]):
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
             self.code = fingerprint_in(archive.name)
-        if life is not None and life.inputs and not found["inputs"]:
+        if life is not None and (life.inputs or life.resumes) and not found["inputs"]:
             self.waits(Wait("the packing of its inputs"))
-            archive = await self._archives.of_inputs(life.inputs)
+            archive = await self._archives.of_inputs(life.inputs, life.resumes)
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
         own = {"CLUSTER_RECONCILER_SLOT": str(slot), "CLUSTER_RECONCILER_ADDRESS": link.peer_host}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}

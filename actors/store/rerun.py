@@ -1,0 +1,53 @@
+"""Writes the first stored file of `up --failed`, which continues the jobs of an ended run."""
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
+from cluster_reconciler.decider import Ending, JobResult, Life, expand_shape
+from cluster_reconciler.messages import (
+    ClusterShape,
+    EndCause,
+    Fetched,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeAttemptId,
+)
+
+
+class EarlierJob(Struct, frozen=True):
+    """What a job of the ended run has left."""
+
+    attempt: int
+    is_done: bool
+    """It does not run again.  Any other job gets its `outputs` back."""
+    duration: timedelta | None
+    outputs: str
+
+
+def continued(shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime) -> Stored:
+    """Names that are no jobs of the shape are ignored.  New attempts are numbered above the earlier
+    ones, whose logs the run keeps."""
+    desired = expand_shape(shape)
+    keys = {name: key for key, name in enumerate(desired.lives, 1)}
+    specs: dict[int, LogicalNodeSpec] = {}
+    resting: list[StoredAttempt] = []
+    for node_id, spec in desired.nodes.items():
+        job, lifecycle = jobs.get(node_id), spec.boot.lifecycle
+        if job is None or lifecycle is None or not lifecycle.is_job:
+            continue
+        life = Life(1, fetch=Fetched(), fetched_to=job.outputs)
+        if job.is_done:
+            end = Ending(EndCause.EXIT, at, "", 0, job.duration, JobResult.SUCCEEDED)
+            size = desired.lives[spec.group_id].count
+            life = replace(life, end=end, size=size, result=JobResult.SUCCEEDED)
+        elif not job.outputs:
+            continue
+        key, attempt = keys[spec.group_id], NodeAttemptId(job.attempt)
+        specs[key] = spec_for(LogicalNodeId(""), spec)
+        resting.append(StoredAttempt(node_id, attempt, key, ending=True, life=life))
+    following = max((job.attempt for job in jobs.values()), default=0) + 1
+    return Stored(desired.shape, following, specs=specs, resting=tuple(resting))
