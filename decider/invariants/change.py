@@ -90,7 +90,7 @@ def _check_fresh(
     )
     if (life := new.life) is not None:
         carried = Life(life.number, tries=life.tries, size=life.size, code=life.code)
-        fresh = replace(fresh, life=carried)
+        fresh = replace(fresh, life=replace(carried, resumes=life.resumes))
     assert new == fresh, f"{node_id}: a new attempt has old values: {_differing(fresh, new)}"
 
 

@@ -20,6 +20,8 @@ import stat
 from contextlib import suppress
 from typing import IO, Any, Iterator, NamedTuple, Sequence
 
+from cluster_reconciler.executors.node.life import read_life
+
 PIECE_BYTES = 256 * 1024
 BLOCK = 512
 NAMED_MAX = 5
@@ -208,13 +210,25 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
 
 
 def has_unfetched(folder: str, work: str) -> bool:
-    """Whether removing `work` would lose declared outputs.  True also if nobody can tell."""
+    """Whether removing `work` would lose declared outputs, or a result that they were meant to
+    name.  True also if nobody can tell."""
     record = _declared(folder)
     try:
-        paths = () if record["fetched"] else record["paths"]
-        return any(True for one in paths for _ in _expand(work, "", parts_of(one)))
+        paths = record["paths"]
+        missing = [one for one in paths if next(_expand(work, "", parts_of(one)), None) is None]
+        if not record["fetched"] and len(missing) < len(paths):
+            return True
+        end = life["end"] if missing and (life := read_life(folder)) else None
     except OSError:
-        return True
+        return not record["fetched"]
+    has_succeeded = isinstance(end, dict) and end.get("code") == 0
+    return has_succeeded and may_be_mistyped(missing) and bool(left_behind(folder, work))
+
+
+def may_be_mistyped(missing: Sequence[str]) -> bool:
+    """Whether a command that has succeeded may have put its result under another name than these
+    entries of `outputs`.  A glob is allowed to match nothing."""
+    return any(not set(one) & set("*?[") for one in missing)
 
 
 def left_behind(folder: str, work: str) -> list[str]:

@@ -180,6 +180,16 @@ def test_a_step_gets_no_folder_that_this_run_has_not_filled():
     assert [node.outputs for node in world.status().nodes[:2]] == [None, "/results/a-1"]
 
 
+def test_only_unfinished_work_gets_its_outputs_back_on_a_new_machine():
+    world = World(job("a", 2, outputs=("checkpoint",), restart="never"))
+    world.exit("a-0")
+    world.exit("a-1", code=1)
+
+    world.order("restart", "a")
+
+    assert [world.running[f"a-{n}"].life.resumes for n in (0, 1)] == ["", "/results/a-1"]
+
+
 def test_steps_behind_a_failure_are_skipped_until_it_is_run_again():
     world = World(
         job("a", restart="never"),

@@ -121,6 +121,22 @@ def test_a_killed_life_is_lost_and_unfetched_outputs_keep_their_container(make, 
     assert isinstance(node.fetch("/nowhere", "model"), NotFetched)
 
 
+def test_a_job_resumes_once_and_a_mistyped_output_keeps_its_container(make, engine, tmp_path):
+    node, outputs = Lives(make()), {"outputs": ("step", "modle")}
+    fetched = str(write(tmp_path / "w-0", {"step": "6"}))
+
+    for number in (1, 2):
+        line = f"echo {number} >>step; echo >model"
+        assert (
+            node.live(LifeSpec(number, resumes=fetched), line, lifecycle=outputs).end().is_success
+        )
+    node.fetch(tmp_path / "out", *outputs["outputs"])
+    node.destroy()
+
+    assert (tmp_path / "out/step").read_text().split() == ["61", "2"]
+    assert ["-kept-" in one["Names"][0] for one in engine.containers()] == [True]
+
+
 @pytest.mark.parametrize("shell", EACH_SHELL)
 def test_code_comes_in_and_outputs_go_out(make, engine, tmp_path, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))

@@ -2,6 +2,7 @@
 
 import io
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -62,6 +63,40 @@ def test_a_fingerprint_follows_the_content_and_names_the_snapshot(tmp_path):
     assert code.links_outside(app) == ["out"]
     with pytest.raises(ProviderError, match="check `copy`"):
         code.fingerprint(app / "none")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_code"),
+    [
+        ("cluster.toml", "[groups.w]\ncommand = 'a'\ncount = N", False),
+        ("runs/big.yaml", "groups:\n  w: {command: a, count: N}", False),
+        ("a.json", '{"groups": {"w": {"command": "a", "count": N}}}', False),
+        ("model.yaml", "groups: N", True),
+        ("pyproject.toml", "[dependency-groups]\ncommand = ['N']", True),
+    ],
+)
+def test_a_shape_file_is_copied_but_its_edit_is_no_new_code(tmp_path, name, text, is_code):
+    app = write(tmp_path / "app", {"a.py": "", name: text.replace("N", "1")})
+    first = code.snapshot(app, tmp_path)
+
+    write(app, {name: text.replace("N", "2")})
+
+    assert (code.fingerprint(app) != code.fingerprint_in(first)) == is_code
+    give(first, tmp_path)
+    assert (tmp_path / "work" / name).exists()
+
+
+def test_a_fetch_fails_if_its_files_are_removed_meanwhile(tmp_path):
+    work = write(tmp_path / "work", {"a": "1", "b": "2"})
+
+    def bring(transfer):
+        bringing(work, "a")(transfer)
+        shutil.rmtree(tmp_path / "outputs")
+        return bringing(work, "b")(transfer)
+
+    with pytest.raises(ProviderError, match="files were removed"):
+        Transfer(str(tmp_path / "outputs/w-0")).run(bring)
+    assert not (tmp_path / "outputs/w-0").exists()
 
 
 def test_new_code_removes_only_what_old_code_has_brought(tmp_path):

@@ -253,13 +253,13 @@ def test_code_and_inputs_arrive_and_new_code_spares_what_the_command_made(new, t
 
 
 def test_outputs_come_home_by_link_and_other_files_are_named(new, tmp_path, warnings):
-    paths, home = ("model.pt", "logs", "absent"), tmp_path / "outputs" / "n-0"
+    paths, home = ("model.pt", "logs", "absent*"), tmp_path / "outputs" / "n-0"
     job = Lifecycle("never", outputs=paths, outputs_to=str(home.parent))
     command = "head -c 2000000 /dev/zero > model.pt; mkdir logs; echo a > logs/a; echo b > extra"
     node = live(ground := new(), 1, command, job)
     assert node.wait_end().is_success
 
-    assert fetch(ground, node, paths, home) == Fetched(2, 2_000_002, ("absent",))
+    assert fetch(ground, node, paths, home) == Fetched(2, 2_000_002, ("absent*",))
 
     assert (home / "model.pt").samefile(work(node) / "model.pt")
     assert live(ground, 2, "echo later > model.pt", job).wait_end().is_success

@@ -64,7 +64,7 @@ def test_lives_share_a_folder_get_new_code_and_leave_their_outputs(provider, tmp
     old = code.snapshot(write(tmp_path / "old", {"a": "1\n", "gone": ""}), tmp_path)
     new = code.snapshot(write(tmp_path / "new", {"a": "2\n"}), tmp_path)
     inputs = str(write(tmp_path / "prepare-0", {"data": "in\n"})), str(tmp_path / "none")
-    job = Job(provider(Here()), ("model", "none"))
+    job = Job(provider(Here()), ("model", "no*"))
 
     job.run(1, "touch installed; sleep 0.02", code=old, inputs=inputs, is_setup=True)
     assert job.run(2, "cat a outputs/*/data; echo 0 > a; touch scrap", code=old) == ["1", "in"]
@@ -73,11 +73,21 @@ def test_lives_share_a_folder_get_new_code_and_leave_their_outputs(provider, tmp
 
     assert said == ["a installed outputs scrap"]
     assert job.provider.describe_node(job.identity)["code"] == code.fingerprint(tmp_path / "new")
-    assert job.fetch(tmp_path / "out/w-0") == Fetched(1, 2, ("none",))
+    assert job.fetch(tmp_path / "out/w-0") == Fetched(1, 2, ("no*",))
     assert read(tmp_path / "out") == {"w-0/model": "2\n"}
     with logged("WARNING") as lines:
         job.destroy()
     assert len(lines) == 1 and "(scrap); to keep such files, name them in `outputs`" in lines[0]
+
+
+def test_a_job_resumes_from_its_fetched_outputs_once(provider, tmp_path):
+    fetched = str(write(tmp_path / "w-0", {"saved/step": "6\n"}))
+    job = Job(provider(Here()), ("saved",))
+
+    assert job.run(1, "cat saved/step; echo 7 > saved/step", resumes=fetched) == ["6"]
+    assert job.run(2, "cat saved/step", resumes=fetched) == ["7"]
+    job.fetch(tmp_path / "w-0")
+    job.destroy()
 
 
 def test_a_fetch_that_cannot_write_closes_its_program_and_is_repeated(provider, tmp_path):

@@ -52,6 +52,7 @@ class Transfer:
         self.staged = ""
         """The folder in which the files gather; empty before the first one."""
         self._links: dict[str, str] = {}
+        self._written: set[str] = set()
         self._refused: list[str] = []
         self._held = ExitStack()
 
@@ -107,9 +108,11 @@ class Transfer:
                 self._links[path] = member.linkname
             elif member.islnk() and _is_inside(member.linkname) and os.path.isfile(source):
                 os.link(source, full)
+                self._written.add(full)
             elif not (member.isreg() or member.isdir()):
                 self._refuse(path)
         if member.isreg():
+            self._written.add(full)
             self._write(full, member, stream)
 
     def _write(self, full: str, member: tarfile.TarInfo, stream: TarStream) -> None:
@@ -158,10 +161,13 @@ class Transfer:
             for path in (os.path.join(above, name) for name in names):
                 self._raise_if_cancelled()
                 files += 1
+                self._written.discard(path)
                 if not os.path.islink(path):
                     size += os.path.getsize(path)
                     _sync(path)
             _sync(above)
+        if self._written:
+            raise OSError(f"files were removed from {self.staged} while it was filled")
         return files, size
 
     def _put_in_place(self) -> str:
@@ -198,6 +204,8 @@ class Transfer:
                 advice = "make room on that disk" + f" for {self.total / 1e6:.1f} MB" * (
                     self.total > 0
                 )
+            elif error.errno in {errno.EEXIST, errno.ENOTDIR} and error.filename:
+                advice = f"a file is in the way of {error.filename}"
             cause = f"the outputs cannot be written to {self.folder}: {error.strerror or error}"
             raise ProviderError(f"{cause}; {advice}") from error
 

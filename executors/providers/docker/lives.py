@@ -73,7 +73,7 @@ def keep(disk: Disk, node: str) -> None:
     engine.call(f"POST /containers/{found['Id']}/rename?name={name}")
     docker = f"docker -H {engine.location.url}"
     logger.warning(
-        "{}: its outputs were not fetched, so its container is kept; get them with "
+        "{}: not all outputs were fetched, so its container is kept; get them with "
         "`{} cp {}:{} .`, then remove it with `{} rm -v {}`",
         node, docker, name, disk.folder, docker, name,
     )  # fmt: skip

@@ -55,6 +55,8 @@ class Outputs:
         self._fetches = Fetches()
         self._disks: dict[AttemptIdentity, Disk] = {}
         self._is_complete: dict[AttemptIdentity, bool] = {}
+        self.missing: dict[AttemptIdentity, Sequence[str]] = {}
+        """The entries of `outputs` that a fetch has not found."""
 
     def poll(
         self,
@@ -70,7 +72,7 @@ class Outputs:
             return NotFetched("its container was removed")
         answer = self._fetches.poll(identity, folder, lambda to: Fetch(disk, to).bring(paths))
         if isinstance(answer, Fetched):
-            self._is_complete[identity] = True
+            self._is_complete[identity], self.missing[identity] = True, answer.missing
             with suppress(ProviderError):  # Without it, a later process keeps the container.
                 disk.keep({"owed": fsencode("\0".join(("no \n", *paths)))})
         else:
@@ -92,6 +94,7 @@ class Outputs:
         """Its container is gone, or gets another life."""
         self.cancel(identity)
         self._is_complete.pop(identity, None)
+        self.missing.pop(identity, None)
 
     def close(self) -> None:
         """End all fetches."""

@@ -19,6 +19,7 @@ from urllib.parse import quote
 from msgspec import Struct
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.node.files import may_be_mistyped
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     LeaseState,
@@ -302,6 +303,9 @@ class DockerProvider:
                 kept = disk
             else:
                 left = lives.left_behind(disk)
+            if left and may_be_mistyped(self._outputs.missing.get(identity, ())):
+                end = latest.as_end() if (latest := record.read(disk)) else None
+                kept, left = (disk, []) if end and end.is_success else (None, left)
         self._stop(identity)
         self._watches.pop(identity, None)
         if kept:

@@ -181,7 +181,7 @@ class LeaseDirectories:
                 os.rmdir(aside)
             work.rename(aside)
             logger.warning(
-                "{}: its outputs were not fetched, so its working folder is kept as {}; "
+                "{}: not all outputs were fetched, so its working folder is kept as {}; "
                 "remove that when you have what you need",
                 path.name.rsplit("-", 2)[0], aside,
             )  # fmt: skip

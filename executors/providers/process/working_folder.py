@@ -1,6 +1,7 @@
 """The folder in which a local node's command starts: what is put there, and what is fetched."""
 
 import os
+import re
 import shutil
 import stat
 import tempfile
@@ -12,7 +13,7 @@ from pathlib import Path
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.executors.providers.common.outputs import EARLIER, STAGED, Transfer
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle
 
 LINK_BYTES_MIN = 1024 * 1024
@@ -73,6 +74,8 @@ class WorkingFolder:
         with suppress(OSError):  # The outputs may have changed since the start.
             files.note_unfetched(self._lease, paths)
         outputs = files.match_outputs(self._path, paths)
+        if self.workdir:
+            outputs = _without_fetched(outputs, transfer.folder)
         transfer.total = outputs.size
         large = self._to_link(outputs)
         empty = [one._replace(size=0) if one in large else one for one in outputs.entries]
@@ -133,6 +136,17 @@ class WorkingFolder:
                 if os.path.isfile(path) and os.lstat(path).st_nlink > 1:
                     os.replace(shutil.copy2(path, new), path)
             noted.unlink()
+
+
+def _without_fetched(outputs: files.Outputs, folder: str) -> files.Outputs:
+    """A `workdir` usually holds the fetched outputs, which a glob would fetch into themselves.
+    Other names in that folder may be the command's own files."""
+    above, name = os.path.split(folder)
+    top = os.path.relpath(os.path.realpath(above), outputs.work)
+    ours = rf"{EARLIER}|{re.escape(STAGED)}[^/]*|{re.escape(name.rpartition('-')[0])}-\d+"
+    start = "^" if top == "." else f"/{re.escape(top)}"
+    is_fetched = re.compile(f"{start}/({ours})/").search
+    return outputs._replace(entries=[e for e in outputs.entries if not is_fetched(f"/{e.path}/")])
 
 
 def _is_own(path: str) -> bool:

@@ -142,7 +142,7 @@ class Link:
         """Say where the working folder is, if the removal of a place has kept it."""
         if "kept" in removed:
             logger.warning(
-                "{}: outputs were not fetched, so their working folder is kept as {}; "
+                "{}: not all outputs were fetched, so a working folder is kept as {}; "
                 "copy what you need, then remove it",
                 self.name, removed["kept"],
             )  # fmt: skip
