@@ -305,10 +305,11 @@ def _is_job(spec: Desired) -> bool:
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Whether a node that is not desired stays in the state: `start` must not repeat a success."""
-    life = node.life
-    is_stopped = node.record.logical_node_id in desired.stopped
-    return is_stopped and life is not None and (life.result is not None or life.has_succeeded)
+    """Whether a node that is not desired stays in the state: `start` must not repeat a success,
+    and gives unfinished work its outputs back."""
+    life = node.life or Life()
+    has_history = life.result or life.has_succeeded or life.fetched_to or life.resumes
+    return bool(has_history) and node.record.logical_node_id in desired.stopped
 
 
 def _is_prepared(node: ManagedNode, life: Life, spec: LogicalNodeSpec, now: datetime) -> bool:

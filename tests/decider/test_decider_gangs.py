@@ -190,6 +190,17 @@ def test_only_unfinished_work_gets_its_outputs_back_on_a_new_machine():
     assert [world.running[f"a-{n}"].life.resumes for n in (0, 1)] == ["", "/results/a-1"]
 
 
+def test_a_stopped_gang_continues_from_its_outputs():
+    world = World(gang(outputs=("checkpoint",)))
+    world.order("stop", "g")
+    assert not world.live and world.cluster.converged
+
+    world.order("start", "g")
+
+    assert [world.running[rank].life.resumes for rank in RANKS] == [f"/results/{r}" for r in RANKS]
+    assert len(epochs(world)) == 1
+
+
 def test_steps_behind_a_failure_are_skipped_until_it_is_run_again():
     world = World(
         job("a", restart="never"),
