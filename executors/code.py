@@ -143,6 +143,22 @@ def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
         return found
 
 
+def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
+    """`paths_in` without the folders."""
+    paths = ((path, os.path.join(folder, path)) for path in paths_in(folder, left_out))
+    return [path for path, full in paths if os.path.islink(full) or not os.path.isdir(full)]
+
+
+def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
+    """Those of these relative paths that a copy lacks because of these `outputs`."""
+    globs = _globs_in(outputs)
+    return [path for path in paths if any(covers(one, path) for one in globs)]
+
+
+def _globs_in(left_out: Sequence[str]) -> list[str]:
+    return [one for one in left_out if one[:1] != "/" and "".join(parts_of(one)).strip("*")]
+
+
 def paths_in(
     folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> list[str]:
@@ -150,7 +166,7 @@ def paths_in(
     folder = os.path.abspath(folder)
     real = os.path.realpath(folder)
     exact = {os.path.relpath(os.path.realpath(one), real) for one in left_out if one[:1] == "/"}
-    globs = [one for one in left_out if one[:1] != "/" and "".join(parts_of(one)).strip("*")]
+    globs = _globs_in(left_out)
 
     def is_left_out(entry: os.DirEntry[str], path: str) -> bool:
         return path in exact or is_generated(entry.path) or any(covers(one, path) for one in globs)

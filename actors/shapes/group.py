@@ -17,7 +17,7 @@ from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError, format_path
 from cluster_reconciler.actors.shapes.group_keys import GroupKeys
 from cluster_reconciler.actors.shapes.group_spec import spec_of
-from cluster_reconciler.actors.shapes.job_rules import judge_jobs
+from cluster_reconciler.actors.shapes.job_rules import judge_jobs, judge_output_folders
 from cluster_reconciler.actors.shapes.rules import judge_groups
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
@@ -62,6 +62,7 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     checked = Checked(document)
     judge_groups(document, checked)
     judge_jobs(document, checked, is_whole=False)
+    judge_output_folders(document, checked, refuses=False, is_stored=lambda: False)
     judge_copies(document, checked, starts=False)
     cautions = [_in_the_call(each, name) for each in document.cautions]
     if document.faults:

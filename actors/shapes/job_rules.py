@@ -1,13 +1,13 @@
 """Checks how the keys of jobs, gangs and outputs go together."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import Document
-from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, LIFECYCLE_KEYS
+from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, LIFECYCLE_KEYS, OUTPUTS_TO
 from cluster_reconciler.actors.shapes.group_spec import lifecycle_of
 from cluster_reconciler.executors.kinds.key import Path, entries
 from cluster_reconciler.executors.kinds.kind import GroupTable
@@ -19,6 +19,9 @@ from cluster_reconciler.messages.lifecycle import why_no_output
 _DECISIVE = ("restart", "together", "command", "start_swactor_command", "outputs", "group_id")
 """A key with a fault looks as if it were left out, and conflicts would follow from that."""
 
+SHARED_FOLDER = "all nodes run in one folder, so outputs with the same name overwrite each other"
+OWN_FOLDERS = "use copy instead of workdir"
+
 
 def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     """Add the faults and warnings.  `is_whole`: there are no groups besides these."""
@@ -27,19 +30,77 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     is_clear, had_faults = not document.has_fault_in(_DECISIVE), bool(document.faults)
     for path, group in checked.groups.items():
         _judge_values(document, path, group)
+        _judge_sharing(document, checked, path)
         for key, cause, remedy in _idle_keys(document, path, group) if is_clear else ():
-            document.conflict(_place(document, path, key), cause, remedy)
+            document.conflict(place_of(document, path, key), cause, remedy)
     paths = {group.group_id: path for path, group in checked.groups.items()}
     groups = [_as_it_runs(document.file, group) for group in checked.groups.values()]
     for conflict in conflicts_in(groups) if is_clear else ():
         path = paths[conflict.group]
-        group, place = checked.groups[path], _place(document, path, conflict.key)
+        group, place = checked.groups[path], place_of(document, path, conflict.key)
         if conflict.key == "after":
             is_own = is_whole or group.group_id in group.after
             # A circle of addresses has its fault already, as has an entry that is no text.
             if not is_own or (had_faults and (not group.after or "" in group.after)):
                 continue
         document.conflict(place, conflict.cause, conflict.remedy, _meant(conflict, group, checked))
+
+
+def judge_output_folders(
+    document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
+) -> None:
+    """Name each `outputs_to` that cannot become a folder.
+
+    `refuses`: it is a fault, and no notice.  A file in its very place is one anyway.
+    `is_stored`: whether the run exists already.  Then nothing may hinder its takeover or its end.
+    """
+    for path, group in checked.groups.items():
+        place = place_of(document, path, "outputs_to")
+        if not group.of_lifecycle("outputs") or document.has_fault(place):
+            continue
+        given = group.of_lifecycle("outputs_to") or OUTPUTS_TO
+        folder = existing = os.path.normpath(full_path(document.file, given))
+        while not os.path.lexists(existing):
+            existing = os.path.dirname(existing)
+        if os.path.isdir(existing):
+            if os.access(existing, os.W_OK | os.X_OK):
+                continue
+            what, remedy = "the read-only folder", "make that folder writable"
+        elif os.path.exists(existing):
+            what, remedy = "the file", "move that file away"
+        else:
+            what, remedy = "the broken link", "create the target of that link"
+        shown = (
+            existing
+            if os.path.isabs(given)
+            else os.path.join(given, os.path.relpath(existing, folder))
+        )
+        found = f"{what} {quoted(os.path.normpath(shown))}" + " in its path" * (existing != folder)
+        hint = f"{remedy}, or name another folder in outputs_to"
+        if ((refuses and group.count) or os.path.isfile(folder)) and not is_stored():
+            document.fault(place, "a folder for the outputs", found, hint=hint)
+        else:
+            document.notice(place, f"the outputs cannot be fetched because of {found}; {hint}")
+
+
+def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:
+    """A group's `copy` or `workdir`, and where it is written.  Empty if it has none."""
+    group = checked.groups[path]
+    forms: dict[Path, str | None] = {
+        (*path, key): group.short.get(key),
+        (*path, "shape", "options", key): group.shape.options.get(key),
+        ("providers", group.provider, key): checked.providers[group.provider].settings.get(key),
+    }
+    return next(((at, folder) for at, folder in forms.items() if folder is not None), (path, ""))
+
+
+def _judge_sharing(document: Document, checked: Checked, path: Path) -> None:
+    """Of a gang, usually one member writes the results."""
+    group = checked.groups[path]
+    are_rivals = group.count > 1 and not group.of_lifecycle("together")
+    if are_rivals and group.of_lifecycle("outputs") and folder_of("workdir", checked, path)[1]:
+        remedy = f"{OWN_FOLDERS}, unless each node writes files of its own"
+        document.notice(place_of(document, path, "outputs"), f"{SHARED_FOLDER}; {remedy}")
 
 
 def _has_such_keys(group: GroupTable) -> bool:
@@ -58,7 +119,8 @@ def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
     return replace(group, boot=boot)
 
 
-def _place(document: Document, path: Path, key: str) -> Path:
+def place_of(document: Document, path: Path, key: str) -> Path:
+    """Where a key of this group is written, in its short or its long form."""
     long = (*path, *GROUP_KEYS[key].destination)
     return long if long in document.places else (*path, key)
 
@@ -73,15 +135,10 @@ def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | Non
 
 def _judge_values(document: Document, path: Path, group: GroupTable) -> None:
     outputs = group.of_lifecycle("outputs")
-    for place, text in entries(document, _place(document, path, "outputs"), outputs):
+    for place, text in entries(document, place_of(document, path, "outputs"), outputs):
         if why := why_no_output(HOME.sub("~/", text)):
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
             document.fault(place, "a path in the node's working folder", quoted(text), hint=hint)
-    folder, place = group.of_lifecycle("outputs_to"), _place(document, path, "outputs_to")
-    if outputs and os.path.isfile(full_path(document.file, folder or "outputs")):
-        found = f"the file {quoted(folder or 'outputs')}"
-        hint = "move that file away, or name another folder in outputs_to"
-        document.fault(place, "a folder for the outputs", found, hint=hint)
     if group.of_lifecycle("together") and (*path, "repair_share") in document.places:
         text = "this has no effect on a gang, which restarts as one; remove it"
         document.caution((*path, "repair_share"), text)
@@ -91,7 +148,7 @@ def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tu
     """The keys that are written and can have no effect.  A spec does not tell what was written."""
 
     def is_written(key: str) -> bool:
-        place = _place(document, path, key)
+        place = place_of(document, path, key)
         return place in document.places and not document.has_fault(place)
 
     restart = group.of_lifecycle("restart")

@@ -3,6 +3,7 @@
 import os
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -15,6 +16,7 @@ from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError
 from cluster_reconciler.actors.shapes.group_keys import SHORT_FORMS
 from cluster_reconciler.actors.shapes.group_spec import EMPTY, spec_of
+from cluster_reconciler.actors.shapes.job_rules import judge_output_folders
 from cluster_reconciler.actors.shapes.reading import read_document
 from cluster_reconciler.actors.shapes.rules import judge
 from cluster_reconciler.messages import (
@@ -78,29 +80,46 @@ def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
     Raises:
         ShapeFileError: the file cannot be read, or has faults.
     """
-    loading = load(file := os.fsdecode(path), starts=True)
+    loading = load(file := os.fsdecode(path), starts=True, has_own_store=True)
     if loading.loaded is None:
         raise ShapeFileError(loading.faults, loading.cautions)
     # Plug-ins and secrets beside the file must be found after the program changes its folder.
     return replace(loading.loaded, file=os.path.abspath(file), warnings=loading.cautions)
 
 
-def load(file: str, *, starts: bool = False) -> Loading:
+def load(file: str, *, starts: bool = False, has_own_store: bool = False) -> Loading:
     """Read and check the file.  Its faults are returned, never raised.
 
     `starts`: a run is started from it, so the state directory may be written.
+    `has_own_store`: the caller may keep its run elsewhere, so this start may be a takeover.
     """
     document = read_document(file)
     loaded = None
     if document.tree is not None:
         checked = Checked(document)
         judge(document, checked)
+        refuses, is_stored = starts and not has_own_store, partial(_is_stored, checked.file)
+        judge_output_folders(document, checked, refuses=refuses, is_stored=is_stored)
         judge_copies(document, checked, starts=starts)
         loaded = _loaded(document, checked, starts=starts) if not document.faults else None
     # A fault in a YAML alias is found wherever the alias is used: report it once.
     faults = {(each.line, each.column, each.found): each for each in reversed(document.faults)}
     by_place = sorted(faults.values(), key=_place_of)
     return Loading(file, loaded, tuple(by_place), tuple(sorted(document.cautions, key=_place_of)))
+
+
+def _is_stored(file: keys.ShapeFile) -> bool:
+    """Whether the state directory has a run with this file's number.
+
+    The paths are those of `control.folder`, which lies above this package.
+    """
+    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
+    from cluster_reconciler.executors.providers.state_dir import default_state_dir  # noqa: PLC0415
+
+    try:
+        return any(default_state_dir().glob(f"runs/{_run_id(file, starts=False)}-*/store.json"))
+    except (OSError, ProviderError):
+        return False
 
 
 def _place_of(told: Fault | Caution) -> tuple[int, int, str]:

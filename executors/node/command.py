@@ -31,6 +31,7 @@ SOON_S = 10.0
 
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
+PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
 
 
 class Shell:
@@ -43,8 +44,8 @@ class Shell:
         self.directory, self.env = directory, env
         self.program = ["/bin/sh"]
         """With the arguments that come before `-c`."""
-        self.is_empty = False
-        """Whether the node was given no files."""
+        self.files_hint = ""
+        """Why the node may lack a file; empty if nothing is known."""
 
     def choose(self, program: list[str]) -> bool:
         """Use this shell; False: the node's PATH has none of that name."""
@@ -66,7 +67,8 @@ class Command:
         """Once it has ended; negative: the signal that ended it."""
         self._line = shell.mask.text(line)
         self._directory = shell.directory
-        self._lacks_files = shell.is_empty and line.lstrip("( \t\n").split()[:1] != ["cd"]
+        leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
+        self._files_hint = "" if leaves_folder else shell.files_hint
         self.begun = time.monotonic()
         self._last: deque[str] = deque(maxlen=LAST_LINES)
         self._last_error = ""
@@ -133,7 +135,7 @@ class Command:
         line = next(filter(None, map(str.strip, lines)), f"`{self._line}` printed nothing")
         words = _cut(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
-        return f"{words}; {EMPTY_FOLDER}" if misses_a_file and self._lacks_files else words
+        return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
 
     def with_details(self, cause: str) -> str:
         """The cause, then the command and its last output."""

@@ -12,7 +12,13 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Callable, NoReturn
 
-from cluster_reconciler.executors.node.command import DETAILS, Command, Shell
+from cluster_reconciler.executors.node.command import (
+    DETAILS,
+    EMPTY_FOLDER,
+    PARTIAL_COPY,
+    Command,
+    Shell,
+)
 from cluster_reconciler.executors.node.connections import Attachment
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.life import UNREAD_FILE, aged, fenced_up_to, finish, new_end
@@ -86,7 +92,11 @@ class Keeper:
             raise Over("stopped", None)
         if "workdir" not in spec:
             with suppress(OSError):
-                shell.is_empty = not os.listdir(shell.directory)
+                # The record of `files.unpack`.  That module is not sent with a keeper.
+                if os.path.exists(os.path.join(spec["folder"], "code.name")):
+                    shell.files_hint = PARTIAL_COPY
+                elif not os.listdir(shell.directory):
+                    shell.files_hint = EMPTY_FOLDER
         elif not os.path.isdir(shell.directory):
             raise Over("start", f"its workdir {shell.directory} is no folder; create it")
         if "shell" in spec and not shell.choose(spec["shell"]):

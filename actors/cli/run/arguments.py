@@ -26,6 +26,7 @@ def add_run(parser: Parser, duration: Callable[[str], timedelta]) -> None:
     add("--copy", metavar="FOLDER", help="each node gets a copy, and does not run here")
     add("--setup", metavar="LINE", help="a shell command line, once on each machine")
     many("--outputs", metavar="PATH", help="fetch this to outputs/NODE/")
+    add("--outputs-to", metavar="FOLDER", help="fetch to FOLDER/NODE/ instead")
     add("--name", help="the name of the run; default: a new one")
     add("--failed", action="store_true", help="with --name: only what did not succeed last time")
     add = parser.add_mutually_exclusive_group().add_argument

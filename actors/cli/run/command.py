@@ -11,6 +11,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from hashlib import sha256
 from pathlib import Path
 
@@ -23,6 +24,8 @@ from cluster_reconciler.actors.control.folder import commands_dir, private, run_
 from cluster_reconciler.actors.control.projects import declared_name, full_name
 from cluster_reconciler.actors.control.selection import current_directory, current_project, hint
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
+from cluster_reconciler.actors.shapes.group_keys import OUTPUTS_TO
+from cluster_reconciler.actors.shapes.job_rules import OWN_FOLDERS
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.provider import ProviderError
 
@@ -41,7 +44,7 @@ def run(options: Options, output: Output) -> int:
     name = options.name or f"run-{os.urandom(4).hex()}"
     content = json.dumps(_shape(options, name, here), ensure_ascii=False)
     with _own_file(name, here, content) as file:
-        loading = load(str(file))
+        loading = load(str(file), starts=True)
         if loading.faults:
             raise RequestRefused("\n".join(map(_of_option, loading.faults)))
         for caution in loading.cautions:
@@ -60,6 +63,9 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
     if options.count < 1:
         raise RequestRefused("-n: expected at least 1 node")
+    if options.outputs_to is not None and not options.outputs:
+        raise RequestRefused("--outputs-to: there is nothing to fetch; add --outputs PATH")
+    outputs_to = here / os.path.expanduser(options.outputs_to or OUTPUTS_TO)
     hosts = [host for some in options.hosts for host in some.split(",")]
     limit = options.time_limit
     keys = {
@@ -71,16 +77,21 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "retries": options.retries or None,
         "together": options.together or None,
         "parallel": options.parallel,
-        "time_limit": None if limit is None else f"{limit.total_seconds():f}s",
+        "time_limit": None if limit is None else _exactly(limit),
         "setup": options.setup,
         "outputs": options.outputs or None,
-        "outputs_to": str(here / "outputs") if options.outputs else None,
+        "outputs_to": str(outputs_to) if options.outputs else None,
         "env": _variables(options),
         "provider": "hosts" if hosts else None,
     }
     group = {key: value for key, value in keys.items() if value is not None}
     providers = {"hosts": {"kind": "ssh", "hosts": hosts}} if hosts else {}
     return {"name": name, "providers": providers, "groups": {GROUP: group}}
+
+
+def _exactly(span: timedelta) -> str:
+    """Neither rounded nor with an exponent, and readable in a fault."""
+    return f"{span.total_seconds():f}".rstrip("0").removesuffix(".") + "s"
 
 
 def _variables(options: Options) -> dict[str, str]:
@@ -99,8 +110,9 @@ def _of_option(told: Fault | Caution) -> str:
     key = key.partition("[")[0].partition(".")[0].replace("_", "-")
     option = "COMMAND" if key in {"command", "args"} else f"--{key}" if key else "run"
     if isinstance(told, Caution):
-        return f"warning: {option}: {told.text}"
-    placeless = Fault("", told.expected, told.found, nearest=told.nearest, hint=told.hint)
+        return f"warning: {option}: {told.text.replace(OWN_FOLDERS, 'add `--copy .`')}"
+    remedy = told.hint and told.hint.replace("in outputs_to", "with --outputs-to")
+    placeless = Fault("", told.expected, told.found, nearest=told.nearest, hint=remedy)
     return f"{option}: {str(placeless).partition(': ')[2]}"
 
 

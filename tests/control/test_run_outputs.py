@@ -1,0 +1,150 @@
+"""What the command line does so that outputs cost no input, and are not lost themselves."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import load_shape
+
+JOB = 'name = "job"\n[groups.j]\nrestart = "never"\n'
+
+
+@pytest.fixture
+def project(user, monkeypatch):
+    """An empty current folder that does not have the state directory in it."""
+    (folder := user.folder / "project").mkdir()
+    monkeypatch.chdir(folder)
+    return folder
+
+
+def write(*paths):
+    for path in map(Path, paths):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("")
+
+
+def test_files_that_outputs_keep_out_of_the_copy_are_named(user, project):
+    # given inputs that match the outputs, beside fetched outputs and a file that git ignores
+    write("config.json", "exp/run.sh", "train.py", "outputs/j-0/score.json", "ignored.json")
+    Path(".gitignore").write_text("ignored.json\n")
+    keys = 'command = "true"\ncopy = "."\noutputs = ["**/*.json", "exp"]'
+    Path("cluster.toml").write_text(JOB + keys)
+
+    # when the file is checked, then a notice names only the inputs
+    said = user("validate --strict")
+    assert "cluster.toml:6:1: groups.j.outputs: notice: " in said
+    assert 'left out of the copy: "config.json", "exp/run.sh"; if the command needs' in said
+
+    # and an entry that leaves nothing out gets none
+    Path("cluster.toml").write_text(JOB + 'command = "true"\ncopy = "."\noutputs = "*"')
+    assert "notice" not in user("validate --strict")
+
+
+@pytest.mark.parametrize("others", [(), ("train.py",)], ids=["empty copy", "other files"])
+def test_a_file_that_a_copy_lacks_gets_the_hint_for_copies(user, project, others):
+    # given an input that is left out of the copy
+    write("config.json", *others)
+
+    # when the command misses it
+    said = user("run --copy . --outputs '*.json' -- cat config.json", 5)
+
+    # then the user hears why, before and after
+    assert "warning: --outputs: files that match the outputs are left out" in said
+    assert "leaves out what git ignores" in said and "empty folder" not in said
+
+
+@pytest.mark.parametrize(
+    ("key", "found"),
+    [
+        ('outputs_to = "cluster.toml/x"', 'the file "cluster.toml" in its path'),
+        ('outputs_to = "link/x"', 'the broken link "link" in its path'),
+        ("", 'the read-only folder "." in its path'),
+    ],
+)
+def test_no_run_begins_if_its_outputs_have_no_place(user, project, monkeypatch, key, found):
+    # given a place for the outputs that cannot become a folder; root could write anywhere
+    Path("link").symlink_to("absent")
+    access = os.access
+    monkeypatch.setattr(os, "access", lambda at, mode: at != str(project) and access(at, mode))
+    command = f'command = "touch {project}/began"\noutputs = "r"\n'
+    Path("cluster.toml").write_text(JOB + command + key)
+
+    # when it is started, then it is refused with line and remedy
+    for verb in ("up", "up -d"):
+        said = user(verb, 2)
+        assert f"cluster.toml:{6 if key else 2}:" in said
+        assert found in said and "another folder in outputs_to" in said
+    assert not Path("began").exists()
+
+    # and where nothing starts for sure, it is a notice
+    assert found in user("validate --strict")
+    assert [found in each.text for each in load_shape("cluster.toml").warnings] == [True]
+
+
+@pytest.mark.parametrize("in_the_way", ["results", "results/new"])
+def test_a_stored_run_is_taken_over_and_ended_without_a_place_for_outputs(
+    user, project, in_the_way
+):
+    # given a run whose reconciler is killed, and then a file where its outputs are to go
+    keys = 'command = "exec sleep 300"\noutputs = "r"\noutputs_to = "results/new"'
+    Path("cluster.toml").write_text(JOB + keys)
+    user("up -d")
+    user.kill()
+    write(in_the_way)
+
+    # when it is started again, then it is taken over, and can be ended
+    assert "notice: the outputs cannot be fetched" in user("up -d")
+    user("down --abandon-outputs")
+    assert user.json("ps")["runs"] == []
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_named"),
+    [
+        ('count = 2\nworkdir = "."', True),
+        ('count = 2\n[providers.process]\nworkdir = "."', True),
+        ('count = 2\nworkdir = "."\ntogether = true', False),
+        ('count = 2\ncopy = "."', False),
+        ('workdir = "."', False),
+    ],
+)
+def test_nodes_that_write_their_outputs_in_one_folder_get_a_notice(user, project, keys, is_named):
+    # given a job with outputs
+    Path("cluster.toml").write_text(f'{JOB}command = "true"\noutputs = "m"\n{keys}')
+
+    # when it is checked, then only independent nodes in one folder get the notice
+    assert ("use copy instead of workdir" in user("validate --strict")) == is_named
+
+
+def test_run_warns_before_its_nodes_share_a_folder(user, project):
+    # given two nodes that write the same file, when they run here
+    said = user("run -n 2 --outputs m -- touch m")
+
+    # then the remedy comes before the start
+    assert said.index("add `--copy .`") < said.index("2 nodes")
+
+
+def test_runs_keep_their_outputs_apart_with_outputs_to(user, project):
+    # given two runs with the same outputs, when each has a folder of its own
+    for name in "xy":
+        user(f"run --name {name} --outputs m --outputs-to outputs/{name} sh -c 'echo {name} > m'")
+
+    # then each keeps its result
+    assert [Path("outputs", name, "job-0/m").read_text() for name in "xy"] == ["x\n", "y\n"]
+    assert "outputs/x/job-0" in user("status x")
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--time-limit 0", 'found "0s"'),
+        ("--outputs-to there", "add --outputs PATH"),
+        ("--outputs m --outputs-to file/x", "another folder with --outputs-to"),
+    ],
+)
+def test_run_refuses_in_the_words_of_its_options(user, project, options, words):
+    # given options that cannot work, when they are used, then the message is about them
+    write("file")
+    said = user(f"run {options} true", 2)
+    assert words in said and "job.json" not in said
