@@ -1,15 +1,15 @@
 """The results of jobs as text, and the exit code that follows from them."""
 
 import os
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.plain_text import aligned
-from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.jobs import jobs_of, tally, why_unsuccessful
+from cluster_reconciler.actors.control.jobs import rerun_command as rerun_command  # noqa: PLC0414
+from cluster_reconciler.actors.control.jobs import short_path as short_path  # noqa: PLC0414
 from cluster_reconciler.actors.control.reports import NodeView, RunStatus
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
@@ -72,21 +72,6 @@ def _cells(row: Sequence[NodeView]) -> tuple[str, ...]:
 def duration_text(seconds: float) -> str:
     """To a tenth of a second for a short job, and else to a second."""
     return f"{seconds:.1f}s" if seconds < 10 else format_duration(timedelta(seconds=round(seconds)))
-
-
-def short_path(path: str) -> str:
-    """Relative if it is in the current directory."""
-    try:
-        return path.removeprefix(os.path.join(os.getcwd(), ""))
-    except OSError:
-        return path
-
-
-def rerun_command(file: str, *flags: str) -> str:
-    """The `up` that runs again what has not succeeded, in backticks."""
-    file = short_path(file)
-    named = [] if file == PROJECT_FILE else ["--", file] if file.startswith("-") else [file]
-    return f"`{shlex.join(['up', *flags, '--failed', *named])}`"
 
 
 def rerun_hint(command: str) -> str:

@@ -5,7 +5,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from math import inf
 from pathlib import Path
 from typing import TypeVar
@@ -23,7 +23,15 @@ from cluster_reconciler.actors.control.errors import (
     RunFailed,
 )
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.jobs import FETCHING, is_under_way, why_unsuccessful
+from cluster_reconciler.actors.control.jobs import (
+    FETCHING,
+    ends_for_lack_of_jobs,
+    is_of_jobs,
+    is_under_way,
+    rerun_command,
+    stopped_jobs,
+    why_unsuccessful,
+)
 from cluster_reconciler.actors.control.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import (
@@ -109,7 +117,8 @@ class Run:
         try:
             return self._ask(protocol.Status(details), RunStatus)
         except RequestRefused:
-            if self.has_ended() and (results := self._readable().results()) and results.run.jobs:
+            results = self._readable().results() if self.has_ended() else None
+            if results and is_of_jobs(results):
                 return results
             raise
 
@@ -226,6 +235,15 @@ class Run:
         self, *names: str, wait: bool = True, timeout: Span | None = None
     ) -> RunStatus:
         """Run the jobs again that have failed: all, or those among these nodes or groups."""
+        if self.has_ended() and (results := self._readable().results()) and results.run.jobs:
+            run = results.run
+            if run.file:
+                again = rerun_command(run.file, *["-d"] * run.background)
+                if self._readable().origin().is_command:
+                    again = "the same `run` with its `--name` and `--failed`"
+                raise RequestRefused(
+                    f"run {run.name} has ended; {again} runs its failed jobs again"
+                )
         return self._change(protocol.Rerun(names), wait, timeout)
 
     def stop(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
@@ -267,6 +285,7 @@ class Run:
     def _wait_for_jobs(self, news: Cursor[RunEvent], limit: timedelta | None) -> RunStatus | None:
         """None: there are none, or no more."""
         deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
+        told = ""
         while True:
             began = time.monotonic()
             try:
@@ -283,9 +302,26 @@ class Run:
             goes_on = status.run.state == "running" and not status.ends_with_jobs
             if status.run.state == "ended" or (status.finished and goes_on):
                 return status
+            held = self._why_held(status)
             if (left := deadline - time.monotonic()) <= 0:
-                raise _late([n for n in status.nodes if n.is_job and not n.result], status)
+                raise _late([n for n in status.nodes if n.is_job and not n.result], status, held)
+            if held and held != told:
+                self._progress(RunEvent(datetime.now(UTC), "warning", None, None, held))
+            told = held
             time.sleep(min(pause, 2.0, left))
+
+    def _why_held(self, status: RunStatus) -> str:
+        """The stopped jobs, with the ways out.  Empty: there is none."""
+        if not (stopped := stopped_jobs(status)):
+            return ""
+        names = stopped
+        if len(stopped) > 5:
+            names = [*dict.fromkeys(name.rpartition("-")[0] for name in stopped)]
+        are, them = ("is", "it") if len(stopped) == 1 else ("are", "them")
+        return (
+            f"the jobs cannot finish while {_some(stopped)} {are} stopped; "
+            f"{self.hint('start', *names)} runs {them}, {self.hint('down')} ends the run"
+        )
 
     def complete_ending(self) -> RunStatus:
         """Carry on with an end that was interrupted, and return the results of the run.  They
@@ -330,9 +366,12 @@ class Run:
                     why = why or failures.why_give_up(event)
             if status.finished and status.run.state in {"stopping", "ended"}:
                 return status
-            if status.run.state in {"stopping", "ended"}:
+            if ends_for_lack_of_jobs(status):
+                if status.run.state == "ended":
+                    return status
+            elif status.run.state in {"stopping", "ended"}:
                 raise RequestRefused(f"run {self.name} is ending")
-            if status.started if jobs else status.converged:
+            elif status.started if jobs else status.converged:
                 return status
             if timeout is None and any(map(_has_own_limit, status.nodes)):
                 deadline = time.monotonic() + default.total_seconds()
@@ -529,9 +568,10 @@ def _some(names: Sequence[str]) -> str:
     return ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
 
 
-def _late(nodes: Sequence[NodeView], status: RunStatus) -> NotReady:
+def _late(nodes: Sequence[NodeView], status: RunStatus, more: str = "") -> NotReady:
     named = _some([node.node for node in sorted(nodes, key=lambda node: node.state == "queued")])
-    return NotReady(f"the time is up; waiting for {named or 'the reconciler'}", status)
+    text = f"the time is up; waiting for {named or 'the reconciler'}"
+    return NotReady(f"{text}\n{more}" if more else text, status)
 
 
 def damaged(folder: RunFolder) -> str:

@@ -1,16 +1,20 @@
 """What a status says about jobs, and when a wait for them is over."""
 
+import os
+import shlex
 from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.reports import NodeView, RunInfo, RunStatus
 
 FETCHING = "fetching its outputs"
 """The beginning of the events that tell how far a fetch is."""
 CANNOT_FETCH = "its outputs cannot be fetched"
+NOTHING_TO_RUN = "there is no job to run: each group has count = 0"
 PROGRESS_EVERY = timedelta(seconds=2)
 
 _ORDER = ("succeeded", "failed", "skipped", "running", "finishing", "setup", "starting")
@@ -19,6 +23,23 @@ _ORDER = ("succeeded", "failed", "skipped", "running", "finishing", "setup", "st
 def jobs_of(status: RunStatus) -> list[NodeView]:
     """The nodes whose command is meant to end."""
     return [node for node in status.nodes if node.is_job]
+
+
+def stopped_jobs(status: RunStatus) -> list[str]:
+    """Those that `stop` has taken out before their result.  The run cannot finish without them."""
+    is_up = status.run.state == "running"
+    return [node.node for node in jobs_of(status) if is_up and node.state == "stopped"]
+
+
+def ends_for_lack_of_jobs(status: RunStatus) -> bool:
+    """Whether the run ends or has ended because it has job groups, and no group has a node."""
+    is_empty = not any(group.count for group in status.groups)
+    return status.ends_with_jobs and is_empty and any(group.is_job for group in status.groups)
+
+
+def is_of_jobs(results: RunStatus) -> bool:
+    """Whether `status` and `wait` have something to say about this run after its end."""
+    return bool(results.run.jobs) or ends_for_lack_of_jobs(results)
 
 
 def with_counts(run: RunInfo, nodes: Iterable[NodeView]) -> RunInfo:
@@ -50,6 +71,21 @@ def why_unsuccessful(status: RunStatus) -> str | None:
 def is_under_way(status: RunStatus) -> bool:
     """Whether a job has a machine, and so will make room for another one."""
     return any(node.machine and not node.result for node in jobs_of(status))
+
+
+def short_path(path: str) -> str:
+    """Relative if it is in the current directory."""
+    try:
+        return path.removeprefix(os.path.join(os.getcwd(), ""))
+    except OSError:
+        return path
+
+
+def rerun_command(file: str, *flags: str) -> str:
+    """The `up` that runs again what has not succeeded, in backticks."""
+    file = short_path(file)
+    named = [] if file == PROJECT_FILE else ["--", file] if file.startswith("-") else [file]
+    return f"`{shlex.join(['up', *flags, '--failed', *named])}`"
 
 
 class FetchProgress:

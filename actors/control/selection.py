@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Origin, RunFolder, run_folders
+from cluster_reconciler.actors.control.jobs import is_of_jobs
 from cluster_reconciler.actors.control.projects import (
     PROJECT_FILES,
     declared_name,
@@ -102,7 +103,7 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
         raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(found)}")
     past = _candidates(ended_runs(), name)
     last = (local_runs(past) or past)[0] if past else None
-    if last and (ended or (results and (status := last.results()) and status.run.jobs)):
+    if last and (ended or (results and (status := last.results()) and is_of_jobs(status))):
         return last
     if name is not None:
         cause = f"there is no run {name}"

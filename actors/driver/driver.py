@@ -120,6 +120,9 @@ class Driver:
         """When the next pass is due if no message comes before."""
         self._changes = ClusterChanges()
         self.draining = False
+        self.last_seen: dict[LogicalNodeId, ManagedNode] = {}
+        """The nodes with lives that were removed since the shape has no group, as they were last.
+        Only the stop may have shown how a job had ended."""
 
     # -- the mailbox ------------------------------------------------------------------------------
 
@@ -195,6 +198,8 @@ class Driver:
 
     def _accept(self, desired: ExpandedShape, text: str) -> None:
         self.desired = desired
+        if desired.shape.groups:
+            self.last_seen.clear()
         self._tell(EventKind.GENERATION, text)
         self.request_pass()
 
@@ -382,6 +387,8 @@ class Driver:
             following = NodeAttemptId(next_before + 1)
             self.state = replace(self.state, next_attempt_id=following)
         if node is None:
+            if old is not None and old.life is not None and not self.desired.shape.groups:
+                self.last_seen[node_id] = old
             del self.state.nodes[node_id]
         else:
             self.state.nodes[node_id] = node

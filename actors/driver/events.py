@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.driver.changes import ChangeWarnings
 from cluster_reconciler.actors.driver.event_kinds import EventKind as EventKind  # noqa: PLC0414
-from cluster_reconciler.actors.driver.life_events import begins_again, life_events
+from cluster_reconciler.actors.driver.life_events import begins_again, life_events, removal_text
 from cluster_reconciler.actors.driver.location import host_name
 from cluster_reconciler.actors.driver.reasons import DETAILS_FOLLOW as DETAILS_FOLLOW  # noqa: PLC0414
 from cluster_reconciler.actors.driver.reasons import (
@@ -96,7 +96,7 @@ def node_events(
     `restarts`: how often it was restarted until now.  `cause`: what has changed it."""
     if new is None:
         assert old is not None, f"{node_id}: nothing became nothing"
-        return [ClusterEvent(at, EventKind.REAPED, node_id, old.attempt, "stopped")]
+        return [ClusterEvent(at, EventKind.REAPED, node_id, old.attempt, removal_text(old))]
     if old is None:
         return [ClusterEvent(at, EventKind.INSERTED, node_id, new.attempt, "starting")]
     if old.attempt != new.attempt:

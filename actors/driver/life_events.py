@@ -8,7 +8,7 @@ from cluster_reconciler.actors.driver.reasons import cause_of, failure_text
 from cluster_reconciler.actors.system.text import counted, listed
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.groups import is_exhausted
-from cluster_reconciler.decider.state import is_live
+from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched
 
@@ -21,6 +21,17 @@ def begins_again(old: ManagedNode, new: ManagedNode) -> bool:
     if was is None or now is None or not was.has_run:
         return False
     return now.runs and not was.runs and not now.is_setup
+
+
+def removal_text(node: ManagedNode) -> str:
+    """A job that had ended by itself was not stopped."""
+    life = node.life
+    if life is None or not (life.result or life.has_succeeded):
+        return "stopped"
+    if life.outcome is JobResult.FAILED or type(life.fetch) is NotFetched:
+        return "had failed, and is removed"
+    is_open = life.result is None and lifecycle_of(node).together  # It depends on the others.
+    return f"had {'exited with code 0' if is_open else 'succeeded'}, and is removed"
 
 
 def life_events(

@@ -205,9 +205,11 @@ def cluster_status(
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
         if node is None and node_id in desired.stopped:
             absent = _missing(desired.stopped[node_id], note, now, exhausted)
+            lifecycle = desired.stopped[node_id].boot.lifecycle
             return replace(
-                absent, desired=False, stage=NodeStage.DESTROYED, waits_for=None, until=None
-            )
+                absent, desired=False, stage=NodeStage.DESTROYED, waits_for=None, until=None,
+                is_job=lifecycle is not None and lifecycle.is_job,
+            )  # fmt: skip
         if node is None:
             assert spec is not None, f"{node_id} is neither observed nor desired"
             return _missing(spec, note, now, exhausted)

@@ -167,5 +167,5 @@ def _serve(start: Callable[[RunService], DesiredShape]) -> Cluster:
 def _end(service: RunService, cluster: Cluster) -> None:
     left = cluster.possibly_left() if cluster.is_draining else None
     if left is not None:
-        service.settle({lease.node for lease in left})
+        service.settle(cluster, {lease.node for lease in left})
     service.end(left, why_left(left) if left else None)

@@ -1,6 +1,8 @@
 """The results of a run's jobs.  A drain forgets them, so they are taken and stored before it."""
 
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -10,16 +12,22 @@ from cluster_reconciler.actors.control.reports import NodeView, RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind, cause_of
 from cluster_reconciler.actors.driver.life_events import lost_outputs
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
-from cluster_reconciler.decider import JobResult, Life
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NotFetched
+from cluster_reconciler.decider import JobResult, Life, ManagedNode
+from cluster_reconciler.decider.lives.groups import is_exhausted
+from cluster_reconciler.messages import ClusterShape, Fetched, LogicalNodeId, NotFetched
 from cluster_reconciler.messages.lifecycle import folder_name
-
-_RESULTS = {EventKind.SUCCEEDED: "succeeded", EventKind.GIVEN_UP: "failed"}
 
 
 def has_jobs(shape: ClusterShape) -> bool:
     """Whether a node of it is meant to end."""
     return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in shape.groups)
+
+
+def has_nothing_to_run(shape: ClusterShape) -> bool:
+    """Whether it has job groups, and no group has a node.  A stopped node counts as one."""
+    lifecycles = (group.boot.lifecycle for group in shape.groups)
+    is_empty = not any(group.count for group in shape.groups)
+    return is_empty and any(one.is_job for one in lifecycles if one)
 
 
 def has_results(shape: ClusterShape) -> bool:
@@ -73,6 +81,59 @@ def stored_results(folder: RunFolder) -> RunStatus | None:
     return at_the_end(replace(status, nodes=tuple(nodes)), lives)
 
 
+def _late_results(
+    status: RunStatus, nodes: Mapping[LogicalNodeId, ManagedNode], began: datetime
+) -> dict[str, tuple[str, str | None]]:
+    """The result and error of each job that had ended by itself.  The decider concludes nothing
+    about a node that is no longer wanted."""
+    gangs = {group.group: group.count for group in status.groups if group.together}
+    units: defaultdict[tuple[str, str], list[LogicalNodeId]] = defaultdict(list)
+    for job in jobs_of(status):
+        units[job.group, "" if job.group in gangs else job.node].append(LogicalNodeId(job.node))
+    found: dict[str, tuple[str, str | None]] = {}
+    for (group, _), names in units.items():
+        members = [nodes[name] for name in names if name in nodes]
+        if _have_succeeded(members, gangs.get(group, 1)):
+            found |= dict.fromkeys(names, ("succeeded", None))
+        elif cause := _final_failure(members, began, is_gang=group in gangs):
+            found |= dict.fromkeys(names, ("failed", cause))
+    return found
+
+
+def _have_succeeded(members: Sequence[ManagedNode], count: int) -> bool:
+    """All of them, and in the same start."""
+    numbers = [one.life.number for one in members if one.life and one.life.has_succeeded]
+    return len(numbers) == len(members) == count and len({*numbers}) == 1
+
+
+def _final_failure(members: Sequence[ManagedNode], began: datetime, *, is_gang: bool) -> str | None:
+    """Its cause, if no try is left.  A failure after the drain `began` does not count: the command
+    may only have lost a peer or a service that was stopped before it."""
+    failures = [
+        (end.at, one.record.logical_node_id, cause_of(end.reason), is_exhausted(one, one.life))
+        for one in members
+        if one.life and (end := one.life.end) and end.result is JobResult.FAILED and end.at <= began
+    ]
+    if not any(is_last for *_, is_last in failures):
+        return None
+    _, name, cause, _ = min(failures)
+    return f"{name} failed first: {cause}" if is_gang else cause
+
+
+def _with_life(node: NodeView, life: Life) -> NodeView:
+    """A job that has a result, with what its last life tells."""
+    if (end := life.end) is not None and not life.is_setup and end.ran is not None:
+        node = replace(node, duration=end.ran.total_seconds())
+    if end is not None and end.exit_code is not None and not (life.is_setup and life.set_up):
+        node = replace(node, exit_code=end.exit_code)
+    if type(life.fetch) is Fetched:
+        outputs = life.fetched_to or node.outputs
+        return replace(node, outputs=outputs, missing_outputs=life.fetch.missing)
+    if type(life.fetch) is NotFetched and node.result == "succeeded":
+        return replace(node, result="failed", error=lost_outputs(life.fetch.reason))
+    return node
+
+
 class Outcome:
     """Completes the results with what happens during the drain.  One thread may call `hear` while
     another uses the rest."""
@@ -81,7 +142,7 @@ class Outcome:
         self.status: RunStatus | None = None
         """None: no drain has begun, or the run has neither jobs nor outputs."""
         self.listens = False
-        self._ends: dict[str, ClusterEvent] = {}
+        self._began: datetime | None = None
         self._fetched: set[str] = set()
         self._lost: dict[str, str] = {}
         self._resting: set[str] = set()
@@ -89,6 +150,7 @@ class Outcome:
     def begin(self, status: RunStatus | None) -> None:
         """These are the results as far as they are known."""
         self.status, self.listens = status, True
+        self._began = self._began or datetime.now(UTC)
         self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()
 
     def is_noise(self, event: ClusterEvent) -> bool:
@@ -99,32 +161,45 @@ class Outcome:
         """Any event of the cluster."""
         if not self.listens or event.node is None:
             return
-        if event.kind in _RESULTS:
-            self._ends[event.node] = event
-        elif event.kind is EventKind.FETCHED:
+        if event.kind is EventKind.FETCHED:
             self._fetched.add(event.node)
         elif event.kind is EventKind.WARNING and event.text.startswith(lost_outputs("")):
             self._lost[event.node] = event.text
 
-    def settle(self, left: Collection[str]) -> None:
-        """The drain is over, and has left the machines of these nodes."""
-        if (status := self.status) is None:
+    def settle(self, left: Collection[str], last: Mapping[LogicalNodeId, ManagedNode]) -> None:
+        """The drain is over, and has left the machines of these nodes.  `last`: all nodes, as they
+        were in the end."""
+        if (status := self.status) is None or self._began is None:
             return
+        late = _late_results(status, last, self._began)
+        gangs = {group.group for group in status.groups if group.together}
         places = {group.group: group.outputs_to for group in status.groups}
 
         def settled(node: NodeView) -> NodeView:
             if node.node in self._fetched and (place := places.get(node.group)):
                 node = replace(node, outputs=f"{place}/{folder_name(node.node)}")
-            if not node.result and (end := self._ends.get(node.node)):
-                error = end.text.partition(": ")[2] or None
-                node = replace(node, state="finishing", result=_RESULTS[end.kind], error=error)
-                node = replace(node, exit_code=end.exit_code)
+            if not node.result and node.node in late:
+                result, error = late[node.node]
+                node = replace(node, state="finishing", result=result, error=error)
+            seen = last.get(LogicalNodeId(node.node))
+            if node.state == "finishing" and seen is not None and seen.life is not None:
+                node = _with_life(replace(node, attempt=seen.attempt), seen.life)
             if node.result == "succeeded" and node.node in self._lost:
                 node = replace(node, result="failed", error=self._lost[node.node])
             is_owed = node.node in left and places.get(node.group) and not node.outputs
             return replace(node, state=node.result) if node.result and not is_owed else node
 
         lost = (f"{node}: {text}" for node, text in self._lost.items())
+        status = replace(status, nodes=tuple(map(settled, status.nodes)))
+        jobs = jobs_of(status)
+        causes = (
+            job.error if job.group in gangs else f"{job.node}: {job.error}"
+            for job in jobs
+            if job.result == "failed"
+        )
         self.status = replace(
-            status, nodes=tuple(map(settled, status.nodes)), unfetched=(*status.unfetched, *lost)
+            status,
+            finished=status.finished or (bool(jobs) and all(j.state == j.result for j in jobs)),
+            failure=status.failure or next(causes, None),
+            unfetched=(*status.unfetched, *lost),
         )

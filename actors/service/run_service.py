@@ -228,9 +228,10 @@ class RunService:
                 if self._settings.ends_with_jobs and not self._settings.background:
                     self._run.folder.mark_untold()
 
-    def settle(self, left: Collection[str]) -> RunStatus | None:
+    def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
         """The results after a drain that has left the machines of these nodes."""
-        self.outcome.settle(left)
+        present = cluster._assembly.state().nodes  # First, because a node may yet be removed.
+        self.outcome.settle(left, present | cluster._driver.last_seen)
         self._keep_results(self.outcome.status)
         return self.outcome.status
 

@@ -13,7 +13,6 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plain_text import harmless
-from cluster_reconciler.actors.cli.results import rerun_command
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.cli.running.reporting import reported, tell_end, tell_result
 from cluster_reconciler.actors.cli.running.target import chosen, may_have_moved
@@ -112,7 +111,11 @@ def apply(options: Options, output: Output) -> int:
         output.say(warning)
     later = [f"! {text} (needs a new start of the reconciler)" for text in plan.needs_restart]
     head = f"run {printable(run.name)}: {plan.summary if plan.changed else 'no changes'}"
-    text = "\n".join([head, *plan.lines, *later])
+    keeps = options.keep and run.status(details=False).ends_with_jobs
+    kept = ["~ --keep: from now on the run goes on when its jobs have ended"] * keeps
+    text = "\n".join(
+        [head + " to the nodes" * (keeps and not plan.changed), *plan.lines, *kept, *later]
+    )
     output.data(as_json(plan) if options.json else text)
     if options.dry_run:
         return DONE
@@ -158,11 +161,9 @@ def restart(options: Options, output: Output) -> int:
         return _of_nodes(options, output)
     run, names = chosen(options, output, results=True)
     found = run.status(details=False)
-    if found.run.state == "ended":
-        again = rerun_command(found.run.file, *["-d"] * found.run.background)
-        raise RequestRefused(f"run {run.name} has ended; {again} runs its failed jobs again")
+    is_told = not options.quiet and found.run.state != "ended"  # An ended run refuses.
     among = (n for n in found.nodes if not names or {n.node, n.group} & {*names})
-    if not any(node.result == "failed" for node in among) and not options.quiet:
+    if not any(node.result == "failed" for node in among) and is_told:
         output.say("no job has failed" + " among these" * bool(names))
     return _change(run, partial(run.rerun_failed, *names), options, output)
 

@@ -70,8 +70,8 @@ def _tell_rerun(status: RunStatus, output: Output) -> None:
 
 
 def _tell_late(status: RunStatus, output: Output) -> None:
-    calm = {"stopped", "succeeded", "skipped"}
-    late = [n for n in status.nodes if n.state not in calm and (n.is_job or n.state != "running")]
+    calm, done = {"stopped", "running"}, {"succeeded", "skipped"}
+    late = [n for n in status.nodes if n.state not in (done if n.is_job else calm | done)]
     late = sorted(late, key=lambda node: node.error is None)[:NAMED_MAX]
     output.data(tables.headline(status))
     if late:

@@ -7,7 +7,12 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.plain_text import aligned, harmless
 from cluster_reconciler.actors.cli.results import duration_text, result_lines, short_path
-from cluster_reconciler.actors.control.jobs import jobs_of, tally
+from cluster_reconciler.actors.control.jobs import (
+    NOTHING_TO_RUN,
+    ends_for_lack_of_jobs,
+    jobs_of,
+    tally,
+)
 from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
@@ -49,6 +54,8 @@ def headline(status: RunStatus) -> str:
         elif services:
             text += f"; {sum(services)} of {len(services)} other nodes are running"
         return printable(f"run {run.name}: {text}")
+    if ends_for_lack_of_jobs(status):
+        return printable(f"run {run.name}: {run.state}; {NOTHING_TO_RUN}")
     if run.state != "running":
         return printable(f"run {run.name}: {run.state}")
     stopped = sum(group.stopped for group in status.groups)

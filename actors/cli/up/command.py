@@ -38,7 +38,12 @@ from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.giving_up import Failures
-from cluster_reconciler.actors.control.jobs import CANNOT_FETCH, jobs_of, why_unsuccessful
+from cluster_reconciler.actors.control.jobs import (
+    CANNOT_FETCH,
+    NOTHING_TO_RUN,
+    jobs_of,
+    why_unsuccessful,
+)
 from cluster_reconciler.actors.control.launch import STARTED, StartReport
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
@@ -49,7 +54,7 @@ from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.earlier_results import complete_ending, mark_told
 from cluster_reconciler.actors.service.file_watcher import FileWatcher
-from cluster_reconciler.actors.service.outcome import has_jobs
+from cluster_reconciler.actors.service.outcome import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
 from cluster_reconciler.actors.service.start_cluster import start_cluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
@@ -264,7 +269,7 @@ class UpSession:
         if self._events is not None:
             wait([self._events])
         left = self._left() or ()
-        self._results = self._service.settle({lease.node for lease in left})
+        self._results = self._service.settle(cluster, {lease.node for lease in left})
         if left and code != exit_codes.LEFT_OR_DIED:
             code = exit_codes.LEFT_OR_DIED
             self._failed(errors.why_left(left))
@@ -378,6 +383,19 @@ class UpSession:
             end = self._service.hint("down") if self._options.service else "Ctrl-C"
             self._screen.say(f"the run is kept; {end} ends it")
 
+    def _end_if_nothing_to_run(self) -> None:
+        desired = self._desired
+        assert desired is not None, "a wait begins after the start"
+        with desired.lock:  # A `scale` may have come since the wait.
+            if not desired.ends_with_jobs or not has_nothing_to_run(desired.cluster.shape):
+                return
+            if (status := desired.cluster.status(details=False)).nodes:
+                return  # Of a shape in between.  The wait for the present shape follows.
+            desired.is_sealed = self._drains = True
+        self._observe(status)
+        self._screen.say(f"{NOTHING_TO_RUN}, so the run ends")
+        sys.exit(exit_codes.DONE)
+
     def _converged(self, done: Future[ClusterStatus]) -> None:
         if done is not self._converging:
             return  # It was for an earlier shape.
@@ -386,6 +404,7 @@ class UpSession:
         if any(node.is_job for node in status.nodes):
             self._converging = None  # `apply` has brought them.
             return
+        self._end_if_nothing_to_run()
         if self._options.once:
             self._observe(status)
             sys.exit(exit_codes.DONE)
@@ -404,6 +423,8 @@ class UpSession:
                 if not is_drain:  # A script would take that for its nodes being ready.
                     self._screen.converged(event)
                     self._news.put(partial(self._jobs_may_be_gone, cluster))
+            if event.kind is EventKind.GENERATION and has_nothing_to_run(cluster.shape):
+                self._news.put(partial(self._await_convergence, cluster))
             if event.kind is EventKind.FAILED and not has_failed:
                 has_failed = True
                 self._tell_kept_logs(cluster, str(event.node))

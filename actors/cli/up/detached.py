@@ -82,7 +82,7 @@ def up(options: Options, output: Output) -> int:
     except KeyboardInterrupt:
         output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
-    if not options.quiet:
+    if not options.quiet and (status.run.jobs or status.run.state != "ended"):
         output.say(_for_jobs(folder, status) if status.run.jobs else _next_steps(folder))
     return code
 
