@@ -37,6 +37,7 @@ class Options(argparse.Namespace):
     copy: str | None
     setup: str | None
     outputs: list[str]
+    outputs_to: str | None
     name: str | None
 
     file: str  # up
