@@ -204,12 +204,7 @@ def cluster_status(
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
         if node is None and node_id in desired.stopped:
-            absent = _missing(desired.stopped[node_id], note, now, exhausted)
-            lifecycle = desired.stopped[node_id].boot.lifecycle
-            return replace(
-                absent, desired=False, stage=NodeStage.DESTROYED, waits_for=None, until=None,
-                is_job=lifecycle is not None and lifecycle.is_job,
-            )  # fmt: skip
+            return _stopped(desired.stopped[node_id], note, now)
         if node is None:
             assert spec is not None, f"{node_id} is neither observed nor desired"
             return _missing(spec, note, now, exhausted)
@@ -273,6 +268,14 @@ def _natural(node_id: LogicalNodeId) -> tuple[str, int, str]:
 
 NO_ATTEMPT_ID = "an attempt id, and this run has used up all of them"
 _NO_ATTEMPT_ID: Wait = NO_ATTEMPT_ID, None
+
+
+def _stopped(spec: LogicalNodeSpec, note: FailureNote | None, now: datetime) -> NodeStatus:
+    absent, lifecycle = _missing(spec, note, now, False), spec.boot.lifecycle
+    return replace(
+        absent, desired=False, stage=NodeStage.DESTROYED, waits_for=None, until=None,
+        is_job=lifecycle is not None and lifecycle.is_job,
+    )  # fmt: skip
 
 
 def _missing(

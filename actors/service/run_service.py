@@ -230,8 +230,9 @@ class RunService:
 
     def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
         """The results after a drain that has left the machines of these nodes."""
-        present = cluster._assembly.state().nodes  # First, because a node may yet be removed.
-        self.outcome.settle(left, present | cluster._driver.last_seen)
+        if self.outcome.status is not None:
+            present = cluster._assembly.state().nodes  # First, because a node may yet be removed.
+            self.outcome.settle(left, present | cluster._driver.last_seen)
         self._keep_results(self.outcome.status)
         return self.outcome.status
 

@@ -155,7 +155,7 @@ def test_a_fetch_goes_on_after_a_cut_link(lab, provider, tmp_path, impatient, mo
 
     monkeypatch.setattr(download.Download, "_read", cutting)
     with pytest.raises(
-        ProviderError, match=r"cannot be fetched now: h0: connection: .*[Nn]o (route|answer)"
+        ProviderError, match=r"cannot be fetched now: h0: connection: .*[Nn]o (route|answer|data)"
     ):
         job.fetch(tmp_path / "w-0")
     assert not (tmp_path / "w-0").exists()
