@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from tests.control.test_jobs import starts, write_jobs
+from tests.ssh.hosts import Lab
 
 NEVER = 'restart = "never"\n'
 BEST = """
@@ -15,10 +16,10 @@ command = "cat outputs/task-*/score > all"
 """
 
 
-def test_a_gang_continues_from_its_fetched_checkpoints_only_with_failed(user):
-    # given a gang that has saved a step, and then failed
+def test_a_job_continues_from_its_fetched_checkpoints_only_with_failed(user):
+    # given a job that has saved a step, and then failed
     line = "echo step >> saved; test -e {here}/fixed"
-    write_jobs(user, line, NEVER + 'together = true\noutputs = ["saved"]')
+    write_jobs(user, line, NEVER + 'outputs = ["saved"]')
     user("up", code=5)
     Path("fixed").touch()
 
@@ -29,6 +30,27 @@ def test_a_gang_continues_from_its_fetched_checkpoints_only_with_failed(user):
     # but a new run starts over
     user("up")
     assert Path("outputs/task-0/saved").read_text() == "step\n"
+
+
+def test_a_command_on_ssh_hosts_continues_from_its_outputs(user, monkeypatch):
+    with Lab(user.folder / "lab") as lab:
+        # given two hosts in the user's SSH configuration, and a job that fails on them
+        hosts = ",".join(lab.host().name for _ in range(2))
+        monkeypatch.setenv("HOME", str(user.folder))
+        Path(".ssh").mkdir()
+        shutil.copy(lab.config, ".ssh/config")
+        Path("project").mkdir()
+        monkeypatch.chdir("project")
+        Path("train").write_text("echo first >> saved; exit 1")
+        run = f"run --name a -n 2 --hosts {hosts} --outputs saved"
+        user(f"{run} -- sh train", code=5)
+
+        # when the code is corrected and continued, then each node finds its checkpoint
+        Path("train").write_text("echo $RANK >> saved")
+        user(f"{run} --failed --together -- sh train")
+
+    saved = [Path(f"outputs/job-{n}/saved").read_text().split() for n in (0, 1)]
+    assert saved == [["first", "0"], ["first", "1"]]
 
 
 def test_a_grown_sweep_repeats_its_last_step_and_keeps_the_logs(user):
