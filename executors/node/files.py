@@ -213,16 +213,20 @@ def has_unfetched(folder: str, work: str) -> bool:
     """Whether removing `work` would lose declared outputs, or a result that they were meant to
     name.  True also if nobody can tell."""
     record = _declared(folder)
+    paths, is_owed = record["paths"], not record["fetched"]
     try:
-        paths = record["paths"]
         missing = [one for one in paths if next(_expand(work, "", parts_of(one)), None) is None]
-        if not record["fetched"] and len(missing) < len(paths):
+        if is_owed and len(missing) < len(paths):
             return True
-        end = life["end"] if missing and (life := read_life(folder)) else None
+        is_suspect = may_be_mistyped(missing) and _has_succeeded(folder)
     except OSError:
-        return not record["fetched"]
-    has_succeeded = isinstance(end, dict) and end.get("code") == 0
-    return has_succeeded and may_be_mistyped(missing) and bool(left_behind(folder, work))
+        return is_owed
+    return is_suspect and bool(left_behind(folder, work))
+
+
+def _has_succeeded(folder: str) -> bool:
+    end = life["end"] if (life := read_life(folder)) else None
+    return isinstance(end, dict) and end.get("code") == 0
 
 
 def may_be_mistyped(missing: Sequence[str]) -> bool:

@@ -90,6 +90,19 @@ def test_a_job_resumes_from_its_fetched_outputs_once(provider, tmp_path):
     job.destroy()
 
 
+@pytest.mark.parametrize(("code", "kept"), [(0, ["weights\n"]), (1, [])])
+def test_a_mistyped_output_keeps_the_files_of_a_success(lab, provider, tmp_path, code, kept):
+    host = lab.host()
+    job = Job(provider(), ("modle",))
+    job.start(1, f"echo weights > model; exit {code}").wait_end()
+    job.stop(1)
+
+    assert job.fetch(tmp_path / "w-0") == Fetched(missing=("modle",))
+    job.destroy()
+
+    assert [path.read_text() for path in host.home.glob("**/kept/*/model")] == kept
+
+
 def test_a_fetch_that_cannot_write_closes_its_program_and_is_repeated(provider, tmp_path):
     job, blocked = Job(provider(Here()), ("model",)), write(tmp_path, {"out": ""}) / "out"
     job.run(1, "truncate -s 5000000 model")
