@@ -9,21 +9,14 @@ Calls come from several threads at once, and may block.  To fail, raise.  After 
 """
 
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Protocol
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.renting import Offer
 from cluster_reconciler.messages import DesiredNodeShape
-
-
-class Machine(Struct, frozen=True):
-    """One machine in a listing."""
-
-    id: str
-    name: str
-    tags: Mapping[str, str]
-    alive: bool = True
-    """False: it exists but has stopped for good.  A machine that is still booting is alive."""
 
 
 class SshAddress(Struct, frozen=True):
@@ -40,6 +33,8 @@ class SshAddress(Struct, frozen=True):
     """For clouds that cannot tell the host key: accept the first one seen, and then only that."""
     peer_host: str | None = None
     """Where other nodes reach it.  None: the address at which it has received the login."""
+    ports: tuple[tuple[int, int], ...] = ()
+    """Behind NAT: ports of the machine, each with the port of `peer_host` that leads to it."""
 
 
 class CommandAddress(Struct, frozen=True):
@@ -57,11 +52,84 @@ class CommandAddress(Struct, frozen=True):
 Address = SshAddress | CommandAddress
 
 
+class Machine(Struct, frozen=True):
+    """One machine in a listing."""
+
+    id: str
+    name: str
+    tags: Mapping[str, str]
+    alive: bool = True
+    """False: it exists but has stopped for good.  A machine that is still booting is alive."""
+    waiting: str = ""
+    """Why it cannot be used yet, for the status, such as "the host pulls the image"."""
+    is_queued: bool = False
+    """That wait is the service's own and is worth waiting for, so `endpoint_timeout` pauses."""
+    cause: str = ""
+    """Why it is not alive, such as "it was outbid"."""
+    address: Address | None = None
+    """See `Traits.lists_addresses`."""
+    host: str = ""
+    """See `Offer.host`."""
+    price: float | None = None
+    """US dollars per hour while it runs.  None: that of its offer."""
+    price_now: float | None = None
+    """If it costs less at present, as while it boots or is stopped."""
+    rented_at: datetime | None = None
+    """When it was created, with a time zone."""
+
+
+class Pace(Struct, frozen=True):
+    """The least seconds between two calls of each method.  Nothing waits inside your methods."""
+
+    create: float = 0.0
+    """Also for `rent`."""
+    list: float = 0.0
+    address: float = 0.0
+    destroy: float = 0.0
+    offers: float = 0.0
+
+
+class Traits(Struct, frozen=True):
+    """What a `Machines` can do beyond its four methods."""
+
+    pace: Pace = Pace()
+    lists_addresses: bool = False
+    """`list` fills in `Machine.address`, so `address` is not called."""
+    sells: bool = False
+    """It has the methods of `Sells`, and `rent` is called in place of `create`."""
+    is_free: bool = False
+    """Its machines cost nothing, so a budget allows them."""
+    self_destruct: str = ""
+    """With `sells`: a shell command line with which a machine destroys itself.  It runs as root,
+    in the environment of `Order.script`, and is repeated while the machine exists."""
+
+
+class Order(Struct, frozen=True):
+    """One machine to rent.  The first three fields are the arguments of `create`."""
+
+    name: str
+    tags: Mapping[str, str]
+    shape: DesiredNodeShape
+    offer: Offer
+    script: str = ""
+    """A script for /bin/sh that the machine must run as root at every boot.  It starts the timer
+    for `Traits.self_destruct` in the background, has no secret, and is at most 2500 bytes long."""
+
+
+class OfferGone(ProviderError):
+    """Raise this from `rent`: nothing was made, and the next offer may work."""
+
+
+class Throttled(ProviderError):
+    """Raise this from any method, with `retry_after`: the service has refused the call because of
+    its rate limit.  It is repeated later, and counts as no failure."""
+
+
 class Machines(Protocol):
     """What the author of a kind of machine writes.
 
-    Two attributes are optional: `settle_time`, the seconds for which a new machine may be missing
-    from `list` (60 if there is none), and `close()`.
+    Optional are `settle_time`, the seconds for which a new machine may be missing from `list` (60
+    if there is none); `traits`, a `Traits`; `close()`; and the method of `renting.Diagnoses`.
     """
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
@@ -77,3 +145,15 @@ class Machines(Protocol):
 
     def destroy(self, machine: str) -> bool:
         """True if it is gone, or never existed.  False if it still exists: you are asked again."""
+
+
+class Sells(Protocol):
+    """The further methods of a `Machines` whose `Traits.sells` is set."""
+
+    def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
+        """What fits the shape and its `max_price`, the best first.  One answer serves many
+        machines.  If nothing fits, raise a `ProviderError` that names the wish which excludes most.
+        """
+
+    def rent(self, order: Order) -> str:
+        """As `Machines.create`, for this offer and at no more than its price."""

@@ -19,7 +19,7 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 it.  An answer of a wrong type counts as such an exception.
 
 More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`,
-`KnowsExitCodes`, `RunsLives` and `FetchesOutputs`.
+`KnowsExitCodes`, `RunsLives` and `FetchesOutputs`, and `renting.py` for machines that cost money.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
 `close()` releases the lock, or raise an exception that names the holder.
 """
@@ -63,7 +63,8 @@ class ProviderError(PicklableError):
     - `ATTEMPT_ENDING`: the name of this attempt is refused for good.  The reconciler cleans up and
       begins a new attempt, which has a new name.
 
-    `retry_after` is the least time until the next call, as a timedelta or in seconds.
+    `retry_after` is the least time until the next call, as a timedelta or in seconds.  `needs_user`
+    says that no retry helps until somebody acts, as with a wrong key, no credit or no quota.
     """
 
     def __init__(
@@ -71,12 +72,14 @@ class ProviderError(PicklableError):
         reason: str,
         disposition: Disposition = Disposition.DEFINITE,
         retry_after: timedelta | float | None = None,
+        *,
+        needs_user: bool = False,
     ) -> None:
         """Raises ValueError: `retry_after` is neither a timedelta nor a number of seconds."""
         super().__init__(reason)
         if retry_after is not None:
             retry_after = duration("retry_after", retry_after, least=None)
-        self.error = EffectError(reason, disposition, retry_after)
+        self.error = EffectError(reason, disposition, retry_after, needs_user=bool(needs_user))
 
 
 class SwarmTicket(Struct, frozen=True, gc=False):

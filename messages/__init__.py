@@ -73,6 +73,7 @@ from cluster_reconciler.messages.lives import (
     LifeSpec,
     NotFetched,
 )
+from cluster_reconciler.messages.money import Budget, Spend
 from cluster_reconciler.messages.observations import (
     BootstrapClosed,
     BootstrapFailed,
@@ -92,6 +93,7 @@ from cluster_reconciler.messages.outcomes import (
     BootstrapCancelled,
     BootstrapConvergenceAccepted,
     BootstrapStarted,
+    CreateDeferred,
     Disposition,
     EffectError,
     EndpointLookup,
@@ -140,11 +142,13 @@ __all__ = [
     "BootstrapSessionSpec",
     "BootstrapStage",
     "BootstrapStarted",
+    "Budget",
     "CancelBootstrap",
     "ClusterShape",
     "CommandEnded",
     "CommandStopped",
     "ContentChanged",
+    "CreateDeferred",
     "CreateLease",
     "DeadlineDue",
     "DesiredNodeShape",
@@ -209,6 +213,7 @@ __all__ = [
     "SessionObservation",
     "ShapeError",
     "ShapeRefused",
+    "Spend",
     "SshEndpoint",
     "StartBootstrap",
     "StopCommand",

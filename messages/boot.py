@@ -14,9 +14,10 @@ KILL_TIME = timedelta(seconds=4)
 NO_TIME = timedelta(0)
 TIME_MAX = timedelta(days=7)
 """A longer time is probably a mistake in the unit."""
-TIMES = frozenset(
-    {"stop_time", "verify_time", "timeout", "every", "check_time", "time_limit", "fetch_timeout"}
-)
+TIMES = frozenset({
+    "stop_time", "verify_time", "timeout", "every", "check_time", "time_limit", "fetch_timeout",
+    "margin",
+})  # fmt: skip
 """The fields that are durations."""
 PORT_MAX = 65_535
 

@@ -131,6 +131,8 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """What the user calls the machine that it runs on."""
     ports: tuple[str, ...] = ()
     """Its ports that are published on that machine, such as "0.0.0.0:8080->80/tcp"."""
+    peer_ports: tuple[tuple[int, int], ...] = ()
+    """Behind NAT: its ports, each with the port of `host` at which other nodes reach it."""
 
 
 Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint

@@ -31,6 +31,19 @@ class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
     """The machine's address; None: it has none yet."""
 
     endpoint: Endpoint | None = None
+    is_queued: bool = False
+    """The machine waits in a queue of its provider, so `endpoint_timeout` begins anew."""
+
+
+@final
+class CreateDeferred(Struct, frozen=True, gc=False, tag=True):
+    """Nothing was rented, and nothing has failed: it is not this attempt's turn, or the cheapest
+    machine costs more than the plan has allowed."""
+
+    wait: timedelta = timedelta(0)
+    """Until the next try."""
+    price: float = 0.0
+    """Per hour, of the machine that it would get now.  0: it is free, or its price is unknown."""
 
 
 @final
@@ -69,6 +82,7 @@ class LeaseDestroyed(Struct, frozen=True, gc=False, tag=True):
 OperationOutcome = (
     LeaseCreated
     | LeaseAbsent
+    | CreateDeferred
     | EndpointLookup
     | BootstrapStarted
     | BootstrapAbsent
@@ -113,6 +127,8 @@ class EffectError(Struct, frozen=True, gc=False):
     not_run: bool = False
     """The operation was withdrawn before it began.  It is tried again, and says nothing about
     whether an earlier one had an effect."""
+    needs_user: bool = False
+    """No retry helps until somebody acts."""
 
 
 @final

@@ -32,6 +32,7 @@ from cluster_reconciler.messages.ids import (
     RoleId,
     RunId,
 )
+from cluster_reconciler.messages.money import Budget, faults_of_budget
 
 NODES_MAX = 1_000_000
 """The most nodes in one shape.  A mistyped count is refused before it fills the memory."""
@@ -196,6 +197,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
     code: dict[NodeGroupId, str] = {}
     """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
     restarts nothing."""
+    budget: Budget | None = None
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -209,6 +211,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
             restarts: dict[str, int] | dict[LogicalNodeId, NodeAttemptId] = ...,
             restart_lives: dict[str, int] | dict[LogicalNodeId, int] = ...,
             code: dict[str, str] | dict[NodeGroupId, str] = ...,
+            budget: Budget | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -364,6 +367,8 @@ def _check(shape: ClusterShape) -> None:
                 f"limits of provider {provider!r}: in_flight must be at least 1, "
                 f"found {limits.in_flight}"
             )
+    if shape.budget is not None and (fault := next(faults_of_budget(shape.budget), None)):
+        raise ShapeError(fault)
     _check_references(shape)
     if conflict := next(conflicts_in(shape.groups), None):
         raise ShapeError(f"group {conflict.group!r}: {conflict.cause}; {conflict.remedy}")

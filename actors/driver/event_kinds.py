@@ -36,3 +36,8 @@ class EventKind(StrEnum):
     FETCHED = auto()
     FINISHED = auto()
     """Every job has ended or is skipped."""
+    BLOCKED = auto()
+    """A node gets no machine until somebody acts, as with a wrong key or no credit.  It is tried
+    again all the same."""
+    BUDGET_SPENT = auto()
+    """The budget's `total` is nearly reached, so the cluster drains."""

@@ -39,6 +39,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     RetryPolicy,
     RunId,
+    Spend,
 )
 
 
@@ -112,6 +113,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
     """Its group has a later snapshot of `copy`."""
+    price: float | None = None
+    """Of its machine, in US dollars per hour."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -161,6 +164,8 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """There are jobs, and each has its result."""
     failure: str | None = None
     """The first cause for which a job has failed."""
+    spend: Spend | None = None
+    """None: the run has no budget, and has rented nothing."""
 
 
 _OPERATIONS = {

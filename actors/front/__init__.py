@@ -10,6 +10,7 @@ from cluster_reconciler.lazy_names import lazy_names
 __all__ = [
     "AsyncCluster",
     "BootSpec",
+    "Budget",
     "Cluster",
     "ClusterClosed",
     "ClusterError",
@@ -100,6 +101,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.providers.remote import MachinesProvider, SshProvider
     from cluster_reconciler.messages import (
         BootSpec,
+        Budget,
         ClusterShape,
         DesiredNodeShape,
         Lifecycle,
@@ -160,6 +162,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.executors.providers.remote": ("MachinesProvider", "SshProvider"),
             "cluster_reconciler.messages": (
                 "BootSpec",
+                "Budget",
                 "ClusterShape",
                 "DesiredNodeShape",
                 "Lifecycle",

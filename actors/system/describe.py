@@ -17,6 +17,7 @@ from cluster_reconciler.messages import (
     BootstrapStarted,
     CommandEnded,
     CommandStopped,
+    CreateDeferred,
     CreateLease,
     DeadlineDue,
     Disposition,
@@ -45,6 +46,7 @@ from cluster_reconciler.messages import (
     UpdateDesired,
     kind_of,
 )
+from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.outcomes import (
     BootstrapAbsent,
     BootstrapCancelled,
@@ -192,6 +194,8 @@ def _outcome(outcome: OperationOutcome) -> str:
         case LeaseCreated(lease, endpoint):
             reached = "" if endpoint is None else " and can be reached"
             return f"its machine has lease_id {one_line(lease.lease_id)}{reached}"
+        case CreateDeferred(_, price):
+            return "nothing is rented yet" + f"; a machine costs {dollars(price)}/h" * (price > 0)
         case LeaseAbsent(conclusive):
             return "it has no machine" if conclusive else "no machine is found yet"
         case EndpointLookup(endpoint):

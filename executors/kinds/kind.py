@@ -12,6 +12,7 @@ from cluster_reconciler.executors.kinds.key import Findings, Keys, Path
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.addresses import is_host
+from cluster_reconciler.messages.lifecycle import RestartPlace
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
@@ -72,6 +73,8 @@ class Request(Struct, frozen=True):
     file: str
     run_name: str
     unattended: timedelta
+    owner: str = ""
+    """The file's `owner`."""
 
     def common(self) -> dict[str, Any]:
         """The arguments that all providers of this package take."""
@@ -94,6 +97,8 @@ class Kind(ABC):
     must not be secret."""
     machines_stay = False
     """Whether its machines outlive the reconciler even when `unattended` is 0."""
+    restart_on: RestartPlace = "new-machine"
+    """The default for a group that has no other reason to keep its machine."""
 
     @abstractmethod
     def make(self, request: Request) -> "Provider":

@@ -6,7 +6,7 @@ from importlib.util import find_spec
 
 from cluster_reconciler.executors.provider import ProviderError
 
-_PACKAGES = {"ssh": "asyncssh", "docker": "docker"}
+_PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "boto3"}
 
 
 def require(extra: str, package: str = "") -> None:

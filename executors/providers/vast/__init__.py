@@ -1,0 +1,1 @@
+"""Rents machines at Vast.ai."""

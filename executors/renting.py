@@ -1,0 +1,125 @@
+"""Optional methods of a provider whose machines cost money, and of one that can check itself.
+
+`MachinesProvider` has all of them.  See "Money" in docs/design.md.
+"""
+
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from typing import Literal, Protocol, runtime_checkable
+
+from msgspec import Struct
+
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    CreateDeferred,
+    DesiredNodeShape,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+)
+
+Prices = Literal["free", "known", "unknown"]
+
+
+class Offer(Struct, frozen=True):
+    """A machine that can be rented now."""
+
+    id: str
+    price: float | None
+    """US dollars per hour while it runs, with its disk.  None: the service does not tell."""
+    machine: str = ""
+    """Such as "1x RTX 4090, 16 CPUs, 64 GB"."""
+    place: str = ""
+    """Its region or zone."""
+    host: str = ""
+    """Names the hardware, so that a host whose machine has failed is avoided."""
+    is_spot: bool = False
+    """The service may take the machine back at any time."""
+    is_single: bool = True
+    """False: the offer can be rented many times, as an instance type can."""
+    details: Mapping[str, str] = {}
+    """Further columns for people, such as the price of traffic."""
+
+
+class Finding(Struct, frozen=True):
+    """The result of one check.  It has no secret."""
+
+    topic: str
+    """Such as "credentials", "credit", "quota", "offers" or "host gpu1"."""
+    level: Literal["ok", "warning", "error"]
+    text: str
+    advice: str = ""
+    """What to do.  Required unless the level is "ok"."""
+
+
+@runtime_checkable
+class Diagnoses(Protocol):
+    """Optional: a provider, or a `Machines`, that `doctor` can check."""
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """Check what these groups need.  Rent and change nothing, and put a time limit on each
+        request."""
+
+
+class Spending(Protocol):
+    """What a provider knows of the run's budget.  For any thread; never blocks."""
+
+    def is_limited(self) -> bool:
+        """Whether the run has a budget.  No machine of an unknown price may be rented then."""
+
+    def seconds_left(self) -> float | None:
+        """Until `total` is reached, if every waiting node gets its machine.  None: never.
+
+        It looks at all nodes, so ask once for all machines.
+        """
+
+    def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
+        """The machine is billed at this rate from now on, as when it has booted or was stopped."""
+
+
+class NoSpending:
+    """The `Spending` of a provider that no cluster uses yet."""
+
+    def is_limited(self) -> bool:
+        """False."""
+        return False
+
+    def seconds_left(self) -> None:
+        """None."""
+
+    def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
+        """Does nothing."""
+
+
+@runtime_checkable
+class Rents(Protocol):
+    """Optional: a provider that rents its machines.
+
+    Their leases have `RENTED_AT`, and `PRICE` if it is known, in `provider_metadata`.
+    """
+
+    def prepare_lease(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
+    ) -> CreateDeferred | None:
+        """Called before each `create_lease`.  It makes nothing, so every error is definite.
+
+        None: `create_lease` follows at once, and must rent for at most `price_max` per hour.
+        Otherwise say what the cheapest machine costs, and when to ask again.  The first call for an
+        attempt has a `price_max` of 0.
+        """
+
+    def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
+        """What fits, in the order in which it would be rented.  Raises ProviderError if nothing
+        fits.  Empty: this provider has no offers to show."""
+
+    def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
+        """How long such a machine lasts at most without a reconciler, if the budget does not end it
+        sooner.  None: it stays until somebody destroys it."""
+
+    def watch_spending(self, spending: Spending) -> None:
+        """Called once, before the first create."""
+
+
+def prices_of(provider: object) -> Prices:
+    """A provider tells this by its attribute `machine_prices`.  A budget refuses "unknown"."""
+    said: object = getattr(provider, "machine_prices", None)
+    return "free" if said == "free" else "known" if said == "known" else "unknown"
