@@ -44,6 +44,25 @@ def free_port():
         return server.getsockname()[1]
 
 
+def make_bridge(stack):
+    """Its name and its network, where this machine is `.1`.  It ends with the stack.
+
+    In 198.18.0.0/15, which is reserved for tests.  The name keeps two labs apart.
+    """
+    for number in random.SystemRandom().sample(range(512), 5) if IP else ():
+        with suppress(subprocess.CalledProcessError):
+            # Without an address of its own, it changes with each new host.
+            run(IP, "link", "add", f"lab{number}", "address", "02:00:00:00:00:01", "type", "bridge")
+            break
+    else:
+        lacks("root and iproute2, for network namespaces")
+    bridge, network = f"lab{number}", f"198.{18 + number // 256}.{number % 256}"
+    stack.callback(run, IP, "link", "delete", bridge)
+    run(IP, "address", "add", f"{network}.1/24", "dev", bridge)
+    run(IP, "link", "set", bridge, "up")
+    return bridge, network
+
+
 class Lab(ExitStack):
     """Hosts `h0`, `h1`, ..., and an SSH configuration that knows them."""
 
@@ -67,7 +86,9 @@ class Lab(ExitStack):
         return self._add("127.0.0.1", free_port(), (), settings)
 
     def isolated_host(self):
-        bridge, number = self._bridge or self._make_bridge(), len(self.hosts) + 2
+        if self._bridge is None:
+            self._bridge, self.network = make_bridge(self)
+        bridge, number = self._bridge, len(self.hosts) + 2
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         holder = self.enter_context(
             subprocess.Popen(["unshare", "-n", "sh", "-c", "echo; cat"], **pipes)
@@ -84,30 +105,6 @@ class Lab(ExitStack):
         host = self._add(address, 22, (*inside, *own), "")
         host.cable = cable
         return host
-
-    def _make_bridge(self):
-        """In 198.18.0.0/15, which is reserved for tests.  The name keeps two labs apart."""
-        for number in random.SystemRandom().sample(range(512), 5) if IP else ():
-            with suppress(subprocess.CalledProcessError):
-                # Without an address of its own, it changes with each new host.
-                run(
-                    IP,
-                    "link",
-                    "add",
-                    f"lab{number}",
-                    "address",
-                    "02:00:00:00:00:01",
-                    "type",
-                    "bridge",
-                )
-                break
-        else:
-            lacks("root and iproute2, for network namespaces")
-        self._bridge, self.network = f"lab{number}", f"198.{18 + number // 256}.{number % 256}"
-        self.callback(run, IP, "link", "delete", self._bridge)
-        run(IP, "address", "add", f"{self.network}.1/24", "dev", self._bridge)
-        run(IP, "link", "set", self._bridge, "up")
-        return self._bridge
 
     def _add(self, address, port, prefix, settings):
         host = Host(self.folder, f"h{len(self.hosts)}", address, port, prefix, settings)
