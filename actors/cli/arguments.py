@@ -66,6 +66,7 @@ class Options(argparse.Namespace):
     previous: bool
     timestamps: bool
     yes: bool
+    """Rent without asking.  For `apply` and `gc`: ask nothing at all."""
     dry_run: bool
     no_wait: bool
     abandon_outputs: bool
@@ -107,8 +108,11 @@ def make_parser() -> Parser:
 
     add = verb("init", f"write a first {PROJECT_FILE}", "-- python -m worker").add_argument
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what each node runs")
-    _add_up(verb("up", "keep a cluster, or run its jobs", "jobs.toml --once --timeout 1m", data))
-    add_run(verb("run", "run a command as a job", "-n 4 -- python train.py", data), duration)
+    rent = Parser(add_help=False)
+    rent.add_argument("-y", "--yes", action="store_true", help="rent without asking")
+    does = "keep a cluster, or run its jobs"
+    _add_up(verb("up", does, "jobs.toml --once --timeout 1m", data, rent))
+    add_run(verb("run", "run a command as a job", "-n 4 -- python train.py", data, rent), duration)
     add_running(verb, data, duration)
 
     new = verb("validate", "name every fault of shape files", "new.toml --against old.toml", data)

@@ -1,6 +1,8 @@
 """Checks each value of a document against the declaration of its key."""
 
 import json
+import math
+import re
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
@@ -41,6 +43,9 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
     "put it in brackets: [...]": lambda value: [value],
     "a unit is missing": lambda value: f"{float(str(value))}s",
     "write it without quotes": json.loads,
+    "write only the number, without quotes": lambda value: float(
+        re.sub(r"(?i)^\s*(?:US)?\$|(?:\$|USD)?\s*(?:/\s*h(?:r|our)?)?$", "", value)
+    ),
     "write true": {"yes": True, "on": True}.get,
     "write false": {"no": False, "off": False}.get,
 }
@@ -166,7 +171,8 @@ class Checked:
         found: dict[str, Any] = {"count": 1, "provider": "" if "provider" in values else provider}
         found |= {name: value for name, value in values.items() if value is not None}
         short = {name: found.pop(name) for name in [*found] if keys[name].to}
-        group = self.groups[path] = GroupTable(**found, short=short)
+        restart_on = kinds.kind_of(kind).restart_on
+        group = self.groups[path] = GroupTable(**found, short=short, kind_restarts_on=restart_on)
         for name in below:
             self._group(table[name], (*path, name))
         return group
@@ -241,6 +247,8 @@ def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401
         least, greatest = key.bounds or (0, 2**63 - 1)  # For all wire formats.
         if is_number := form in {int, float}:
             expected += f" from {least} to {greatest if key.bounds else '2^63 - 1'}"
+        if form is float and key.expected and not key.bounds:  # It has better words.
+            expected = key.expected(math.nan) or expected
         if type(value) not in accepted or (is_number and not least <= value <= greatest):
             raise ValueError(expected)
     if key.choices and value not in key.choices:

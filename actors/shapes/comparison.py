@@ -38,7 +38,7 @@ _SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORM
 _ALWAYS_SHORT: dict[Path, Path] = {key.destination: (n,) for n, key in LIFECYCLE_KEYS.items()}
 _NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
 """What a group without one does, in the words of one."""
-_OF_THE_START = ("swarm", "providers", "unattended")
+_OF_THE_START = ("swarm", "providers", "unattended", "owner")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 
 
@@ -206,6 +206,8 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[plans.ValueChange, ..
     before, after = (
         {
             "limits": {name: file.shape.limits.get(name, ProviderLimits()) for name in limited},
+            "budget": file.shape.budget,
+            "owner": file.owner or None,
             "retry": file.retry,
             "swarm": file.swarm,
             "unattended": file.unattended,

@@ -130,8 +130,8 @@ class GroupKeys(TypedDict, total=False):
     restart_on: Annotated[
         str,
         Key(
-            'Where the command starts again.  Default: "same-machine" for a job and with setup, '
-            'time_limit, together, outputs or after; else "new-machine".',
+            'Where the command starts again.  Default: "same-machine" for a job, on a built-in '
+            'cloud, and with setup, time_limit, together, outputs or after; else "new-machine".',
             choices=get_args(RestartPlace),
             to="boot.lifecycle.restart_on",
         ),

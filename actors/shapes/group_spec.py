@@ -17,7 +17,7 @@ from cluster_reconciler.actors.shapes.group_keys import (
 )
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.kinds.key import Key, as_text
+from cluster_reconciler.executors.kinds.key import Key, Keys, as_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_mount, full_path, full_reference
 from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
@@ -32,10 +32,7 @@ _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not
 def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
     """The group as the cluster gets it.  Digests of running nodes depend on every detail."""
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
-    keys = kinds.kind_of(provider.kind).group_keys
-    if not provider.local_address() and (group.shape.options or group.boot.mounts):
-        keys = {**kinds.remote_group_keys(), **keys}  # Long forms are read alike for all of them.
-    for name, key in {**_OUTSIDE_LIFECYCLE, **keys}.items():
+    for name, key in {**_OUTSIDE_LIFECYCLE, **_kind_keys(group, provider)}.items():
         long = long_form(group, key)
         value = _merged(file, key, group.short.get(name), long, provider.settings.get(name))
         if value is not long:
@@ -53,14 +50,25 @@ def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGro
     )
 
 
+def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
+    """The keys whose destinations are filled in or tidied.  Further long forms are a plug-in's
+    own, and stay as they are written."""
+    kind = kinds.kind_of(provider.kind)
+    own = {*group.short, *kind.provider_keys()}
+    keys = {name: key for name, key in kind.group_keys.items() if name in own}
+    if not provider.local_address() and (group.shape.options or group.boot.mounts):
+        return {**kinds.kind_of("docker").group_keys, **keys}  # These are read alike for all.
+    return keys
+
+
 def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     """None unless a key needs one, so that writing out a default replaces no node."""
     given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
     long = group.boot.lifecycle
-    if not (given or long or group.after):
+    stays = given.get("restart_on", group.kind_restarts_on) == "same-machine"
+    if not (given or long or group.after or stays):
         return None
     made = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
-    stays = given.get("restart_on") == "same-machine"
     has_steps = made.setup or made.time_limit or made.together or made.outputs or group.after
     if not (long or stays or made.is_job or has_steps):
         return None
@@ -87,7 +95,7 @@ def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:
         return tuple({os.path.normpath(each.container_path): each for each in mounts}.values())
     if key.to.startswith(OPTIONS):  # Here an empty value undoes the default.
         given = next((each for each in (short, long, default) if each is not None), "")
-        value = as_text(given) or None
+        value = None if as_text(given) in {"", key.default} else as_text(given)
     elif short not in EMPTY:
         value = short
     else:

@@ -105,7 +105,8 @@ def _judge_sharing(document: Document, checked: Checked, path: Path) -> None:
 
 def _has_such_keys(group: GroupTable) -> bool:
     is_short = not LIFECYCLE_KEYS.keys().isdisjoint(group.short)
-    return bool(is_short or group.boot.lifecycle or group.after or group.parallel)
+    stays = group.kind_restarts_on == "same-machine"
+    return bool(is_short or stays or group.boot.lifecycle or group.after or group.parallel)
 
 
 def _as_it_runs(file: str, group: GroupTable) -> GroupTable:

@@ -13,15 +13,23 @@ from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import FROM_ONE, Key, Keys, above_zero, declared
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.boot import PORT_MAX, expected_time
+from cluster_reconciler.messages.money import Budget, expected_dollars
 
 OWN_KEY = re.compile(r"^(x-|\$schema$)")
 """Keys at the top that are ignored: for YAML anchors, and the schema that editors look for."""
+
+BUDGET_EXAMPLE = "budget = { per_hour = 2.00, total = 25.00 }"
 
 KIND_KEY = Key(
     'A built-in kind, an installed one, or "module:Class".  Default: the name of the table.',
     name="kind",
     types=(str, type(None)),
 )
+
+
+def _expected_owner(text: str) -> str | None:
+    is_allowed = len(text) <= 200 and text.isprintable() and text == text.strip()
+    return None if is_allowed else 'a short name, such as "ada@lab"'
 
 
 class SwarmSettings(Struct, frozen=True):
@@ -51,6 +59,17 @@ class ShapeFile(Struct, frozen=True):
         timedelta | None,
         Key("How long nodes go on without a reconciler.  Default: 1h with up -d, else 0."),
     ] = None
+    budget: Annotated[
+        Budget | None,
+        Key("What all rented machines may cost, in US dollars.", hint=f"such as {BUDGET_EXAMPLE}"),
+    ] = None
+    owner: Annotated[
+        str,
+        Key(
+            "Marks rented machines as yours, so that they are found without the state directory.",
+            expected=_expected_owner,
+        ),
+    ] = ""
 
 
 _IN_MESSAGES: dict[type, Keys] = {
@@ -84,6 +103,21 @@ _IN_MESSAGES: dict[type, Keys] = {
     messages.DesiredNodeShape: {
         "image": Key('The image of the machine, such as "python:3.12".'),
         "min_reliability": Key(bounds=(0, 1)),
+    },
+    Budget: {
+        "per_hour": Key(
+            "No machine is rented that would raise the sum of the prices above this.",
+            expected=expected_dollars,
+        ),
+        "total": Key(
+            "Before the estimated spend reaches this, the run fetches its outputs and ends.",
+            expected=expected_dollars,
+        ),
+        "margin": Key(
+            "How long before total is reached the run stops.  Default: 5m, but at most a fifth of "
+            "the time that total pays for.",
+            expected=partial(expected_time, "margin"),
+        ),
     },
     messages.RetryPolicy: {"jitter": Key(bounds=(0, 1)), "least_delay": Key(expected=above_zero)},
     messages.ProviderLimits: {"in_flight": Key(bounds=FROM_ONE)},

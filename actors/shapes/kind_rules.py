@@ -93,8 +93,10 @@ def judge_kind_keys(
             hint = f"{kinds.for_kind(name)}: give the group such a provider, or remove the key"
             if name == "workdir":
                 hint = "only nodes of this machine can run in your folder; write copy instead"
+            near = next((k for k in kind.group_keys if k.rstrip("s") == name.rstrip("s")), None)
+            wanted = f"a key for kind {provider.kind}"
             document.fault(
-                (*path, name), f"a key for kind {provider.kind}", quoted(name), hint=hint
+                (*path, name), wanted, quoted(name), nearest=near, hint=None if near else hint
             )
     for name, key in kind.group_keys.items():
         long, place = long_form(group, key), (*path, *key.destination)

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from cluster_reconciler.actors.shapes import keys
 from cluster_reconciler.actors.shapes.address_rules import judge_addresses
+from cluster_reconciler.actors.shapes.budget_rules import judge_budget
 from cluster_reconciler.actors.shapes.checked import Checked
 from cluster_reconciler.actors.shapes.document import ODD_SPACE, Document, name_of
 from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, SHORT_FORMS
@@ -51,6 +52,7 @@ def judge(document: Document, checked: Checked) -> None:
     if total > NODES_MAX:
         document.fault(("groups",), f"at most {NODES_MAX} nodes together", str(total))
     _judge_settings(document, file)
+    judge_budget(document, checked)
 
 
 def judge_groups(document: Document, checked: Checked) -> None:

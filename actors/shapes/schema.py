@@ -4,6 +4,8 @@ from datetime import timedelta
 from inspect import cleandoc
 from typing import Any, get_args, get_origin
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.shapes.keys import KIND_KEY, OWN_KEY, ShapeFile, keys_of, required_of
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import plug_in
@@ -38,10 +40,28 @@ def _add_group(tables: Schema) -> None:
     keys = {**keys_of(RunNodeGroupSpec), **kinds.all_group_keys()}
     group = _add_table("Group", "`[groups.NAME]`, or an entry of `[[groups]]`.", keys, tables)
     for name, key in keys.items():
+        schema = group["properties"][name] = (
+            _of_all_kinds(name, tables) or group["properties"][name]
+        )
         if key.replaces:
             is_kept = name in {"mounts", "restart_on"} or not key.to.startswith("boot.")
             effect = _REPLACES if is_kept and name != "copy" else _RESTARTS
-            group["properties"][name]["description"] = f"{key.help}  {effect}"
+            schema["description"] = f"{schema['description']}  {effect}"
+
+
+def _of_all_kinds(name: str, tables: Schema) -> Schema | None:
+    """For a group key that kinds declare in different ways: what any of them allows."""
+    owners: dict[Key, list[str]] = {}
+    for owner, kind in kinds.built_in().items():
+        if name in kind.group_keys:
+            owners.setdefault(kind.group_keys[name], []).append(owner)
+    if len(owners) < 2:
+        return None
+    first, *others = forms = [_of_key(replace(key, help=""), tables) for key in owners]
+    about = "  ".join(f"{', '.join(names)}: {key.help}" for key, names in owners.items())
+    return (first if others.count(first) == len(others) else {"anyOf": forms}) | {
+        "description": about
+    }
 
 
 def _add_providers(tables: Schema) -> None:

@@ -62,7 +62,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         from cluster_reconciler.executors.kinds.factory import make_provider  # noqa: PLC0415  # slow
 
         entry, unattended = self.providers[ProviderKind(name)], self.unattended or timedelta(0)
-        return make_provider(name, entry, self.file, self.name, unattended)
+        return make_provider(name, entry, self.file, self.name, unattended, owner=self.owner)
 
 
 class Loading(Struct, frozen=True):
@@ -141,7 +141,8 @@ def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShap
     groups = [spec_of(document.file, each, checked.providers[each.provider]) for each in tables]
     try:
         run_id = _run_id(file, starts=starts)
-        shape = ClusterShape(run_id, file.generation, tuple(groups), file.limits).canonical()
+        shape = ClusterShape(run_id, file.generation, groups, file.limits, budget=file.budget)
+        shape = shape.canonical()
     except ShapeRefused as refused:
         document.fault((), "a shape that can run", str(refused))
         return None

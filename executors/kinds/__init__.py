@@ -23,9 +23,9 @@ EXAMPLE = "ssh"
 """The kind that messages suggest."""
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import docker, process
+    from cluster_reconciler.executors.kinds import cloud, docker, process
 
-    class KindKeys(docker.GroupKeys, process.GroupKeys):
+    class KindKeys(docker.GroupKeys, process.GroupKeys, cloud.GroupKeys):
         """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
 
 

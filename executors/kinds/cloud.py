@@ -1,13 +1,15 @@
 """What the kinds share that rent their machines."""
 
+import math
 import re
 from typing import Annotated
 
 from cluster_reconciler.executors.kinds import folders, login
-from cluster_reconciler.executors.kinds.key import Key, as_text, declared
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, as_text, declared
+from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.money import MAX_PRICE, expected_dollars
 
-_GPU = re.compile(r"(?:(?P<name>[^:]*[^:\d\s][^:]*|\d{4,})(?::|$))?(?P<count>[1-9]\d{0,2})?")
+_GPU = re.compile(r"(?:(?P<name>[^:A-Za-z]*[A-Za-z][^:]*|\d{4,})(?::|$))?(?P<count>[1-9]\d{0,2})?")
 
 
 def parse_gpu(text: str) -> tuple[str | None, int] | None:
@@ -19,7 +21,26 @@ def parse_gpu(text: str) -> tuple[str | None, int] | None:
 
 
 def _expected_gpu(value: str | int) -> str | None:
-    return None if parse_gpu(as_text(value)) else 'a model, a number or both, such as "A100:2"'
+    is_allowed = value == "" or parse_gpu(as_text(value))  # "" undoes the provider's default.
+    return None if is_allowed else 'a model, a number or both, such as "A100:2"'
+
+
+def _expected_price(text: str) -> str | None:
+    try:
+        return expected_dollars(float(text))
+    except ValueError:
+        return expected_dollars(math.nan)
+
+
+def _expected_spot(text: str) -> str | None:
+    return None if text in {"true", "false"} else '"true" or "false"'
+
+
+def _check(findings: Findings, place: Path, value: object) -> None:
+    """For the long forms, which are texts."""
+    expected = {"gpu": _expected_gpu, MAX_PRICE: _expected_price, "spot": _expected_spot}
+    if wanted := expected[str(place[-1])](text := as_text(value)):
+        findings.fault(place, wanted, quoted(text))
 
 
 class GroupKeys(folders.GroupKeys, total=False):
@@ -31,6 +52,7 @@ class GroupKeys(folders.GroupKeys, total=False):
             'The GPUs of each machine, such as "RTX 4090:1", "A100" or 2.',
             to="shape.options.gpu",
             expected=_expected_gpu,
+            check=_check,
         ),
     ]
     max_price: Annotated[
@@ -39,12 +61,18 @@ class GroupKeys(folders.GroupKeys, total=False):
             "The highest price of one machine, in US dollars per hour.",
             to=f"shape.options.{MAX_PRICE}",
             expected=expected_dollars,
+            check=_check,
             replaces=False,
         ),
     ]
     spot: Annotated[
         bool | None,
-        Key("Rent cheaper machines that the cloud may take back.", to="shape.options.spot"),
+        Key(
+            "Rent cheaper machines that the cloud may take back.",
+            to="shape.options.spot",
+            default="false",
+            check=_check,
+        ),
     ]
 
 
@@ -53,3 +81,4 @@ class CloudKind(login.MachinesKind):
 
     group_keys = declared(GroupKeys)
     restart_on = "same-machine"
+    rents = True

@@ -14,8 +14,9 @@ from cluster_reconciler.executors.redaction.secret_words import without_secrets
 
 
 def make_provider(
-    name: str, entry: ProviderEntry, file: str, run_name: str, unattended: timedelta
-) -> Provider:
+    name: str, entry: ProviderEntry, file: str, run_name: str, unattended: timedelta,
+    *, owner: str = "",
+) -> Provider:  # fmt: skip
     """Raises ProviderError, whose text has no secret."""
     kind = kind_of(entry.kind)
     secrets: list[str] = []
@@ -27,9 +28,8 @@ def make_provider(
             for key, value in entry.settings.items()
         }
         arguments = _resolved(entry.arguments, "", file, secrets)
-        return kind.make(
-            Request(name, entry.kind, settings, arguments, secrets, file, run_name, unattended)
-        )
+        of_the_file = file, run_name, unattended, owner
+        return kind.make(Request(name, entry.kind, settings, arguments, secrets, *of_the_file))
     except (ProviderError, ValueError) as error:
         table = "" if name == DEFAULT else f"providers.{name}: "  # Few files have a table for it.
         raise ProviderError(table + secret_references.mask(str(error), secrets)) from None

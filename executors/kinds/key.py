@@ -70,7 +70,9 @@ class Key(Struct, frozen=True):
     to: str = ""
     """The part of the group's spec that it is short for, such as "shape.options.gpus"."""
     replaces: bool = True
-    """Whether a change replaces or restarts the group's nodes."""
+    """Whether a change replaces or restarts the group's nodes.  `change_between` must agree."""
+    default: str = ""
+    """This text is left out of `shape.options`, so that writing it replaces no node."""
 
     # Only for settings of a provider:
     required: tuple[str, str] | None = None

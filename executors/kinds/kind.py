@@ -25,6 +25,8 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
     """A group as it is written, before its short forms are moved to their destinations."""
 
     short: dict[str, Any] = {}
+    kind_restarts_on: RestartPlace = "new-machine"
+    """`Kind.restart_on` of its provider."""
 
     @property
     def at_once(self) -> int:
@@ -99,6 +101,8 @@ class Kind(ABC):
     """Whether its machines outlive the reconciler even when `unattended` is 0."""
     restart_on: RestartPlace = "new-machine"
     """The default for a group that has no other reason to keep its machine."""
+    rents = False
+    """Whether its machines are known to cost money."""
 
     @abstractmethod
     def make(self, request: Request) -> "Provider":

@@ -7,8 +7,8 @@ from importlib.util import find_spec
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.kinds import login, remote_group_keys
-from cluster_reconciler.executors.kinds.key import Findings, Keys
+from cluster_reconciler.executors.kinds import cloud, login, remote_group_keys
+from cluster_reconciler.executors.kinds.key import Findings, Key, Keys
 from cluster_reconciler.executors.kinds.kind import Request, Usage
 from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.provider import Provider, ProviderError
@@ -25,11 +25,17 @@ def installed() -> dict[str, str]:
     return {each.name: each.value.partition("[")[0].replace(" ", "") for each in found}
 
 
+def _for_any_cloud(key: Key) -> Key:
+    """A plug-in has its own names of images and sizes, so only what we read is checked."""
+    if key.name in {"mounts", *login.GROUP_KEYS}:
+        return key
+    return replace(key, check=None, expected=None, choices=())
+
+
 class _PlugIn(login.MachinesKind):
-    # A plug-in has its own names of images and sizes, so only what we read ourselves is checked.
     group_keys = {
-        name: key if name in {"mounts", *login.GROUP_KEYS} else replace(key, check=None)
-        for name, key in remote_group_keys().items()
+        **{name: _for_any_cloud(key) for name, key in remote_group_keys().items()},
+        **cloud.CloudKind.group_keys,
     }
 
     def make(self, request: Request) -> Provider:

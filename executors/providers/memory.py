@@ -77,6 +77,8 @@ def _wall_clock() -> datetime:
 class MemoryProvider:
     """See the module's text.  The attributes may be changed at any time."""
 
+    machine_prices = "free"
+
     def __init__(
         self,
         kind: str = "memory",

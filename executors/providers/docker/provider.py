@@ -81,6 +81,8 @@ class _Pending(Struct, frozen=True):
 class DockerProvider:
     """See `executors.provider.Provider`, and docs/docker.md.  Safe for threads."""
 
+    machine_prices = "free"
+
     def __init__(  # noqa: PLR0913 - the keys of a shape file
         self,
         *,

@@ -81,6 +81,8 @@ class ProcessProvider:
     """See `executors.provider.Provider`, `KeepsNodes`, `RunsLives` and `FetchesOutputs`.  Safe for
     threads."""
 
+    machine_prices = "free"
+
     def __init__(
         self,
         state_dir: Path | str | None = None,
