@@ -10,7 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.archive import archive
-from cluster_reconciler.actors.control.client import Run, damaged
+from cluster_reconciler.actors.control.client import Run
+from cluster_reconciler.actors.control.connection import damaged
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder, is_command
 from cluster_reconciler.actors.control.projects import (

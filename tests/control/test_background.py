@@ -7,7 +7,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster_reconciler import Cluster, ProcessProvider, collect_garbage, connect, list_runs
-from cluster_reconciler.actors.control import client
+from cluster_reconciler.actors.control import connection
 from cluster_reconciler.actors.control.folder import runs_dir
 from cluster_reconciler.actors.control.launch import PROGRAM
 from cluster_reconciler.actors.control.selection import find_run
@@ -84,7 +84,7 @@ def test_another_unnamed_file_gets_no_nodes_and_down_needs_no_file(user):
 def test_down_wins_over_a_pause_a_kill_and_a_restart_of_the_service(user, monkeypatch):
     user("up -d")
     os.kill(list_runs()[0].pid, signal.SIGSTOP)
-    monkeypatch.setattr(client, "HELLO_S", 0.2)
+    monkeypatch.setattr(connection, "HELLO_S", 0.2)
     assert "not answering" in user("ps")
     assert "kill -CONT" in user("down", 1)
     user.kill()

@@ -1,4 +1,4 @@
-"""The verb `up`: starts, follows and drains a cluster.
+"""The verb `up`: starts a cluster, follows it, and decides when it ends.
 
 The main thread makes all decisions.  Other threads wait for what may happen, and put into `_news`
 what the main thread has to do then.  Signals interrupt the main thread.
@@ -11,12 +11,9 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from threading import Event
-from time import monotonic
 from typing import Any
 
 from msgspec.structs import replace
@@ -31,19 +28,15 @@ from cluster_reconciler.actors.cli.log import (
 )
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.up.account import Account
 from cluster_reconciler.actors.cli.up.detached import once_timeout
-from cluster_reconciler.actors.cli.up.reports import UpReport
+from cluster_reconciler.actors.cli.up.drain import Drain
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.giving_up import Failures
-from cluster_reconciler.actors.control.jobs import (
-    CANNOT_FETCH,
-    NOTHING_TO_RUN,
-    jobs_of,
-    why_unsuccessful,
-)
+from cluster_reconciler.actors.control.jobs import CANNOT_FETCH, NOTHING_TO_RUN, why_unsuccessful
 from cluster_reconciler.actors.control.launch import STARTED, StartReport
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
@@ -59,7 +52,6 @@ from cluster_reconciler.actors.service.run_service import RunService, ServiceSet
 from cluster_reconciler.actors.service.start_cluster import start_cluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 
@@ -86,12 +78,11 @@ class UpSession:
         rerun: str | None = None,
     ) -> None:  # fmt: skip
         self._options = options
-        self._rerun = rerun or results.rerun_command(options.file)
         self._start_cluster = start
         self._news: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._output = output
         self._screen = UpScreen(options, output, self._reader_gone)
-        self._report = UpReport(options.file)
+        self._account = Account(options, self._screen, rerun)
         down = partial(self._news.put, partial(sys.exit, exit_codes.DONE))
         settings = ServiceSettings(
             background=options.service, once=options.once, unattended=options.unattended,
@@ -107,6 +98,7 @@ class UpSession:
         """For calls that end with the cluster at the latest."""
         self._cluster: Cluster | None = None
         self._desired: DesiredShape | None = None
+        self._drain: Drain | None = None
         self._results: RunStatus | None = None
         self._job_limit = JobLimit(None, is_default=True)
         self._has_told_way_out = False
@@ -135,22 +127,24 @@ class UpSession:
             code = int(stopped.code or 0)
         except errors.NotConverged as error:
             code = exit_codes.NOT_CONVERGED
-            self._observe(error.status)
-            self._failed(f"not all nodes are running in time: {words.summary(error.status)}")
+            self._account.observe(error.status)
+            self._account.failed(
+                f"not all nodes are running in time: {words.summary(error.status)}"
+            )
         except Exception as error:  # noqa: BLE001  # the machines must be drained after any error
             # A failed start leaves no machines, unlike an earlier end that cannot be completed.
             is_clean = self._cluster is None and type(error) is not ControlError
             code = exit_codes.INVALID if is_clean else exit_codes.LEFT_OR_DIED
-            self._failed(self._line_of(error))
+            self._account.crashed(error)
         self._drains = self._drains or self._service.is_ending
         if self._cluster is not None:
-            code = (self._drain if self._drains else self._leave)(self._cluster, code)
-        end = partial(self._service.end, self._left(), self._report.error)
+            code = self._close(self._cluster, code)
+        end = partial(self._service.end, self._left(), self._account.report.error)
         if self._results is None:
             end()
         else:
-            code = self._tell_results(self._results, code)
-        self._start_report.send(self._report.error or "")
+            code = self._account.results(self._results, code)
+        self._start_report.send(self._account.report.error or "")
         if code == exit_codes.READER_GONE and self._signal is signal.SIGHUP:
             code = exit_codes.after_signal(signal.SIGHUP)  # A closed terminal causes both.
         is_read = self._end(code)
@@ -183,12 +177,13 @@ class UpSession:
         else:
             given = loaded, options.trace, options.drain_timeout
             desired = DesiredShape(self._start_cluster(*given), loaded)
+        self._drain = Drain(desired, self._service, self._account, self._threads)
         cluster, self._cluster, self._desired = desired.cluster, desired.cluster, desired
         self._service.begin(desired)
         self._start_report.send(STARTED)
         # They are not printed here, because the log has reported them.
         leftovers = tuple(map(errors.named_leftover, cluster.leftovers))
-        self._report = replace(self._report, leftovers=leftovers)
+        self._account.note(leftovers=leftovers)
         self._events = self._begin(Future.result, self._tell_events, cluster)
         screen.follow(partial(cluster.status, details=False))
         self._await_convergence(cluster)
@@ -223,103 +218,36 @@ class UpSession:
         loaded = loading.loaded
         if loaded is None:
             error = "the shape file has faults"
-            self._report = replace(self._report, faults=loading.faults, error=error)
+            self._account.note(faults=loading.faults, error=error)
             sys.exit(exit_codes.INVALID)
         shape = loaded.shape
         if self._gives_up:
             self._limit = once_timeout(shape)
-        self._report = replace(self._report, run_id=shape.run_id, generation=shape.generation)
+        self._account.note(run_id=shape.run_id, generation=shape.generation)
         run = printable(loaded.name) or shape.run_id
         nodes = words.counted(sum(group.count for group in shape.groups), "node")
         screen.say(f"{printable(options.file)}: " * is_own + f"run {run}, {nodes}")
         return loaded
 
-    def _leave(self, cluster: Cluster, code: int) -> int:
-        """End without the nodes, and return the exit code."""
+    def _close(self, cluster: Cluster, code: int) -> int:
+        """End with or without the nodes, and return the exit code."""
+        assert self._drain is not None, "it is made with the cluster"
         self._watcher.ended.set()
-        self._service.leave(self._signal.name if self._signal else self._report.error)
+        if self._drains:
+            code = self._drain.run(code)
+        else:
+            self._service.leave(self._signal.name if self._signal else self._account.report.error)
         cluster.close(drain=False)
         if self._events is not None:
             wait([self._events])
-        return exit_codes.DONE if self._signal else code
-
-    def _drain(self, cluster: Cluster, code: int) -> int:
-        """Return the exit code."""
-        limit = cluster.drain_timeout()
-        self._service.refuse_changes()
-        self._watcher.ended.set()
-        assert self._desired is not None, "the cluster is that of a desired shape"
-        with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
-            self._service.seal(self._desired)
-        self._tell_drain(limit)
-        if self._report.counts is None:
-            with suppress(Exception):  # The drain meets the same error, and reports it.
-                self._observe(self._threads.submit(cluster.status).result(4.0))
-        drained = Event()
-        with suppress(RuntimeError):  # No thread can be started: the drain matters more.
-            self._threads.submit(self._tell_waits, cluster, drained, limit)
-        try:
-            with suppress(errors.DrainIncomplete):  # The last may end during the close.
-                cluster.drain()
-        except Exception as error:  # noqa: BLE001  # what may be left must still be reported
-            code = exit_codes.LEFT_OR_DIED
-            self._failed(self._line_of(error))
-        drained.set()
-        cluster.close(drain=False)
-        if self._events is not None:
-            wait([self._events])
+        if not self._drains:
+            return exit_codes.DONE if self._signal else code
         left = self._left() or ()
         self._results = self._service.settle(cluster, {lease.node for lease in left})
         if left and code != exit_codes.LEFT_OR_DIED:
             code = exit_codes.LEFT_OR_DIED
-            self._failed(errors.why_left(left))
+            self._account.failed(errors.why_left(left))
         return code
-
-    def _tell_drain(self, limit: timedelta) -> None:
-        status, most = self._service.outcome.status, f"for at most {format_duration(limit)}"
-        if status is not None and all(node.state == node.result for node in status.nodes):
-            return
-        if not self._fetches():
-            self._screen.say(f"stopping all nodes, {most}")
-        else:
-            more = ", or longer while outputs arrive" * (
-                self._options.drain_timeout is DRAIN_TIMEOUT
-            )
-            self._screen.say(f"stopping all nodes and fetching their outputs, {most}{more}")
-
-    def _fetches(self) -> bool:
-        """Whether a group has `outputs`."""
-        if (status := self._service.outcome.status) is not None:
-            return any(group.outputs_to for group in status.groups)
-        groups = self._desired.file.shape.groups if self._desired else ()
-        return any(group.boot.lifecycle and group.boot.lifecycle.outputs for group in groups)
-
-    def _tell_results(self, status: RunStatus, code: int) -> int:
-        """Print how the jobs have ended and which outputs are lost.  Returns the exit code."""
-        jobs = tuple(jobs_of(status))
-        self._report = replace(
-            self._report, finished=status.finished, failure=status.failure, results=jobs,
-            unfetched=status.unfetched,
-        )  # fmt: skip
-        if jobs:
-            self._screen.results(status)
-        for text in status.unfetched:
-            self._failed(printable(text))
-        if why := why_unsuccessful(status):
-            self._failed(printable(why))
-            self._screen.warn(printable(results.rerun_hint(self._rerun)))
-        return code or results.exit_code_of(status)
-
-    def _tell_waits(self, cluster: Cluster, drained: Event, limit: timedelta) -> None:
-        """Say which nodes a slow drain waits for, ever more rarely."""
-        began, pause = monotonic(), 2.0
-        while not drained.wait(pause):
-            status = cluster.status(details=False)
-            if status.nodes and not drained.is_set():
-                left = limit - timedelta(seconds=monotonic() - began)
-                if left > timedelta(0):  # Later only fetches go on, which tell their progress.
-                    self._screen.say(words.drain_waits(status, left))
-            pause = min(pause * 4, 60.0)
 
     def _left(self) -> tuple[errors.LeftLease, ...] | None:
         """What is or may be left.  None: there is no cluster yet, or its nodes are to stay."""
@@ -357,9 +285,9 @@ class UpSession:
         assert self._cluster is not None, "the limit begins after the start"
         status, shape = self._cluster.status(), self._cluster.shape
         if not status.finished and has_jobs(shape) and self._job_limit.is_missed(status, shape):
-            self._observe(status)
+            self._account.observe(status)
             late = "services are running" if self._job_limit.is_default else "jobs have ended"
-            self._failed(f"not all {late} in time: {words.summary(status)}")
+            self._account.failed(f"not all {late} in time: {words.summary(status)}")
             sys.exit(exit_codes.NOT_CONVERGED)
 
     def _end_if_finished(self, *, is_news: bool) -> None:
@@ -392,7 +320,7 @@ class UpSession:
             if (status := desired.cluster.status(details=False)).nodes:
                 return  # Of a shape in between.  The wait for the present shape follows.
             desired.is_sealed = self._drains = True
-        self._observe(status)
+        self._account.observe(status)
         self._screen.say(f"{NOTHING_TO_RUN}, so the run ends")
         sys.exit(exit_codes.DONE)
 
@@ -406,7 +334,7 @@ class UpSession:
             return
         self._end_if_nothing_to_run()
         if self._options.once:
-            self._observe(status)
+            self._account.observe(status)
             sys.exit(exit_codes.DONE)
         end = self._service.hint("down") if self._options.service else "Ctrl-C"
         self._screen.say(f"converged: {words.summary(status)}; {end} stops them")
@@ -462,8 +390,8 @@ class UpSession:
         status = cluster.status()
         given_up = {"waits_for": words.GIVEN_UP, "until": None}
         nodes = (replace(n, **given_up) if n.node == name else n for n in status.nodes)
-        self._observe(replace(status, nodes=tuple(nodes)))
-        self._failed(why)
+        self._account.observe(replace(status, nodes=tuple(nodes)))
+        self._account.failed(why)
         sys.exit(exit_codes.NOT_CONVERGED)
 
     # -- interruptions ----------------------------------------------------------------------------
@@ -484,7 +412,7 @@ class UpSession:
             self._news.put(partial(sys.exit, exit_codes.after_signal(number)))
             second = f"a second {name} ends at once and may leave machines"
             if self._drains:
-                fetching = " and fetching the outputs" * self._fetches()
+                fetching = " and fetching the outputs" * bool(self._drain and self._drain.fetches())
                 self._screen.warn(f"{name}: stopping{fetching}; {second}")
         elif count == 2:
             self._force(name, exit_codes.after_signal(self._signal or number))
@@ -494,42 +422,16 @@ class UpSession:
         code = code if self._left() == () else exit_codes.LEFT_OR_DIED
         signal.signal(signal.SIGALRM, lambda *_: os._exit(code))
         signal.setitimer(signal.ITIMER_REAL, 1.5)
-        self._failed(f"{name} again: ends at once, without waiting for the machines")
+        self._account.failed(f"{name} again: ends at once, without waiting for the machines")
         self._screen.patience_s = 0.5
         self._end(code)
         if self._cluster is not None:
             self._cluster.close(drain=False)
         os._exit(code)
 
-    # -- reporting --------------------------------------------------------------------------------
-
-    def _observe(self, status: ClusterStatus) -> None:
-        same = ("generation", "converged", "counts", "nodes", "warnings")
-        self._report = replace(self._report, **{name: getattr(status, name) for name in same})
-        if not any(node.is_job for node in status.nodes):  # Jobs have a table of their own.
-            self._screen.nodes(status)
-
-    def _line_of(self, error: Exception) -> str:
-        """Python's own errors are unclear without their type, or the option whose file it is."""
-        if isinstance(error, OSError) and error.filename:
-            option = "--log" if error.filename == self._options.log_file else "--trace"
-            return f"{option}: '{error.filename}' cannot be written: {error.strerror}"
-        kind = f"{type(error).__name__}: " if type(error).__module__ == "builtins" else ""
-        return words.one_line(f"{kind}{error}")
-
-    def _failed(self, text: str) -> None:
-        self._screen.warn(text)
-        error = f"{self._report.error}\n{text}" if self._report.error else text
-        self._report = replace(self._report, error=error)
-
     def _end(self, code: int) -> bool:
         """Print the report, and return whether it was read."""
         name, left = self._signal.name if self._signal else None, self._left()
-        report = replace(self._report, drained=left == (), left=left or (), signal=name)
-        if self._cluster is None and self._results is not None:
-            report = replace(report, drained=True)
-        way_out = None
-        if left and self._fetches():
-            again, abandon = map(self._service.hint, ("down", "down --abandon-outputs"))
-            way_out = f"{again} fetches their outputs and ends them; {abandon} only ends them"
-        return self._screen.end(replace(report, exit_code=code), way_out)
+        is_drained = left == () or (self._cluster is None and self._results is not None)
+        way_out = self._drain.way_out() if left and self._drain else None
+        return self._account.end(code, name, left or (), way_out, drained=is_drained)

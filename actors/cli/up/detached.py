@@ -13,7 +13,8 @@ from cluster_reconciler.actors.cli.running.reporting import (
     tell_end,
     tell_result,
 )
-from cluster_reconciler.actors.control.client import ANSWER_S, Run
+from cluster_reconciler.actors.control.client import Run
+from cluster_reconciler.actors.control.connection import ANSWER_S
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused, RunFailed
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.jobs import why_unsuccessful

@@ -1,0 +1,84 @@
+"""The drain with which `up` ends, and what it says meanwhile."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from threading import Event
+from time import monotonic
+
+from cluster_reconciler.actors.cli import exit_codes, words
+from cluster_reconciler.actors.cli.up.account import Account
+from cluster_reconciler.actors.runtime import errors
+from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.run_service import RunService
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
+
+
+class Drain:
+    """For the main thread."""
+
+    def __init__(
+        self, desired: DesiredShape, service: RunService, account: Account,
+        threads: ThreadPoolExecutor,
+    ) -> None:  # fmt: skip
+        self._desired, self._cluster, self._service = desired, desired.cluster, service
+        self._account, self._screen, self._threads = account, account.screen, threads
+
+    def run(self, code: int) -> int:
+        """Remove all nodes, and return the exit code.  The cluster stays open."""
+        cluster, account = self._cluster, self._account
+        limit = cluster.drain_timeout()
+        self._service.refuse_changes()
+        with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
+            self._service.seal(self._desired)
+        self._tell_begin(limit)
+        if account.report.counts is None:
+            with suppress(Exception):  # The drain meets the same error, and reports it.
+                account.observe(self._threads.submit(cluster.status).result(4.0))
+        drained = Event()
+        with suppress(RuntimeError):  # No thread can be started: the drain matters more.
+            self._threads.submit(self._tell_waits, drained, limit)
+        try:
+            with suppress(errors.DrainIncomplete):  # The last may end during the close.
+                cluster.drain()
+        except Exception as error:  # noqa: BLE001  # what may be left must still be reported
+            code = exit_codes.LEFT_OR_DIED
+            account.crashed(error)
+        drained.set()
+        return code
+
+    def fetches(self) -> bool:
+        """Whether a group has `outputs`."""
+        if (status := self._service.outcome.status) is not None:
+            return any(group.outputs_to for group in status.groups)
+        groups = self._desired.file.shape.groups
+        return any(group.boot.lifecycle and group.boot.lifecycle.outputs for group in groups)
+
+    def way_out(self) -> str | None:
+        """What to do about the machines that are left.  None: nothing special."""
+        if not self.fetches():
+            return None
+        again, abandon = map(self._service.hint, ("down", "down --abandon-outputs"))
+        return f"{again} fetches their outputs and ends them; {abandon} only ends them"
+
+    def _tell_begin(self, limit: timedelta) -> None:
+        status, most = self._service.outcome.status, f"for at most {format_duration(limit)}"
+        if status is not None and all(node.state == node.result for node in status.nodes):
+            return
+        if not self.fetches():
+            self._screen.say(f"stopping all nodes, {most}")
+        else:
+            grows = self._account.options.drain_timeout is DRAIN_TIMEOUT
+            more = ", or longer while outputs arrive" * grows
+            self._screen.say(f"stopping all nodes and fetching their outputs, {most}{more}")
+
+    def _tell_waits(self, drained: Event, limit: timedelta) -> None:
+        """Say which nodes a slow drain waits for, ever more rarely."""
+        began, pause = monotonic(), 2.0
+        while not drained.wait(pause):
+            status = self._cluster.status(details=False)
+            if status.nodes and not drained.is_set():
+                left = limit - timedelta(seconds=monotonic() - began)
+                if left > timedelta(0):  # Later only fetches go on, which tell their progress.
+                    self._screen.say(words.drain_waits(status, left))
+            pause = min(pause * 4, 60.0)

@@ -1,0 +1,153 @@
+"""The way from another process to a run: its socket, or else what its folder has."""
+
+import socket
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TypeVar
+
+import msgspec
+
+from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.archive import ended_runs, id_of, is_archived
+from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
+from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import is_of_jobs
+from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
+from cluster_reconciler.actors.control.segments import Cursor
+from cluster_reconciler.actors.control.selection import end_hint, hint, start_hint
+from cluster_reconciler.executors.durations import format_duration
+
+HELLO_S, ANSWER_S = 5.0, 75.0
+"""The greeting needs only a thread.  An answer may wait for the start, and for the driver."""
+POLL_S = 0.1
+
+T = TypeVar("T")
+
+
+class Connection:
+    """It holds nothing open, and outlasts restarts of the reconciler."""
+
+    def __init__(self, folder: RunFolder, progress: Callable[[RunEvent], None] | None) -> None:
+        self.folder = folder
+        self.name = self.readable().info().name
+        self.progress = progress or (lambda _: None)
+
+    def hint(self, verb: str, *words: str) -> str:
+        """The subcommand for this run as a user would type it here."""
+        return hint(self.readable(), verb, *words)
+
+    def has_ended(self) -> bool:
+        """Whether only its `logs`, `events` and results are left."""
+        return is_archived(self.folder) or not self.folder.path.exists()
+
+    def readable(self) -> RunFolder:
+        """The folder with the run's output and events, also after its end."""
+        if self.folder.path.exists():
+            return self.folder
+        return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self.folder)
+
+    def status(self, *, details: bool = False) -> RunStatus:
+        """The reconciler's answer, or the results of a run with jobs that has ended."""
+        try:
+            return self.ask(protocol.Status(details), RunStatus)
+        except RequestRefused:
+            results = self.readable().results() if self.has_ended() else None
+            if results and is_of_jobs(results):
+                return results
+            raise
+
+    def tell(self, news: Cursor[RunEvent]) -> list[RunEvent]:
+        """Pass the new events on.  At the run's end they move with its folder."""
+        news.folder = self.readable().path / "events"
+        events = news.read()
+        for event in events:
+            self.progress(event)
+        return events
+
+    def news(self) -> Cursor[RunEvent]:
+        """A reader of the events from now on."""
+        cursor = Cursor(self.folder.path / "events", RunEvent)
+        cursor.read()
+        return cursor
+
+    def ask(self, request: protocol.Request, kind: type[T]) -> T:
+        """Raises ControlError."""
+        deadline = time.monotonic() + HELLO_S
+        while (answer := self._try(request)) is None:
+            pid = self.folder.pid()
+            if self.has_ended():
+                raise RequestRefused(f"run {self.name} has ended")
+            if pid is None and (why := self.folder.why_too_new()):
+                raise RequestRefused(why)
+            if pid is None:
+                raise NoAnswer(self.why_alone())
+            if time.monotonic() > deadline:
+                raise NoAnswer(
+                    f"the reconciler of run {self.name} does not answer: it may be paused; "
+                    f"continue it with `kill -CONT {pid or 'PID'}`, "
+                    f"or kill it and run {self._start_again()}"
+                )
+            time.sleep(POLL_S / 2)
+        if isinstance(answer, protocol.Failed):
+            raise (RequestRefused if answer.refused else ControlError)(answer.error)
+        assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
+        return answer
+
+    def _try(self, request: protocol.Request) -> protocol.Answer | None:
+        """None: there was no answer, and the request can be repeated."""
+        is_sent = False
+        try:
+            with socket.socket(socket.AF_UNIX) as peer:
+                peer.settimeout(HELLO_S)
+                with protocol.socket_path(self.folder.path) as path:
+                    peer.connect(path)
+                if not protocol.is_own(peer):
+                    raise RequestRefused(f"run {self.name} is another user's; ask as that user")
+                hello = msgspec.json.decode(protocol.receive(peer, HELLO_S), type=protocol.Hello)
+                if hello.version != protocol.VERSION:
+                    raise RequestRefused(
+                        f"another version keeps run {self.name}; use that one, or end the "
+                        f"reconciler with `kill` and run {self._start_again()}"
+                    )
+                protocol.send(peer, request, HELLO_S)
+                is_sent = True
+                line = protocol.receive(peer, ANSWER_S)
+                answer: protocol.Answer = msgspec.json.decode(line, type=protocol.Answer)
+                return answer
+        except UnicodeError:
+            raise RequestRefused("a name is no text; write it in UTF-8") from None
+        except (OSError, msgspec.DecodeError):
+            if not is_sent or isinstance(request, protocol.Status | protocol.Plan | protocol.Down):
+                return None
+            raise NoAnswer(
+                f"the reconciler of run {self.name} has not confirmed the change; "
+                f"{self.hint('status')} shows whether it was made"
+            ) from None
+
+    def _start_again(self) -> str:
+        return start_hint(self.folder) if self.folder.origin().file else "its program"
+
+    def why_alone(self) -> str:
+        """The message for a run without a reconciler."""
+        run = self.folder.info()
+        if run.state == "damaged":
+            return damaged(self.folder)
+        if self.folder.is_ending():
+            return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
+        left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
+        nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
+        if not run.file:
+            return (
+                f"the Python program of run {run.name} has ended, and its nodes {nodes}; "
+                f"start it again, or remove them with {end_hint(self.folder)}"
+            )
+        return (
+            f"no reconciler keeps run {run.name}, and its nodes {nodes}; "
+            f"{start_hint(self.folder)} takes over, {self.hint('down')} ends their machines"
+        )
+
+
+def damaged(folder: RunFolder) -> str:
+    """The message for a folder whose record cannot be read."""
+    return f"{folder.path}/run.json is damaged; {start_hint(folder)} finds the machines again"

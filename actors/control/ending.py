@@ -1,0 +1,130 @@
+"""Carries out `down` from another process, with the run's reconciler or with a new one."""
+
+import os
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.archive import archive, ended_runs, id_of
+from cluster_reconciler.actors.control.connection import ANSWER_S, POLL_S, Connection
+from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
+from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import FETCHING, some
+from cluster_reconciler.actors.control.launch import Launch
+from cluster_reconciler.actors.control.reports import DownReport, RunEvent, RunStatus
+from cluster_reconciler.actors.control.segments import Cursor
+from cluster_reconciler.actors.control.selection import hint
+from cluster_reconciler.executors.durations import duration, format_duration
+
+FETCH_S = 60.0
+"""For so long after the progress of a fetch, a drain goes on."""
+
+
+def down(
+    run: Connection, timeout: timedelta | float | None, *, abandon_outputs: bool
+) -> DownReport:
+    """See `Run.down`."""
+    folder, record, news = run.folder, run.folder.record(), run.news()
+    default = (record.drain_seconds if record else 0) + ANSWER_S
+    limit = duration("timeout", default if timeout is None else timeout)
+    deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
+    if run.has_ended():
+        return DownReport(run.name, True)
+    if why := folder.why_too_new():
+        raise RequestRefused(why)
+    if record and not record.file and folder.pid() is None and not abandon_outputs:
+        _refuse_to_forget_outputs(run)
+    folder.mark_ending()
+    asked: int | None = None
+    # The open file tells this run from a later one in the same place.
+    with suppress(FileNotFoundError), folder.lock.open("ab") as lock:
+        while True:
+            pid, record = folder.pid(), folder.record()
+            if not os.path.samestat(os.fstat(lock.fileno()), folder.lock.stat()):
+                break
+            if any(x.text.startswith(FETCHING) for x in run.tell(news)) and timeout is None:
+                deadline = max(deadline, time.monotonic() + FETCH_S + ANSWER_S)
+            if pid is None:
+                if record and record.error and (tries or asked is not None):
+                    return DownReport(run.name, False, record.left, record.error)
+                if record and not record.file:
+                    return _forget(run)
+                if error or tries == 3:
+                    return DownReport(run.name, False, error=error or run.why_alone())
+                tries += 1
+                error = Launch([f"--finish={folder.path}"]).error(deadline - time.monotonic())
+            elif pid != asked:
+                asked, error = pid, None
+                _ask_to_end(run, protocol.Down(abandon_outputs))
+            if time.monotonic() > deadline:
+                late = f"not all nodes have ended within {format_duration(limit)}"
+                return DownReport(run.name, False, error=f"{late}; the reconciler goes on")
+            time.sleep(POLL_S / 2)
+    return _ended(run, news)
+
+
+def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
+    """The results, and the events after the last look, have moved with the folder."""
+    results = None
+    if ended := next((f for f in ended_runs() if id_of(f) == id_of(run.folder)), None):
+        news.folder = ended.path / "events"
+        for event in news.read():
+            run.progress(event)
+        results = ended.results()
+    return DownReport(run.name, True, unfetched=results.unfetched if results else ())
+
+
+def _refuse_to_forget_outputs(run: Connection) -> None:
+    """`gc` removes the machines of a run that is forgotten, and fetches nothing."""
+    status = run.folder.last_status()
+    groups = {group.group for group in status.groups if group.outputs_to}
+    if owing := [n.node for n in status.nodes if n.group in groups and n.machine]:
+        raise RequestRefused(
+            f"the Python program of run {run.name} has ended before it fetched the outputs of "
+            f"{some(owing)}; start it again, or give them up with "
+            f"{run.hint('down --abandon-outputs')}"
+        )
+
+
+def _forget(run: Connection) -> DownReport:
+    """End the run of a program that is gone.  Its providers cannot be made without it."""
+    folder = run.folder
+    nodes = (node for node in folder.last_status().nodes if node.state != "stopped")
+    left = tuple(f"{n.node} at provider {n.provider}: {n.machine or 'unknown'}" for n in nodes)
+    if not folder.acquire(create=False):
+        raise RequestRefused(f"run {run.name} has just been started again; try again")
+    archive(folder)
+    folder.release()
+    error = (
+        f"the Python program of run {run.name} has ended without removing its machines; "
+        "start it again, or remove them with `gc --yes` (for other hosts: `gc FILE --yes`)"
+    )
+    return DownReport(run.name, not left, left, error if left else None)
+
+
+def _ask_to_end(run: Connection, request: protocol.Down) -> None:
+    try:
+        run.ask(request, protocol.Done)
+    except NoAnswer as error:
+        if run.folder.pid() is not None:
+            raise NoAnswer(f"{error}.  The run ends as soon as a reconciler works") from None
+    except RequestRefused:
+        pass  # It has ended.  Or it is of another version, and acts on the mark.
+
+
+def complete_ending(run: Connection) -> RunStatus:
+    """Carry on with an end that was interrupted, and return the results of the run.  They
+    count as untold until the caller says otherwise."""
+    run.folder.mark_untold()
+    report = down(run, None, abandon_outputs=False)
+    if not report.drained or (results := run.readable().results()) is None:
+        lines = report.error or "the results are lost", *(f"  {one}" for one in report.left)
+        raise ControlError("\n".join([*lines, way_out(run.folder)]))
+    return results
+
+
+def way_out(folder: RunFolder) -> str:
+    """What to do when a drain has left machines that may have outputs."""
+    again, abandon = hint(folder, "down"), hint(folder, "down --abandon-outputs")
+    return f"{again} tries again; {abandon} ends the machines without their outputs"

@@ -1,0 +1,133 @@
+"""Waits for a run from another process: until its nodes run, or its jobs have ended."""
+
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from math import inf
+from pathlib import Path
+
+from cluster_reconciler.actors.control.connection import POLL_S, Connection
+from cluster_reconciler.actors.control.ending import complete_ending
+from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused, RunFailed
+from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import (
+    ends_for_lack_of_jobs,
+    is_under_way,
+    some,
+    stopped_jobs,
+    why_unsuccessful,
+)
+from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunStatus
+from cluster_reconciler.actors.control.segments import Cursor
+from cluster_reconciler.executors.durations import duration
+
+WAIT = timedelta(minutes=10)
+
+
+def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
+    """See `Run.wait`."""
+    limit = None if timeout is None else duration("timeout", timeout)
+    news, began = run.news(), time.monotonic()
+    while True:
+        left = None if limit is None else limit - timedelta(seconds=time.monotonic() - began)
+        if status := _wait_for_jobs(run, news, left):
+            if status.run.state == "ended":
+                RunFolder(Path(status.run.folder)).mark_told()
+            if why := why_unsuccessful(status):
+                raise RunFailed(why, status)
+            return status
+        if not (status := wait_after(run, news, left)).run.jobs:
+            return status
+
+
+def _wait_for_jobs(
+    run: Connection, news: Cursor[RunEvent], limit: timedelta | None
+) -> RunStatus | None:
+    """None: there are none, or no more."""
+    deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
+    told = ""
+    while True:
+        began = time.monotonic()
+        try:
+            status = run.status()
+        except NoAnswer:
+            results = run.folder.results()
+            if run.folder.pid() is not None or not (results and results.run.jobs):
+                raise
+            return complete_ending(run)
+        if not status.run.jobs and status.run.state != "starting":
+            return None
+        pause = max(POLL_S, 5 * (time.monotonic() - began))
+        run.tell(news)
+        goes_on = status.run.state == "running" and not status.ends_with_jobs
+        if status.run.state == "ended" or (status.finished and goes_on):
+            return status
+        held = _why_held(run, status)
+        if (left := deadline - time.monotonic()) <= 0:
+            raise _late([n for n in status.nodes if n.is_job and not n.result], status, held)
+        if held and held != told:
+            run.progress(RunEvent(datetime.now(UTC), "warning", None, None, held))
+        told = held
+        time.sleep(min(pause, 2.0, left))
+
+
+def _why_held(run: Connection, status: RunStatus) -> str:
+    """The stopped jobs, with the ways out.  Empty: there is none."""
+    if not (stopped := stopped_jobs(status)):
+        return ""
+    names = stopped
+    if len(stopped) > 5:
+        names = [*dict.fromkeys(name.rpartition("-")[0] for name in stopped)]
+    are, them = ("is", "it") if len(stopped) == 1 else ("are", "them")
+    return (
+        f"the jobs cannot finish while {some(stopped)} {are} stopped; "
+        f"{run.hint('start', *names)} runs {them}, {run.hint('down')} ends the run"
+    )
+
+
+def wait_after(
+    run: Connection, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = WAIT
+) -> RunStatus:
+    """Wait until all nodes run and jobs have begun, with the events from an earlier moment."""
+    from cluster_reconciler.actors.control.giving_up import Failures  # noqa: PLC0415 - slow
+
+    deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
+    failures = Failures(only_waits=True)
+    while True:
+        began = time.monotonic()
+        status = run.status()
+        pause, why = max(POLL_S, 5 * (time.monotonic() - began)), status.stalled
+        jobs = {node.node for node in status.nodes if node.is_job}
+        for event in run.tell(news):
+            # A job has its own count of tries, and may wait for the machine of another.
+            if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
+                why = why or failures.why_give_up(event)
+        if status.finished and status.run.state in {"stopping", "ended"}:
+            return status
+        if ends_for_lack_of_jobs(status):
+            if status.run.state == "ended":
+                return status
+        elif status.run.state in {"stopping", "ended"}:
+            raise RequestRefused(f"run {run.name} is ending")
+        elif status.started if jobs else status.converged:
+            return status
+        if timeout is None and any(map(_has_own_limit, status.nodes)):
+            deadline = time.monotonic() + default.total_seconds()
+        if why and timeout is None:
+            raise NotReady(why, status)
+        if (left := deadline - time.monotonic()) <= 0:
+            calm = {"running", "stopped", "queued"}
+            raise _late([n for n in status.nodes if n.state not in calm and not n.result], status)
+        time.sleep(min(pause, 2.0, left))
+
+
+def _has_own_limit(node: NodeView) -> bool:
+    """A setup and a fetch may take far longer than a start."""
+    is_fetched = (node.waits_for or "").startswith("the fetch of its outputs: ") and not node.error
+    return is_fetched or (node.state == "setup" and not node.last_failure)
+
+
+def _late(nodes: Sequence[NodeView], status: RunStatus, more: str = "") -> NotReady:
+    named = some([node.node for node in sorted(nodes, key=lambda node: node.state == "queued")])
+    text = f"the time is up; waiting for {named or 'the reconciler'}"
+    return NotReady(f"{text}\n{more}" if more else text, status)
