@@ -11,8 +11,14 @@ from cluster_reconciler.decider import steps
 from cluster_reconciler.decider.node import reconcile_node
 from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, NodeDecision
 from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, is_lost
-from cluster_reconciler.messages import LocalEndpoint, LogicalNodeId, NodeRecord
-from cluster_reconciler.messages.addresses import LOOPBACK, References
+from cluster_reconciler.messages import (
+    HostEndpoint,
+    LocalEndpoint,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeRecord,
+)
+from cluster_reconciler.messages.addresses import LOOPBACK, Addresses, References, named_port
 
 
 def host_of(record: NodeRecord) -> str:
@@ -24,9 +30,27 @@ def host_of(record: NodeRecord) -> str:
     return record.connection.host
 
 
+def value_for(reference: str, record: NodeRecord) -> str:
+    """What replaces an `address:` value that names this node."""
+    host, port = host_of(record), named_port(reference)
+    if port is None:
+        return host
+    mapped = dict(record.connection.peer_ports) if type(record.connection) is HostEndpoint else {}
+    return f"{f'[{host}]' if ':' in host else host}:{mapped.get(port, port)}"
+
+
+def addresses_for(
+    spec: LogicalNodeSpec, references: References, observed: ClusterState
+) -> Addresses:
+    """For a node whose named nodes all have an endpoint."""
+    env, nodes = spec.boot.env, observed.nodes
+    return tuple((name, value_for(env[name], nodes[named].record)) for name, named in references)
+
+
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
     """The node's host if it is ready with its desired spec, or waits for its turn to get it.
-    Nothing else of a named node may affect a decision: `incremental.py` watches only this."""
+    `incremental.py` watches only this.  Its ports change only with its machine, and in between it
+    is not ready."""
     node = observed.nodes.get(named)
     if node is None or not node.record.ready or (spec := desired.nodes.get(named)) is None:
         return None
@@ -49,7 +73,7 @@ def decide_with_addresses(
         return NodeDecision()  # Not `NOTHING`, which says that the node is steady.
     if record.lease is None:
         return decision
-    hosts = tuple((name, host_of(observed.nodes[named].record)) for name, named in references)
+    hosts = addresses_for(record.desired, references, observed)
     return steps.start(replace(node, addresses=hosts), spec, now)
 
 
@@ -63,8 +87,9 @@ def awaited(
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
     """Why the attempt ends now because of a node that it names; empty if it does not."""
-    for (_, given), (_, named) in zip(node.addresses, _references(node, desired), strict=False):
-        address = address_of(named, observed, desired)
+    for (_, given), (name, named) in zip(node.addresses, _references(node, desired), strict=False):
+        if (address := address_of(named, observed, desired)) is not None:
+            address = value_for(node.record.desired.boot.env[name], observed.nodes[named].record)
         if address is not None and address != given:
             return f"the address of {named} has changed from {given} to {address}"
         if address is None and is_lost(node):

@@ -12,6 +12,7 @@ again when
 - a node that it names has become ready, is not ready any more, or has another address,
 - it is replaced a few at a time, and the shape is new or its trial has ended,
 - its gang takes another step, or the jobs in its `after` have succeeded,
+- the budget has changed,
 - its action was in the last plan: the action may have been refused as stale,
 - it waits because of a limit, and a place is free.  These nodes are in one queue per gate.
 
@@ -21,12 +22,14 @@ to be searched for and removed.
 
 import heapq
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
-from itertools import count
+from itertools import chain, count
 from typing import Generic, TypeVar
 
+from cluster_reconciler.decider.account import MICRO
 from cluster_reconciler.decider.addresses import address_of, decide_with_addresses, why_replaced
+from cluster_reconciler.decider.budget import Purse, price_asked
 from cluster_reconciler.decider.changes import decide_paced, is_unavailable, trial_end
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.folding.observe import is_overdue
@@ -40,6 +43,7 @@ from cluster_reconciler.decider.places import (
     gate_of,
     occupied_gates,
     places_of,
+    purchase_turn,
     turn_at,
 )
 from cluster_reconciler.decider.plan import (
@@ -112,8 +116,10 @@ class IncrementalReconciler:
         """The nodes whose effect waits because of a limit, in the order of their turns."""
         self._contended: set[Gate] = set()
         """The gates whose queue may have an entry.  There is a gate for each group."""
+        self._purchases: dict[NodeGroupId, _Heap[Turn]] = {}
+        """The nodes of each group that ask for a part of `per_hour`."""
         self.waiting: set[LogicalNodeId] = set()
-        """The same nodes, as a set."""
+        """The nodes of all these queues, as a set."""
         self._occupied: dict[LogicalNodeId, tuple[Gate, ...]] = {}
         """The gates at which each node holds a place."""
         self._in_flight: defaultdict[Gate, int] = defaultdict(int)
@@ -158,21 +164,18 @@ class IncrementalReconciler:
             action = self._decide(node_id, node, spec, observed, desired, now, rules=rules)
             if action is None:
                 continue
+            if node is not None and node.quote and self._queue_purchase(action, node, desired):
+                continue
             if (gate := gate_of(action, node, spec)) is None:
                 actions.append(action)
                 self._open[node_id] = None
             else:
                 asking.setdefault(gate, []).append(node_id)
-        if self._contended:
-            # A gate where nobody waits any more may be that of a group that was removed.
-            self._contended = {gate for gate in self._contended if self._queues[gate].first()}
-            asking = {gate: [] for gate in self._contended} | asking
-        for gate, new in asking.items():
-            for node_id in self._admit(gate, new, observed, desired):
-                action = self._kept[node_id].action
-                assert action is not None, f"{node_id}: has a place but no action"
-                actions.append(action)
-                self._open[node_id] = None
+        for node_id in self._admit_all(asking, observed, desired):
+            action = self._kept[node_id].action
+            assert action is not None, f"{node_id}: has a place but no action"
+            actions.append(action)
+            self._open[node_id] = None
         numbered, exhausted = number(actions, observed.next_attempt_id)
         generation, requeue_at = desired.shape.generation, self._alarms.first()
         if self._on_trial and (moment := self._trials.first()) is not None:
@@ -241,6 +244,8 @@ class IncrementalReconciler:
         for members in self._groups.members.values():
             self._open |= dict.fromkeys(members)
         self._views.clear()
+        if self._desired is not None and self._desired.shape.budget != desired.shape.budget:
+            self._open |= dict.fromkeys(observed.nodes)
         if self._desired is not None:
             self._open |= dict.fromkeys(self._desired.paced)
         self._open |= dict.fromkeys(desired.paced)
@@ -314,6 +319,23 @@ class IncrementalReconciler:
             self._moments.put(moment, node_id, decision)
         return decision.action
 
+    def _admit_all(
+        self,
+        asking: dict[Gate, list[LogicalNodeId]],
+        observed: ClusterState,
+        desired: ExpandedShape,
+    ) -> Iterable[LogicalNodeId]:
+        """The nodes that get a place, of the new ones and of those that have waited."""
+        if self._contended:
+            # A gate where nobody waits any more may be that of a group that was removed.
+            self._contended = {gate for gate in self._contended if self._queues[gate].first()}
+            asking = {gate: [] for gate in self._contended} | asking
+        for gate, new in asking.items():
+            asking[gate] = self._admit(gate, new, observed, desired)
+        if self._purchases:
+            self._admit_purchases(asking, observed, desired)
+        return chain.from_iterable(asking.values())
+
     def _admit(
         self, gate: Gate, new: list[LogicalNodeId], observed: ClusterState, desired: ExpandedShape
     ) -> list[LogicalNodeId]:
@@ -337,6 +359,36 @@ class IncrementalReconciler:
             admitted.append(queue.take())
         self.waiting.difference_update(admitted)
         return admitted
+
+    def _queue_purchase(
+        self, action: NodeAction, node: ManagedNode, desired: ExpandedShape
+    ) -> bool:
+        """False: `per_hour` does not limit the action."""
+        if price := price_asked(action, node, desired.shape):
+            queue = self._purchases.setdefault(node.record.group_id, _Heap(self._kept))
+            queue.put(purchase_turn(price, node), action.node, self._kept[action.node])
+            self.waiting.add(action.node)
+        return bool(price)
+
+    def _admit_purchases(
+        self,
+        admitted: dict[Gate, list[LogicalNodeId]],
+        observed: ClusterState,
+        desired: ExpandedShape,
+    ) -> None:
+        """Add the nodes that `per_hour` allows, as far as their provider has places left."""
+        self._purchases = {group: one for group, one in self._purchases.items() if one.first()}
+        purse = None
+        for group, queue in sorted(self._purchases.items()):
+            purse = purse or Purse(observed.account, desired)
+            while (turn := queue.first()) is not None:
+                gate = observed.nodes[turn[2]].record.desired.provider, False
+                taken = self._in_flight[gate] + len(admitted.setdefault(gate, []))
+                limit = places_of(gate, desired.shape, observed.next_attempt_id)
+                if taken >= limit or not purse.take(group, turn[0] / MICRO):
+                    break
+                admitted[gate].append(queue.take())
+                self.waiting.discard(turn[2])
 
     def _count_unavailable(
         self, node_id: LogicalNodeId, observed: ClusterState, desired: ExpandedShape, now: datetime

@@ -7,6 +7,7 @@ of ids, nodes whose creates hang would keep the nodes behind them waiting for ev
 
 from typing import Final, Literal
 
+from cluster_reconciler.decider.account import micros
 from cluster_reconciler.decider.plan import (
     BeginDelete,
     Dispatch,
@@ -67,6 +68,13 @@ def gate_of(
         return None
     repairs = needs_repair(node) and node.record.desired == desired
     return (node.record.group_id, None) if repairs else None
+
+
+def purchase_turn(price: float, node: ManagedNode) -> Turn:
+    """The order in a group's queue for `per_hour`.  The cheapest goes first, so that nobody waits
+    behind a node that does not fit."""
+    node_id = node.record.logical_node_id
+    return micros(price), len(node_id), node_id
 
 
 def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:

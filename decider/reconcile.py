@@ -5,8 +5,9 @@ to the pass.
 
 Each node decides for itself (`node.py`).  Three things concern several nodes and are done here:
 inserting and removing nodes, handing out attempt ids in order of node ids, and the limits of
-providers (`places.py`).  For nodes that name other nodes see `addresses.py`, and for
-`max_unavailable` and restarts `changes.py`.  Groups with a lifecycle have rules in `lives/`.
+providers (`places.py`) and of the budget (`budget.py`).  For nodes that name other nodes see
+`addresses.py`, and for `max_unavailable` and restarts `changes.py`.  Groups with a lifecycle have
+rules in `lives/`.
 
 `incremental.py` makes the same plan and looks only at what has changed.
 """
@@ -17,6 +18,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.addresses import decide_with_addresses
+from cluster_reconciler.decider.budget import Purse, price_asked
 from cluster_reconciler.decider.changes import decide_paced, trial_end, unavailable
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.rules import LifeRules
@@ -28,6 +30,7 @@ from cluster_reconciler.decider.places import (
     gate_of,
     occupied_gates,
     places_of,
+    purchase_turn,
     turn_at,
 )
 from cluster_reconciler.decider.plan import (
@@ -45,7 +48,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
 )
 from cluster_reconciler.decider.steps import insert
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeAttemptId
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeAttemptId, NodeGroupId
 
 _NODE = attrgetter("node")
 
@@ -118,17 +121,20 @@ def _admit(
     """The actions that may run now, and the nodes whose effect must wait because of a limit."""
     admitted: list[NodeAction] = []
     contenders: dict[Gate, list[tuple[Turn, NodeAction]]] = {}
+    purchases: list[tuple[NodeGroupId, Turn, float, NodeAction]] = []
     for decision in decisions:
         action = decision.action
         if action is None:
             continue
         node = observed.nodes.get(action.node)
-        if (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
+        if node is not None and node.quote and (price := price_asked(action, node, desired.shape)):
+            purchases.append((node.record.group_id, purchase_turn(price, node), price, action))
+        elif (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
             admitted.append(action)
         else:
             turn = turn_at(gate, action.node, node, desired)
             contenders.setdefault(gate, []).append((turn, action))
-    if not contenders:
+    if not contenders and not purchases:
         return admitted, []
     held_back: list[LogicalNodeId] = []
     occupied = in_flight(observed)
@@ -140,6 +146,17 @@ def _admit(
         turns.sort(key=lambda contender: contender[0])
         admitted.extend(action for _, action in turns[:places])
         held_back.extend(action.node for _, action in turns[places:])
+        occupied[gate] = occupied.get(gate, 0) + len(turns[:places])
+    if purchases:
+        purse = Purse(observed.account, desired)
+        for group, _, price, action in sorted(purchases, key=lambda one: one[:2]):
+            gate = observed.nodes[action.node].record.desired.provider, False
+            limit = places_of(gate, desired.shape, observed.next_attempt_id)
+            if occupied.get(gate, 0) < limit and purse.take(group, price):
+                occupied[gate] = occupied.get(gate, 0) + 1
+                admitted.append(action)
+            else:
+                held_back.append(action.node)
     return admitted, held_back
 
 

@@ -10,6 +10,7 @@ from enum import StrEnum, auto
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.account import Account, Bill, Quote
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.messages import (
     BootstrapSessionId,
@@ -146,6 +147,11 @@ class ManagedNode(Struct, frozen=True, gc=False):
     """The attempt has failed because its command was seen to exit, so the loss is certain."""
     life: Life | None = None
     """Set exactly if its spec has a lifecycle."""
+    quote: Quote | None = None
+    bill: Bill | None = None
+    """Set while a machine with a known price exists or may exist."""
+    failed_rentals: int = 0
+    """How many rented machines in a row have failed before their first login."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):
@@ -156,6 +162,7 @@ class ClusterState(Struct, frozen=True, gc=False):
     next_attempt_id: NodeAttemptId = NodeAttemptId(1)
     """It only grows: no attempt id is used twice."""
     nodes: dict[LogicalNodeId, ManagedNode] = {}
+    account: Account = Account()
 
 
 def has_ambiguous_create(node: ManagedNode) -> bool:

@@ -86,7 +86,8 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
     same."""
     retry, earliest = node.retry, None
     next_life = None if node.life is None else node.life.next_at
-    for moment in (retry.next_effect_at, retry.restart_at, node.cancel_deadline, next_life):
+    requote = None if node.quote is None else node.quote.until
+    for moment in retry.next_effect_at, retry.restart_at, node.cancel_deadline, next_life, requote:
         if moment is not None and moment > now and (earliest is None or moment < earliest):
             earliest = moment
     return earliest
@@ -195,9 +196,18 @@ def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisi
     return NOTHING
 
 
-def create(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
+def price_max(node: ManagedNode, now: datetime) -> float:
+    """What its next create may pay per hour.  With 0 a machine that costs money is only quoted."""
+    if node.bill is not None:
+        return node.bill.price
+    if node.quote is None or node.quote.until <= now or node.retry.ambiguous_operation:
+        return 0.0
+    return node.quote.price
+
+
+def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
     """Rent a machine; while deleting, only look for one."""
-    return dispatch(node, CreateLease(node.record.desired, adopt_only=is_deleting(node)))
+    return dispatch(node, CreateLease(node.record.desired, is_deleting(node), price_max(node, now)))
 
 
 def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:

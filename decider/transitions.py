@@ -9,6 +9,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.account import Bill
 from cluster_reconciler.decider.allowances import join_progress, stop_allowance
 from cluster_reconciler.decider.folding.lives import end_life
 from cluster_reconciler.decider.life import Ending, JobResult, Life
@@ -253,7 +254,7 @@ def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
 def _restart(
     node: ManagedNode, new_attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime
 ) -> ManagedNode:
-    """The new attempt takes over only the failure count, the last error, and a place for its
+    """The new attempt takes over only the failure counts, the last error, and a place for its
     repair."""
     retry = RetryState(
         node.retry.consecutive_failures,
@@ -261,7 +262,9 @@ def _restart(
         last_error_attempt=node.retry.last_error_attempt,
     )
     fresh = fresh_node(new_attempt, desired, now)
-    return replace(fresh, retry=retry, under_repair=node.under_repair)
+    return replace(
+        fresh, retry=retry, under_repair=node.under_repair, failed_rentals=node.failed_rentals
+    )
 
 
 def _on_trial(
@@ -271,7 +274,7 @@ def _on_trial(
     of an outdated attempt say nothing about the new one."""
     if action.cause == "change":
         time = _trial_of_change(old, action.desired, retry)
-        return replace(new, retry=RetryState(), trial_time=time)
+        return replace(new, retry=RetryState(), trial_time=time, failed_rentals=0)
     if old.ready_at is None:
         return replace(new, trial_time=old.trial_time)
     failed_at = old.record.failed_at
@@ -292,6 +295,8 @@ def _record_pending(
     record, progress = node.record, node.progress
     if node.intent is ACTIVE and type(command) is CreateLease:
         record = replace(record, stage=LEASE_REQUESTED)
+        if command.price_max and node.bill is None:
+            node = replace(node, bill=Bill(command.price_max, command.price_max, now))
     if node.intent is ACTIVE and type(command) is StartBootstrap:
         # The first start sets the deadline; trying again does not move it.
         progress = progress or join_progress(node, now, retry)

@@ -85,6 +85,7 @@ from cluster_reconciler.messages.observations import (
     OperationFailed,
     OperationSucceeded,
     OutputsAbandoned,
+    RateObserved,
     SessionObservation,
     SwactorJoined,
 )
@@ -202,6 +203,7 @@ __all__ = [
     "ProviderLeaseId",
     "ProviderLimits",
     "ProviderMount",
+    "RateObserved",
     "ReadyCheck",
     "RetryPolicy",
     "RoleId",

@@ -9,11 +9,12 @@ LOOPBACK = "127.0.0.1"
 LOCALHOST = "localhost"
 """The name that is shown for the machine of the reconciler."""
 PREFIX = "address:"
+_REFERENCE = rf"{PREFIX}([^\s/]+-[0-9]{{1,18}})(?::([1-9][0-9]{{0,4}}))?"
 
 References = tuple[tuple[str, LogicalNodeId], ...]
 """Sorted: variables, each with the node that it names."""
 Addresses = tuple[tuple[str, str], ...]
-"""The same variables, each with the host of that node."""
+"""The same variables, each with the host of that node, and its port if one was named."""
 
 
 def is_host(text: str) -> bool:
@@ -23,9 +24,14 @@ def is_host(text: str) -> bool:
 
 def named_node(value: str) -> LogicalNodeId | None:
     """The node that a value names.  None for plain text, such as "address: 1 Main St"."""
-    if value.startswith(PREFIX) and re.fullmatch(rf"{PREFIX}[^\s/]+-[0-9]{{1,18}}", value):
-        return LogicalNodeId(value.removeprefix(PREFIX))
-    return None
+    found = value.startswith(PREFIX) and re.fullmatch(_REFERENCE, value)
+    return LogicalNodeId(found[1]) if found else None
+
+
+def named_port(value: str) -> int | None:
+    """The port in "address:server-0:8000"."""
+    found = re.fullmatch(_REFERENCE, value)
+    return int(found[2]) if found and found[2] else None
 
 
 def references_in(env: Mapping[str, str]) -> References:

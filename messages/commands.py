@@ -49,6 +49,8 @@ class CreateLease(Struct, frozen=True, gc=False, tag=True):
 
     spec: LogicalNodeSpec
     adopt_only: bool = False
+    price_max: float = 0.0
+    """US dollars per hour.  A provider whose machine costs more answers `CreateDeferred`."""
 
 
 @final

@@ -30,8 +30,8 @@ class Budget(Struct, frozen=True, gc=False, omit_defaults=True):
     total: float | None = None
     """Before the estimated spend reaches this, the run fetches its outputs and ends."""
     margin: timedelta | None = None
-    """How long before `total` is reached the run stops.  Default: 5 minutes, but at most a fifth of
-    the time that `total` pays for."""
+    """How long before `total` is reached the run stops.  Default: 5 minutes and the longest
+    `stop_time`, but at most a fifth of the time that `total` pays for."""
 
 
 class Spend(Struct, frozen=True, gc=False):
@@ -56,6 +56,15 @@ def dollars(amount: float) -> str:
     text = f"{amount:,.4f}" if amount < 0.01 else f"{amount:,.3f}" if amount < 1 else ""
     whole, _, part = (text.rstrip("0") or f"{amount:,.2f}").partition(".")
     return f"${whole}.{part:0<2}"
+
+
+def as_price(value: str | float | None) -> float:
+    """A price that a provider has told.  0 if it is missing or unusable."""
+    try:
+        price = float(value or 0)
+    except ValueError:
+        return 0.0
+    return 0.0 if expected_dollars(price) else price
 
 
 def expected_dollars(amount: float) -> str | None:

@@ -1,5 +1,6 @@
 """What can be observed of a node: results of its operations, and news from outside."""
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, final
 
 from msgspec import Struct
@@ -95,8 +96,19 @@ class NodeMissing(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class OutputsAbandoned(Struct, frozen=True, gc=False, tag=True):
-    """The user gives up the outputs of a node that is being deleted, so that its machine can go."""
+class OutputsAbandoned(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """The outputs of a node that is being deleted are given up, so that its machine can go."""
+
+    reason: str = "they were abandoned"
+
+
+@final
+class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """The node's machine costs so many US dollars per hour from now on."""
+
+    per_hour: float
+    unseen: timedelta = timedelta(0)
+    """It has also been billed for this time, during which the driver's clock stood still."""
 
 
 def shell_code(code: int | None) -> int | None:
@@ -115,4 +127,5 @@ NodeObservation = (
     | NodeLost
     | NodeMissing
     | OutputsAbandoned
+    | RateObserved
 )

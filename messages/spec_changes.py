@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from cluster_reconciler.messages.boot import BootSpec
 from cluster_reconciler.messages.ids import NodeGroupId
 from cluster_reconciler.messages.lifecycle import Lifecycle
+from cluster_reconciler.messages.money import MAX_PRICE
 from cluster_reconciler.messages.shape import (
     ClusterShape,
     LogicalNodeSpec,
@@ -36,7 +37,7 @@ def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
     was, now = old.boot.lifecycle, new.boot.lifecycle
     if was is None or now is None:
         return SpecChange.NEW_MACHINE
-    if _with(old, was.of_the_command()) == _with(new, now.of_the_command()):
+    if _of_the_command(old, was) == _of_the_command(new, now):
         return SpecChange.IN_PLACE
     stays = was.restart_on == "same-machine" and of_the_machine(old) == of_the_machine(new)
     return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
@@ -60,15 +61,19 @@ def _first(group: RunNodeGroupSpec) -> LogicalNodeSpec:
 
 def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     """Only the parts of a spec with a lifecycle that a machine keeps for good."""
-    boot, options = spec.boot, spec.shape.options
+    boot = spec.boot
     assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on)
-    return replace(
-        spec,
-        shape=replace(spec.shape, options={key: options[key] for key in options if key != COPY}),
-        boot=BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle),
-    )
+    kept = BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle)
+    return replace(_without_options(spec, COPY, MAX_PRICE), boot=kept)
 
 
-def _with(spec: LogicalNodeSpec, lifecycle: Lifecycle) -> LogicalNodeSpec:
-    return replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
+def _of_the_command(spec: LogicalNodeSpec, lifecycle: Lifecycle) -> LogicalNodeSpec:
+    """`max_price` only chooses the next machine."""
+    boot = replace(spec.boot, lifecycle=lifecycle.of_the_command())
+    return replace(_without_options(spec, MAX_PRICE), boot=boot)
+
+
+def _without_options(spec: LogicalNodeSpec, *keys: str) -> LogicalNodeSpec:
+    options = {key: value for key, value in spec.shape.options.items() if key not in keys}
+    return replace(spec, shape=replace(spec.shape, options=options))

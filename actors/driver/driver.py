@@ -29,6 +29,7 @@ from cluster_reconciler.actors.driver.events import (
 from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.machines import Machines
+from cluster_reconciler.actors.driver.money import NO_MONEY, why_stopped
 from cluster_reconciler.actors.driver.orders import ordered
 from cluster_reconciler.actors.driver.outputs import (
     Answered,
@@ -48,6 +49,7 @@ from cluster_reconciler.decider import (
     ClusterState,
     Dispatch,
     ExpandedShape,
+    Life,
     ManagedNode,
     NodeAction,
     Reap,
@@ -56,8 +58,10 @@ from cluster_reconciler.decider import (
     expire,
     transitions,
 )
+from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.plan import ALLOCATED
+from cluster_reconciler.decider.state import DELETING, owes_outputs
 from cluster_reconciler.messages import (
     ClusterShape,
     DeadlineDue,
@@ -123,6 +127,10 @@ class Driver:
         self.last_seen: dict[LogicalNodeId, ManagedNode] = {}
         """The nodes with lives that were removed since the shape has no group, as they were last.
         Only the stop may have shown how a job had ended."""
+        self.before_stop: tuple[ClusterShape, ClusterStatus, dict[LogicalNodeId, Life]] | None = (
+            None
+        )
+        """What the drain of a spent budget forgets, for whoever keeps the results."""
 
     # -- the mailbox ------------------------------------------------------------------------------
 
@@ -210,6 +218,11 @@ class Driver:
             self._offer(replace(accepted, generation=accepted.generation + 1, groups=()))
         self.draining = True
         return self.desired.shape.generation
+
+    @property
+    def now(self) -> datetime:
+        """The time of the latest message."""
+        return self._now
 
     def status(self, now: datetime) -> ClusterStatus:
         """A snapshot for people and programs."""
@@ -317,6 +330,8 @@ class Driver:
 
     def _plan_and_apply(self) -> None:
         now = self._now
+        if self.desired.shape.budget is not None:
+            self._keep_total()
         plan = self.planning.decide(self.state, self.desired, now)
         if self._guard:
             self._guard.plan(self.state, self.desired, now, plan)
@@ -339,6 +354,11 @@ class Driver:
             self.state = replace(self.state, observed_generation=plan.observed_generation)
         if self._guard:
             self._guard.rest(self.state, self.desired)
+        if self.desired.shape.budget is not None:
+            step, due = budget_step(self.state.account, self.desired.shape, now)
+            wake = min(filter(None, (wake, due)), default=None)
+            if step is BudgetStep.STOP:  # This pass has rented more.
+                self.request_pass()
         self._wake = wake
         self._outputs.append(WakeAt(wake))
         converged = self.planning.is_converged(self.state, self.desired)
@@ -347,6 +367,21 @@ class Driver:
             event = ClusterEvent(self._now, kind, None, None, text)
             self._outputs.append(replace(event, generation=plan.observed_generation))
         self._outputs.append(PassDone(plan.observed_generation, converged))
+
+    def _keep_total(self) -> None:
+        account, shape, now = self.state.account, self.desired.shape, self._now
+        step, _ = budget_step(account, shape, now)
+        if step is BudgetStep.STOP:
+            self.state = replace(self.state, account=stopped(account, shape, now, self.draining))
+            if not self.draining:
+                lives = {name: node.life for name, node in self.state.nodes.items() if node.life}
+                self.before_stop = shape, self.status(now), lives
+                self._tell(EventKind.BUDGET_SPENT, why_stopped(self.state.account, now))
+                self.drain()
+        elif step is BudgetStep.GIVE_UP:
+            for node_id, node in self.state.nodes.items():
+                if node.bill and node.intent is DELETING and owes_outputs(node):
+                    self._outputs.append(Tell(NodeObserved(node_id, node.attempt, NO_MONEY)))
 
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:
         """Apply a valid action; returns the deadline of the operation that it recorded, if any."""
@@ -386,6 +421,11 @@ class Driver:
         if allocated:
             following = NodeAttemptId(next_before + 1)
             self.state = replace(self.state, next_attempt_id=following)
+        if old is not None and node is not None and old.bill is not node.bill:
+            account = self.state.account.changed(
+                old.record.group_id, old.bill, node.bill, self._now
+            )
+            self.state = replace(self.state, account=account)
         if node is None:
             if old is not None and old.life is not None and not self.desired.shape.groups:
                 self.last_seen[node_id] = old

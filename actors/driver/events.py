@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.changes import ChangeWarnings
 from cluster_reconciler.actors.driver.event_kinds import EventKind as EventKind  # noqa: PLC0414
 from cluster_reconciler.actors.driver.life_events import begins_again, life_events, removal_text
 from cluster_reconciler.actors.driver.location import host_name
+from cluster_reconciler.actors.driver.money import why_blocked
 from cluster_reconciler.actors.driver.reasons import DETAILS_FOLLOW as DETAILS_FOLLOW  # noqa: PLC0414
 from cluster_reconciler.actors.driver.reasons import (
     cause_and_details,
@@ -114,6 +115,8 @@ def node_events(
         code = shell_code(_exit_code(old, new, cause)) if kind is _FAILED else None
         host = host_name(record) or host_name(was)
         events.append(ClusterEvent(at, kind, node_id, attempt, text, code, host))
+        if why := why_blocked(old, new, cause):
+            events.append(ClusterEvent(at, EventKind.BLOCKED, node_id, attempt, why))
     if new.life is not old.life and old.life is not None and new.life is not None:
         end, host = new.life.end, host_name(record) or host_name(was)
         for kind, text in life_events(new, old.life, new.life, at, restarts):

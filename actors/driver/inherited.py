@@ -18,6 +18,7 @@ from cluster_reconciler.decider import (
     later,
     transitions,
 )
+from cluster_reconciler.decider.account import Account, Bill
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, RetryState
@@ -40,6 +41,10 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     life: Life | None = None
     is_gone: bool = False
     """Its machine is destroyed.  It is here for its result, or its tries."""
+    bill: Bill | None = None
+    """As of the last moment that the earlier process has stored."""
+    lasts: timedelta | None = None
+    """Its machine is not listed any more, and can have lasted only so long after that moment."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -47,16 +52,24 @@ class Inherited(Struct, frozen=True, omit_defaults=True):
 
     nodes: tuple[InheritedNode, ...] = ()
     restarts: dict[LogicalNodeId, int] = {}
+    account: Account | None = None
+    """Only `closed` and `used_up`."""
 
 
 def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
     """Call it before the driver's first pass."""
+    account = inherited.account or Account()
     for one in inherited.nodes:
         node_id = one.spec.logical_node_id
         wanted = driver.desired.nodes.get(node_id)
         # The decider is faster with the shape's own object.
         spec = wanted if wanted is not None and wanted == one.spec else one.spec
-        driver.state.nodes[node_id] = _first_node(one, spec, now, retry)
+        node = _first_node(one, spec, now, retry)
+        if one.bill is not None:
+            node = replace(node, bill=one.bill.after_absence(now, one.lasts))
+            account = account.changed(spec.group_id, None, node.bill, now)
+        driver.state.nodes[node_id] = node
+    driver.state = replace(driver.state, account=account)
     rules = LifeRules(driver.state, driver.desired, Groups(), now)
     for node_id, node in driver.state.nodes.items():
         if (

@@ -57,7 +57,7 @@ class Retire(Struct, frozen=True, gc=False):
 class Tell(Struct, frozen=True, gc=False):
     """Put the message at the end of the driver's own mailbox."""
 
-    message: RunPass | DeadlineDue
+    message: RunPass | DeadlineDue | NodeObserved
 
 
 @final

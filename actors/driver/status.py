@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver import location
 from cluster_reconciler.actors.driver.changes import Changes, Stall
 from cluster_reconciler.actors.driver.life_status import Lives, Wait
+from cluster_reconciler.actors.driver.money import spend_of, wait_for_budget
 from cluster_reconciler.actors.driver.own_waits import end_of_stop_time, wait_to_start
 from cluster_reconciler.decider import (
     ClusterState,
@@ -223,7 +224,8 @@ def cluster_status(
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = changes.waits[node.record.group_id], None
         elif node_id in held and node.record.stage is not NodeStage.DESTROYED:
-            wait = "its turn under its provider's limit", requeue_at
+            money = wait_for_budget(node, state.account, desired.shape)
+            wait = (money, None) if money else ("its turn under its provider's limit", requeue_at)
         else:
             wait = _wait(node, spec, now, exhausted, retry)
         count, code = restarted.get(node_id, 0), codes.get(node_id)
@@ -248,6 +250,7 @@ def cluster_status(
         stalled=changes.stalled,
         finished=lives.groups.have_finished(desired),
         failure=lives.first_failure(),
+        spend=spend_of(state, desired.shape, now),
     )
 
 
@@ -329,6 +332,7 @@ def _node_status(
         host=location.host_name(record),
         address=location.address(record),
         ports=location.ports(record),
+        price=node.bill.price if node.bill and node.bill.is_certain else None,
     )
 
 

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to
 from cluster_reconciler.executors.provider import FetchesOutputs, Provider, RunsLives
+from cluster_reconciler.executors.renting import prices_of
 from cluster_reconciler.messages import ClusterShape, ShapeError
 
 
@@ -100,13 +101,19 @@ def _has(part: object, member: str, protocol: type) -> bool:
 
 
 def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) -> None:
-    """Raises ShapeError if a group needs optional methods that its provider lacks."""
+    """Raises ShapeError if a group needs optional methods that its provider lacks, or a budget
+    cannot count its machines."""
     named = {provider.kind: provider for provider in providers}
     for group in shape.groups:
         lifecycle, provider = group.boot.lifecycle, named.get(group.provider)
+        about = f"group {group.group_id!r}: provider {group.provider}"
+        if shape.budget and provider is not None and prices_of(provider) == "unknown":
+            raise ShapeError(
+                f"{about} does not tell what its machines cost, so a budget cannot limit them; "
+                "remove the budget, or let the provider tell its prices (see docs/machines.md)"
+            )
         if lifecycle is None or provider is None:
             continue
-        about = f"group {group.group_id!r}: provider {group.provider}"
         if not isinstance(provider, RunsLives):
             raise ShapeError(
                 f"{about} cannot run jobs or restart a command on its machine; "

@@ -25,6 +25,7 @@ from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
+from cluster_reconciler.actors.runtime.spending import RunSpending
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_time import WallTime
@@ -137,6 +138,9 @@ class Assembly:
             output=self._output,
             dropped=self._faults.dropped,
         )
+        self._spending = RunSpending(
+            providers, self.clock, lambda: self.driver.desired.shape, self.state, self._observed
+        )
         self._writer = self._resume(resumed, now) if resumed else None
         self.host.connect(self.actor, self.driver, self._executors, self._trace)
         self._lock = threading.Lock()
@@ -167,7 +171,7 @@ class Assembly:
 
     def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:
         inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
-        record = RunRecord(self.driver, resumed.first)
+        record = RunRecord(self.driver, resumed.first, self._wall.moment)
         writer = StoreWriter(resumed.store, record, resumed.aside, partial(self._warn, "store"))
         self.actor.changed = writer.look
         self._executors.inherited, self._executors.before = resumed.first.leases, writer.before
@@ -185,6 +189,7 @@ class Assembly:
         for provider in self._providers:
             if isinstance(provider, GivesNotices):
                 provider.send_notices_to(self.notices)
+        self._spending.begin()
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
@@ -274,6 +279,7 @@ class Assembly:
         if self._writer is not None:  # The executors' answers may have changed more.
             self._writer.look(self.driver.touched)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
+        self._spending.note_lag(self._wall.lag)
 
     def _reply(self, message: ExecutorResult | NodeObserved) -> None:
         if type(message) is ExecutorResult:

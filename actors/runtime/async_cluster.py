@@ -167,15 +167,17 @@ class AsyncCluster:
             except NotFinished:
                 if monotonic() >= deadline:
                     raise
-            while self.sync._may_wait_for_jobs(deadline):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
+            with self.sync._budget_first():
+                while self.sync._may_wait_for_jobs(deadline):  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_S)
 
     async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  Cancelling it changes nothing."""
         limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
         deadline = monotonic() + limit
         while True:
-            await self._converged_or(deadline)
+            with self.sync._budget_first():
+                await self._converged_or(deadline)
             try:
                 return await _in_thread(lambda: self.sync.wait_converged(0))
             except NotConverged:  # Before the deadline: a node was lost in between.

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from math import inf
@@ -44,6 +44,7 @@ from cluster_reconciler.actors.runtime.drain_time import (
     why_too_short,
 )
 from cluster_reconciler.actors.runtime.errors import (
+    BudgetSpent,
     ClusterClosed,
     ClusterError,
     DrainIncomplete,
@@ -282,7 +283,7 @@ class Cluster:
         """Ask for another shape.  It is accepted when this returns.  Raises ShapeRefused, and then
         nothing has changed, or DriverDied."""
         shape = self._offered(shape)
-        if not _has_lifecycle(shape):
+        if not _needs_more(shape):
             self._ask(UpdateDesired(shape))
             return
         checked = shape.canonical()
@@ -368,11 +369,15 @@ class Cluster:
         """Wait until every job has ended, its outputs are fetched and its machine is gone.
         Services go on.  `timeout` is as for `wait_converged`.
 
-        Raises JobsFailed or NotFinished, which have the `status`; ClusterError if the shape has no
-        job, also when a drain has begun; DriverDied; or ValueError.
+        Raises JobsFailed, NotFinished or BudgetSpent, which have the `status`; ClusterError if the
+        shape has no job, also when a drain has begun; DriverDied; or ValueError.
         """
         limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
-        deadline, flag = monotonic() + limit, self._news.may_have_finished
+        with self._budget_first():
+            return self._await_jobs(monotonic() + limit)
+
+    def _await_jobs(self, deadline: float) -> ClusterStatus:
+        flag = self._news.may_have_finished
         while True:
             flag.clear()
             status = self.status(details=False)
@@ -383,6 +388,7 @@ class Cluster:
                     raise JobsFailed(status)
                 return status
             if not self._has_jobs():
+                _refuse_if_spent(self.status(details=False))
                 raise ClusterError('there is no job to wait for; a job has restart = "on-failure"')
             if monotonic() >= deadline:
                 raise NotFinished(status)
@@ -401,14 +407,16 @@ class Cluster:
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  `timeout`: seconds or a timedelta, where
         below 0 is the same as 0; None: no limit.  Raises NotConverged, which names the nodes that
-        don't match, DriverDied, or ValueError."""
+        don't match, BudgetSpent, DriverDied, or ValueError."""
         limit = None if timeout is None else duration("timeout", timeout, least=None)
         generation = self._driver.desired.shape.generation
         deadline = None if limit is None else monotonic() + limit.total_seconds()
         while True:
             left = None if deadline is None else deadline - monotonic()
-            in_time = self._wait_converged(generation, left)
-            status = self.status()  # A node may have been lost since the last pass.
+            with self._budget_first():
+                in_time = self._wait_converged(generation, left)
+                status = self.status()  # A node may have been lost since the last pass.
+            _refuse_if_spent(status)
             if in_time and status.converged:
                 self._assembly.flush()
                 return status
@@ -573,6 +581,15 @@ class Cluster:
         if self._news.closed:
             raise ClusterClosed
 
+    @contextmanager
+    def _budget_first(self) -> Iterator[None]:
+        """A served cluster is closed soon after its budget has stopped it."""
+        try:
+            yield
+        except ClusterClosed:
+            _refuse_if_spent(self._driver.status(self._driver.now))
+            raise
+
     def _driver_died(self, reason: str) -> None:
         logger.critical("{}; machines that may be left: {}", reason, len(self.possibly_left()))
         self._news.die(reason)
@@ -590,11 +607,17 @@ class Cluster:
                     question.set_exception(error())
 
 
-def _has_lifecycle(shape: object) -> bool:
-    """For a shape that is not checked yet."""
+def _needs_more(shape: object) -> bool:
+    """Whether a shape that is not checked yet needs optional parts of its providers."""
     with suppress(AttributeError, TypeError):
-        return isinstance(shape, ClusterShape) and any(g.boot.lifecycle for g in shape.groups)
+        if isinstance(shape, ClusterShape):
+            return shape.budget is not None or any(g.boot.lifecycle for g in shape.groups)
     return False
+
+
+def _refuse_if_spent(status: ClusterStatus) -> None:
+    if status.spend is not None and status.spend.is_spent:
+        raise BudgetSpent(status)
 
 
 def _names(nodes: object) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
 )
 from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.money import dollars
 
 NAMED_MAX = 20
 """How many nodes one error names; the others are counted."""
@@ -132,6 +133,15 @@ class JobsFailed(ClusterError):
     def __init__(self, status: ClusterStatus) -> None:
         jobs = sum(node.is_job for node in status.nodes)
         super().__init__(f"{status.counts.failed} of {jobs} jobs failed: {status.failure}")
+        self.status = status
+
+
+class BudgetSpent(ClusterError):
+    """The budget's `total` is nearly reached, so the cluster drains."""
+
+    def __init__(self, status: ClusterStatus) -> None:
+        spent = f" after about {dollars(status.spend.total)}" if status.spend else ""
+        super().__init__(f"budget.total has stopped the run{spent}; raise it to go on")
         self.status = status
 
 

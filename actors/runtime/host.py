@@ -32,6 +32,7 @@ _LEVELS = {
     EventKind.GIVEN_UP: "WARNING",
     EventKind.RETRY: "WARNING",
     EventKind.WARNING: "WARNING",
+    EventKind.BUDGET_SPENT: "WARNING",
     EventKind.REFUSED: "DEBUG",
     EventKind.OUTPUT: "DEBUG",
 }

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.runtime.errors import (
     named_leftover,
 )
 from cluster_reconciler.actors.runtime.lease_check import some_of
+from cluster_reconciler.actors.runtime.spending import ends_after
 from cluster_reconciler.actors.runtime.takeover import (
     LISTING_TIMEOUT,
     STILL_ALIVE,
@@ -146,7 +147,8 @@ def _listings(
                 raise
             leases = None
             logger.warning("{}; each of its known machines is looked for directly", failed)
-        listings[ProviderKind(provider.kind)] = Listing(leases, unattended_of(provider))
+        listing = Listing(leases, unattended_of(provider), partial(ends_after, provider))
+        listings[ProviderKind(provider.kind)] = listing
     return listings
 
 

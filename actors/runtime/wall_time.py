@@ -41,6 +41,11 @@ class WallTime:
         """Any of the cluster's times, as it is shown."""
         return self._moved(at) if self._differs(self._clock.now()) else at
 
+    def lag(self) -> timedelta:
+        """How far the cluster's clock has fallen behind the wall clock."""
+        self._differs(self._clock.now())
+        return self._steps[0][1]
+
     def status(self, status: ClusterStatus) -> ClusterStatus:
         """A status that was just taken, as it is shown."""
         if not self._differs(status.at):

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.account import Bill
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
@@ -28,11 +29,12 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
     NodeGroupId,
     ShapeError,
+    Spend,
 )
 from cluster_reconciler.messages.addresses import Addresses
 
 VERSION = 2
-"""Of files with lives.  The others are written as version 1, which every release reads."""
+"""Of files with lives or a budget.  The others are version 1, which every release reads."""
 
 
 class StoreRefused(PicklableError):
@@ -67,6 +69,8 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     trial_time: timedelta | None = None
     life: Life | None = None
     """Without its peers, and without what only matters to the process that runs."""
+    bill: Bill | None = None
+    """Its `since` is the latest time at which the writer is known to have run."""
 
 
 class Stored(Struct, frozen=True):
@@ -88,6 +92,23 @@ class Stored(Struct, frozen=True):
     """Destroyed attempts of nodes with lives: a job's result, or the tries that it has used."""
     peers: dict[NodeGroupId, tuple[str, ...]] = {}
     """Of the gangs that run.  With each member they would take room by the square of its size."""
+    spent: float = 0.0
+    """US dollars, for the machines that are gone."""
+    used_up: float = 0.0
+    """See `Account.used_up`."""
+
+    def spend(self, now: datetime, lasts: timedelta | None = None) -> Spend | None:
+        """The estimate for a run without a reconciler, whose machines end after `lasts`.  None: it
+        has no budget, and has rented nothing."""
+        bills = [one.bill for one in self.attempts if one.bill is not None]
+        if not (bills or self.spent or self.shape.budget):
+            return None
+        total = self.spent + sum(bill.after_absence(now, lasts).before for bill in bills)
+        running = [bill.price for bill in bills if lasts is None or now - bill.since < lasts]
+        return Spend(
+            round(total, 6), round(sum(running), 6), len(running), budget=self.shape.budget,
+            is_spent=self.used_up > 0,
+        )  # fmt: skip
 
     def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
         """What the attempt was made for."""
@@ -113,7 +134,8 @@ def encoded(stored: Stored) -> bytes:
     """The content of the file."""
     run = msgspec.json.encode(stored)
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
-    version = VERSION if any(boot.lifecycle or boot.shell for boot in boots) else 1
+    is_new = stored.shape.budget or any(boot.lifecycle or boot.shell for boot in boots)
+    version = VERSION if is_new else 1
     return msgspec.json.encode(_File(version, crc32(run), msgspec.Raw(run))) + b"\n"
 
 

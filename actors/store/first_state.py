@@ -3,7 +3,7 @@
 The runtime, the simulator and the search all use it.  See "Taking over" in docs/design.md.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 
 from msgspec import Struct
@@ -13,6 +13,7 @@ from cluster_reconciler.actors.driver.inherited import Inherited, InheritedNode
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
 from cluster_reconciler.actors.system.describe import counted
 from cluster_reconciler.decider import ExpandedShape, Life, expand_shape
+from cluster_reconciler.decider.account import Account
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.executors.provider import LeaseState, ListedLease
 from cluster_reconciler.executors.providers.digest import OF_THE_MACHINE, VERSION, digest_of
@@ -45,6 +46,8 @@ class Listing(Struct, frozen=True):
     """None: it has not answered."""
     unattended: timedelta | None
     """None: it is no `KeepsNodes`."""
+    ends_after: Callable[[LogicalNodeSpec], timedelta | None] = lambda _spec: None
+    """See `Rents`."""
 
 
 class Found(Struct, frozen=True):
@@ -143,11 +146,21 @@ def first_state(
     return FirstState(
         shape,
         NodeAttemptId(min(max(first, stored.next_attempt if stored else 1), ATTEMPT_ID_MAX)),
-        Inherited(tuple(slots.values()), restarts),
+        Inherited(tuple(slots.values()), restarts, _account(stored, shape)),
         tuple(taken.values()),
         tuple(one for one in every if not (one.node.spec.provider in listings or one.node.is_gone)),
         Found(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),
     )
+
+
+def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
+    """After a complete drain a new run begins, unless its budget had ended the last one."""
+    if stored is None or (stored.draining and not stored.attempts and not stored.used_up):
+        return None
+    total = shape.budget.total if shape.budget else None
+    is_raised = bool(shape.groups) and (total is None or total > stored.used_up)
+    account = Account(stored.spent, used_up=0.0 if is_raised else stored.used_up)
+    return None if account == Account() else account
 
 
 def _fate(one: Earlier, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
@@ -253,8 +266,10 @@ def _joined(
     time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
     node = InheritedNode(
         identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time,
-        entry.life,
+        entry.life, bill=entry.bill,
     )  # fmt: skip
+    if entry.bill and listing is not None and listing.leases is not None and machine is None:
+        node = replace(node, lasts=listing.ends_after(spec))
     lease = entry.lease or (machine.lease if machine else None)
     return Earlier(identity, node, lease, machine is not None)
 

@@ -28,9 +28,11 @@ class EarlierJob(Struct, frozen=True):
     outputs: str
 
 
-def continued(shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime) -> Stored:
+def continued(
+    shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime, spent: float = 0.0
+) -> Stored:
     """Names that are no jobs of the shape are ignored.  New attempts are numbered above the earlier
-    ones, whose logs the run keeps."""
+    ones, whose logs the run keeps.  `spent`: what the ended run has cost."""
     desired = expand_shape(shape)
     keys = {name: key for key, name in enumerate(desired.lives, 1)}
     specs: dict[int, LogicalNodeSpec] = {}
@@ -50,4 +52,4 @@ def continued(shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime)
         specs[key] = spec_for(LogicalNodeId(""), spec)
         resting.append(StoredAttempt(node_id, attempt, key, ending=True, life=life))
     following = max((job.attempt for job in jobs.values()), default=0) + 1
-    return Stored(desired.shape, following, specs=specs, resting=tuple(resting))
+    return Stored(desired.shape, following, specs=specs, resting=tuple(resting), spent=spent)

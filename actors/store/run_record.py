@@ -1,7 +1,7 @@
 """Follows the driver's state, and says what the stored file should hold.  Pure."""
 
-from collections.abc import Iterable
-from datetime import timedelta
+from collections.abc import Callable, Iterable
+from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -13,12 +13,21 @@ from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live,
 from cluster_reconciler.messages import Fetching, LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.ids import identity_in
 
+BILLED_EVERY = timedelta(seconds=20)
+
 
 class RunRecord:
     """A look costs only as much as has changed.  Not safe for threads."""
 
-    def __init__(self, driver: Driver, first: FirstState) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        driver: Driver,
+        first: FirstState,
+        on_the_wall: Callable[[datetime], datetime] = lambda moment: moment,
+    ) -> None:
+        """`on_the_wall` turns the driver's time into that of the next process."""
+        self._driver, self._on_the_wall = driver, on_the_wall
+        self._account, self._billed_at = driver.state.account, driver.state.account.at
         self._found = first.leases
         """Leases that the driver knows only after its first operation."""
         self._specs: dict[NodeGroupId, dict[int, LogicalNodeSpec]] = {}
@@ -32,7 +41,7 @@ class RunRecord:
             StoredAttempt(
                 one.identity.node, one.node.attempt, self._key(one.node.spec), one.lease,
                 one.node.attach_time is not None, one.node.ending, one.node.addresses,
-                life=one.node.life,
+                life=one.node.life, bill=one.node.bill,
             )
             for one in first.without_provider
         )  # fmt: skip
@@ -47,6 +56,12 @@ class RunRecord:
         driver = self._driver
         if self._run[0] is not driver.desired.shape or self._run[1] != driver.draining:
             self._run = driver.desired.shape, driver.draining
+            self.version += 1
+        account, billed_at = driver.state.account, self._billed_at
+        # The next process must know how long this one has lived: the machines' timers began then.
+        is_due = account.prices and billed_at is not None and driver.now - billed_at >= BILLED_EVERY
+        if account is not self._account or is_due:
+            self._account, self._billed_at = account, max(driver.now, account.at or driver.now)
             self.version += 1
         for slot in touched:
             node = driver.state.nodes.get(slot)
@@ -73,7 +88,7 @@ class RunRecord:
 
     def stored(self, *, is_last: bool = False) -> Stored:
         """The content of the file.  `is_last`: this process makes no more attempts."""
-        attempts = (*self._attempts.values(), *self._without_provider)
+        attempts = (*map(self._billed, self._attempts.values()), *self._without_provider)
         resting = tuple(self._resting.values())
         used = {attempt.spec for attempt in (*attempts, *resting)}
         self._specs = {
@@ -88,8 +103,15 @@ class RunRecord:
         self._peers = {group: hosts for group, hosts in self._peers.items() if group in self._specs}
         return Stored(
             shape, min(following, ATTEMPT_ID_MAX), draining, attempts, specs, restarts,
-            resting=resting, peers=dict(self._peers),
+            resting=resting, peers=dict(self._peers), spent=self._account.closed,
+            used_up=self._account.used_up,
         )  # fmt: skip
+
+    def _billed(self, entry: StoredAttempt) -> StoredAttempt:
+        if entry.bill is None or self._billed_at is None:
+            return entry
+        bill = entry.bill.at_rate(entry.bill.rate, self._billed_at)
+        return replace(entry, bill=replace(bill, since=self._on_the_wall(bill.since)))
 
     def patience_for(self, slot: LogicalNodeId) -> timedelta | None:
         """For how long the node's machine stays while its success cannot be stored."""
@@ -112,7 +134,7 @@ class RunRecord:
         ready = record.ready or node.attach_until is not None
         return StoredAttempt(
             node_id, node.attempt, key, record.lease or found, ready, not is_live(node),
-            node.addresses, node.started_at, node.trial_time, life and _lasting(life),
+            node.addresses, node.started_at, node.trial_time, life and _lasting(life), node.bill,
         )  # fmt: skip
 
     def _key(self, spec: LogicalNodeSpec) -> int:

@@ -41,6 +41,7 @@ from cluster_reconciler.messages import (
     OperationSucceeded,
     OutputsAbandoned,
     PlannedEffect,
+    RateObserved,
     StartBootstrap,
     SwactorJoined,
     UpdateDesired,
@@ -183,6 +184,8 @@ def _observation(observation: NodeObservation) -> str:
             return f"lost: {one_line(reason)}"
         case OutputsAbandoned():
             return "its outputs are abandoned"
+        case RateObserved(per_hour):
+            return f"its machine costs {dollars(per_hour)}/h now"
         case NodeMissing(reason):
             return f"missing: {one_line(reason)}"
         case _:

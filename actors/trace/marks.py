@@ -93,10 +93,19 @@ def _summed_spec(spec: LogicalNodeSpec) -> Struct:
     return replace(spec, boot=_summed_boot(spec.boot))
 
 
+class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
+    """Older traces do not know `price_max`."""
+
+    spec: Struct
+    adopt_only: bool
+    price_max: float | None = None
+
+
 def _effect_sum(effect: PlannedEffect) -> int:
     command = effect.command
     if type(command) is CreateLease:
-        effect = replace(effect, command=replace(command, spec=_summed_spec(command.spec)))
+        spec, price = _summed_spec(command.spec), command.price_max or None
+        effect = replace(effect, command=_SummedCreate(spec, command.adopt_only, price))
     elif type(command) is StartBootstrap:
         session = replace(command.session, boot=_summed_boot(command.session.boot))
         effect = replace(effect, command=replace(command, session=session))
@@ -186,7 +195,7 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     Field names are left out: they are half of the bytes and the same for every node.  Older traces
     do not know `missing`, `under_repair` and `exited`.  So the first is left out where it is not
     set, and the others always: they follow from earlier states and messages, and show in the plans.
-    `addresses`, `trial_time` and `life` count only where they are set.
+    `addresses`, `trial_time`, `life` and `bill` count only where they are set.
     """
     if node is None:
         return _sum_of((node_id, None))
@@ -203,6 +212,8 @@ def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
         fields.append(node.trial_time)
     if node.life is not None:
         fields.append(node.life)
+    if node.bill is not None:
+        fields.append(node.bill)
     buffer = _scratch.buffer
     _encode_into((node_id, fields), buffer)
     return crc32(buffer)

@@ -22,10 +22,15 @@ from cluster_reconciler.decider.state import (
     ProgressDeadline,
     ProgressWait,
     is_live,
+    lifecycle_of,
     without_session,
 )
 from cluster_reconciler.messages import EndCause
+from cluster_reconciler.messages.money import RENTALS_MAX, RENTED_AT
 from cluster_reconciler.messages.retry_policy import RetryPolicy
+
+RENTAL_PAUSE = timedelta(hours=1)
+"""After `RENTALS_MAX` unusable machines a service rents one more only so often."""
 
 
 def fail_attempt(
@@ -42,6 +47,11 @@ def fail_attempt(
     if (life := node.life) is not None and life.runs:
         end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
         node = replace(without_session(node), life=replace(life, end=end, tries=life.tries + 1))
+    if _is_unused_rental(node):
+        node = replace(node, failed_rentals=node.failed_rentals + 1)
+        if node.failed_rentals >= RENTALS_MAX:
+            reason = f"{node.failed_rentals} rented machines in a row were unusable: {reason}"
+            node, retry_after = _without_tries(node, reason, now), RENTAL_PAUSE
     return replace(
         node,
         record=replace(node.record, stage=FAILED, ready=False, failed_reason=reason, failed_at=now),
@@ -57,6 +67,23 @@ def fail_attempt(
         attach_until=None,
         under_repair=False,
     )
+
+
+def _is_unused_rental(node: ManagedNode) -> bool:
+    """A machine that is lost during a takeover has no endpoint either, but was in use."""
+    record = node.record
+    if record.lease is None or RENTED_AT not in record.lease.provider_metadata:
+        return False
+    was_used = node.attach_until is not None or (node.life is not None and node.life.has_run)
+    return record.connection is None and not was_used
+
+
+def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode:
+    """A job fails, so that the rest of its gang is not paid for in vain."""
+    if node.life is None or not lifecycle_of(node).is_job:
+        return node
+    end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
+    return replace(node, life=replace(node.life, end=end, tries=lifecycle_of(node).tries))
 
 
 def count_failure(

@@ -8,7 +8,7 @@
 - After an attempt has failed, only results are taken in, because cleanup needs their facts.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -42,9 +42,11 @@ from cluster_reconciler.messages import (
     OperationKind,
     OperationSucceeded,
     OutputsAbandoned,
+    RateObserved,
     SessionObservation,
     SwactorJoined,
 )
+from cluster_reconciler.messages.money import DOLLARS_MAX
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 KEPT_MAX = 16
@@ -73,7 +75,10 @@ def fold(
         return fail_attempt(node, f"the node is lost: {observation.reason}", now, retry)
     if type(observation) is OutputsAbandoned:
         assert node.life is not None, "refusal lets it through only if outputs are owed"
-        return abandon_outputs(node, node.life, "they were abandoned")
+        return abandon_outputs(node, node.life, observation.reason)
+    if type(observation) is RateObserved:
+        assert node.bill is not None, "refusal lets it through only with a bill"
+        return replace(node, bill=node.bill.at_rate(observation.per_hour, now, observation.unseen))
     if type(observation) is NodeMissing:
         return replace(node, missing=Missing(observation.reason, now))
     if node.active_bootstrap is None and not node.record.ready:
@@ -92,6 +97,9 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
     if type(observation) is OutputsAbandoned:
         is_owed = node.intent is DELETING and owes_outputs(node)
         return None if is_owed else "the node waits for no fetch"
+    if type(observation) is RateObserved:
+        is_usable = 0 <= observation.per_hour <= DOLLARS_MAX and observation.unseen >= timedelta(0)
+        return None if node.bill and is_usable else "the node has no bill, or that is no rate"
     if node.life is not None or type(observation) is CommandEnded:
         return _life_refusal(node, observation)
     return _session_refusal(node, observation)

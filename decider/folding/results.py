@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.allowances import join_progress
+from cluster_reconciler.decider.folding.bills import after_operation, quoted
 from cluster_reconciler.decider.folding.failures import (
     count_failure,
     endpoint_progress,
@@ -27,6 +28,7 @@ from cluster_reconciler.decider.folding.lives import (
     fold_stopped,
 )
 from cluster_reconciler.decider.folding.sessions import become_ready, end_session, fold_kept
+from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     BOOTSTRAP_RUNNING,
     ENDPOINT_KNOWN,
@@ -45,6 +47,7 @@ from cluster_reconciler.messages import (
     BootstrapStage,
     BootstrapStarted,
     CommandStopped,
+    CreateDeferred,
     Disposition,
     EffectError,
     EndCause,
@@ -65,7 +68,7 @@ from cluster_reconciler.messages.outcomes import id_in
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 _RIGHT_OUTCOMES: dict[OperationKind, tuple[type, ...]] = {
-    OperationKind.CREATE_LEASE: (LeaseCreated, LeaseAbsent),
+    OperationKind.CREATE_LEASE: (LeaseCreated, LeaseAbsent, CreateDeferred),
     OperationKind.LOOKUP_ENDPOINT: (EndpointLookup, LeaseAbsent),
     OperationKind.START_BOOTSTRAP: (BootstrapStarted, BootstrapAbsent),
     OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED: (BootstrapConvergenceAccepted,),
@@ -78,6 +81,7 @@ _OF_A_SESSION = frozenset(
     {OperationKind.START_BOOTSTRAP, OperationKind.BOOTSTRAP_CONVERGENCE_OBSERVED}
 )
 _CANCELS = frozenset({OperationKind.CANCEL_BOOTSTRAP, OperationKind.STOP_COMMAND})
+_BILLED = frozenset({OperationKind.CREATE_LEASE, OperationKind.DESTROY_LEASE})
 _MAKING = frozenset({OperationKind.CREATE_LEASE, OperationKind.START_BOOTSTRAP})
 _ACQUIRING = frozenset({OperationKind.LOOKUP_ENDPOINT, *_MAKING})
 _RELEASING = frozenset({*_CANCELS, OperationKind.DESTROY_LEASE})
@@ -102,7 +106,8 @@ def fold_success(
     node = replace(node, pending=None, retry=state)
     if node.life is not None and (folded := _success_of_life(node, pending, outcome, now, retry)):
         return folded
-    return _success(node, pending, outcome, now, retry)
+    node = _success(node, pending, outcome, now, retry)
+    return after_operation(node, now) if pending.kind in _BILLED else node
 
 
 def _success_of_life(
@@ -139,7 +144,9 @@ def _success(
     if type(outcome) is BootstrapConvergenceAccepted:
         return _handed_over(node, now)
     if type(outcome) is EndpointLookup:
-        return _endpoint_looked_up(node, outcome.endpoint, now, retry)
+        return _endpoint_looked_up(node, outcome, now, retry)
+    if type(outcome) is CreateDeferred:
+        return _deferred(node, outcome, now, retry)
     if type(outcome) is BootstrapCancelled:
         return _cancelled(node, now)
     if type(outcome) is LeaseDestroyed:
@@ -169,16 +176,27 @@ def _lease_created(
     return replace(_unambiguous(node), record=record, progress=progress)
 
 
+def _deferred(
+    node: ManagedNode, outcome: CreateDeferred, now: datetime, retry: RetryPolicy
+) -> ManagedNode:
+    """The executor defers only if it knows that no machine exists.  That settles a timeout too."""
+    node = _unambiguous(node)
+    if not is_live(node):
+        return node
+    again = replace(node.retry, next_effect_at=deadline_after(now, outcome.wait, retry))
+    return replace(quoted(node, outcome, now), retry=again)
+
+
 def _endpoint_known(node: ManagedNode, endpoint: Endpoint) -> ManagedNode:
     record = replace(node.record, connection=endpoint, stage=ENDPOINT_KNOWN)
-    return replace(node, record=record, progress=None)
+    return replace(node, record=record, progress=None, failed_rentals=0)
 
 
 def _endpoint_looked_up(
-    node: ManagedNode, endpoint: Endpoint | None, now: datetime, retry: RetryPolicy
+    node: ManagedNode, outcome: EndpointLookup, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
     node = replace(node, missing=None)  # The machine is there, whatever a listing has said.
-    known = node.record.connection
+    known, endpoint = node.record.connection, outcome.endpoint
     if not is_live(node):
         # An endpoint is stored; a missing one does not delay the cleanup.
         return replace(node, record=replace(node.record, connection=known or endpoint))
@@ -186,6 +204,8 @@ def _endpoint_looked_up(
         return node
     if endpoint is not None:
         return _endpoint_known(node, endpoint)
+    if outcome.is_queued:
+        node = replace(node, progress=endpoint_progress(node, now, retry))
     return _look_again(node, now, retry)
 
 
@@ -290,6 +310,16 @@ def fold_failure(
     retry: RetryPolicy,
 ) -> ManagedNode:
     """The node after its pending operation failed, was refused or timed out."""
+    return after_operation(_failure(node, pending, error, now, retry), now)
+
+
+def _failure(
+    node: ManagedNode,
+    pending: PendingOperation,
+    error: EffectError,
+    now: datetime,
+    retry: RetryPolicy,
+) -> ManagedNode:
     node = replace(node, pending=None)
     kind = pending.kind
     if node.life is not None and (folded := _failure_of_life(node, kind, error, now, retry)):

@@ -1,6 +1,6 @@
 """Checks of a plan for the nodes that name other nodes."""
 
-from cluster_reconciler.decider.addresses import host_of
+from cluster_reconciler.decider.addresses import value_for
 from cluster_reconciler.decider.plan import BeginDelete, Dispatch, ExpandedShape, ReconcilePlan
 from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, is_live, is_lost
 from cluster_reconciler.messages import LogicalNodeId, StartBootstrap
@@ -24,7 +24,7 @@ def check_addresses(
         if isinstance(command, StartBootstrap) and action.node in naming:
             node, found = naming[action.node], command.session.addresses
             right = node.addresses or tuple(
-                (name, host_of(observed.nodes[named].record))
+                (name, value_for(node.record.desired.boot.env[name], observed.nodes[named].record))
                 for name, named in references_in(node.record.desired.boot.env)
             )
             assert found == right, f"{action.node}: starts with {found}, expected {right}"
@@ -60,6 +60,6 @@ def _present(
         other, host = observed.nodes.get(named), None
         if other and other.record.ready and (wanted := desired.nodes.get(named)):
             stays = other.record.desired == wanted or wanted.group_id in desired.max_unavailable
-            host = host_of(other.record) if stays else None
+            host = value_for(spec.boot.env[name], other.record) if stays else None
         found.append((name, named, host))
     return found

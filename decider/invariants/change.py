@@ -102,6 +102,8 @@ def _check_restart(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -
     assert count == was, f"{node_id}: a restart changed the failure count from {was} to {count}"
     error, of = old.retry.last_error, old.retry.last_error_attempt
     retry = RetryState(was, last_error=error, last_error_attempt=of)
+    if new.failed_rentals == old.failed_rentals:
+        new = replace(new, failed_rentals=0)
     _check_fresh(node_id, new, retry, under_repair=old.under_repair)
     due, at = old.retry.restart_at, new.started_at
     assert at is not None, f"{node_id}: restarted, but started_at is not set"
@@ -181,6 +183,7 @@ def _check_recorded(
         next_operation_sequence=following.sequence + 1,
         progress=progress,
         addresses=old.addresses or new.addresses,
+        bill=old.bill or new.bill,
     )
     assert new == expected, f"{node_id}: recording changed more: {_differing(expected, new)}"
 

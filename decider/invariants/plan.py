@@ -10,6 +10,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.invariants.addresses import check_addresses
+from cluster_reconciler.decider.invariants.budget import check_per_hour
 from cluster_reconciler.decider.invariants.limits import awaits_repair, check_limits, only_looks
 from cluster_reconciler.decider.invariants.lives import check_lives, nodes_with_lives
 from cluster_reconciler.decider.invariants.node import facts_of
@@ -71,6 +72,7 @@ def check_actions(
     """Check every action, and every node without one."""
     _check_generation(desired, plan)
     _check_one_action_each(plan)
+    buying = check_per_hour(observed, desired, now, plan)
     if lives := nodes_with_lives(observed, desired):
         check_lives(observed, desired, now, plan)
         held = tuple(n for n in plan.held_back if n not in lives or _asks_provider(n, observed))
@@ -91,7 +93,9 @@ def check_actions(
             _check_action(observed, desired, now, action)
     _check_allocated(observed, plan)
     _check_nobody_is_forgotten(observed, desired, now, plan, waiting | lives)
-    check_limits(observed, desired, plan)
+    others = tuple(action for action in plan.actions if action.node not in buying)
+    held = tuple(node_id for node_id in plan.held_back if node_id not in buying)
+    check_limits(observed, desired, replace(plan, actions=others, held_back=held))
     _check_requeue(observed, desired, now, plan, paced.trials, lives)
 
 
@@ -177,6 +181,8 @@ def _check_dispatch(
         assert _is_next_while_active(node, command), f"{found} while active; {facts_of(node)}"
     if isinstance(command, StartBootstrap):  # `check_addresses` has checked them.
         node = replace(node, addresses=command.session.addresses)
+    if isinstance(command, CreateLease):  # `check_per_hour` checks the price.
+        command = replace(command, price_max=0.0)
     expected = [filled for filled in _commands(node) if type(filled) is type(command)]
     assert command in expected, f"{node_id}: expected {expected}, found {command}"
 

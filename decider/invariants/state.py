@@ -9,6 +9,7 @@ from datetime import datetime
 
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.invariants.addresses import must_end
+from cluster_reconciler.decider.invariants.budget import check_account, check_bill
 from cluster_reconciler.decider.invariants.change import check_change
 from cluster_reconciler.decider.invariants.lives import nodes_with_lives, why_unsettled
 from cluster_reconciler.decider.invariants.node import check_node
@@ -48,6 +49,8 @@ def check_state(state: ClusterState) -> None:
         check_node(node_id, node, state.next_attempt_id)
         other = owners.setdefault(node.attempt, node_id)
         assert other == node_id, f"{node_id}: shares attempt {node.attempt} with {other}"
+        check_bill(node_id, node)
+    check_account(state)
 
 
 def check_step(before: ClusterState, after: ClusterState) -> None:

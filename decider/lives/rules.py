@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider import steps
 from cluster_reconciler.decider.addresses import (
+    addresses_for,
     awaited,
     decide_with_addresses,
     host_of,
@@ -228,7 +229,7 @@ class LifeRules:
         return NodeDecision(restart)
 
     def _next_life(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NextLife:
-        desired, nodes = self._desired, self._observed.nodes
+        desired = self._desired
         group, is_setup = desired.lives[spec.group_id], needs_setup(node, life)
         start = _Gang(life.number, life.tries, life.code, (), None)
         if lifecycle_of(node).together and not is_setup:
@@ -245,7 +246,7 @@ class LifeRules:
             peers=start.peers,
             code=start.code or desired.shape.code.get(spec.group_id, ""),
             inputs=self.inputs(spec.group_id),
-            addresses=tuple((name, host_of(nodes[named].record)) for name, named in references),
+            addresses=addresses_for(spec, references, self._observed),
         )
 
     def inputs(self, group: NodeGroupId) -> tuple[str, ...]:

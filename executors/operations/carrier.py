@@ -16,6 +16,7 @@ from typing import TypeVar, assert_never
 
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.operations.adoption import Holding
 from cluster_reconciler.executors.operations.checked_provider import CallFailed, CheckedProvider
 from cluster_reconciler.executors.operations.session_context import (
@@ -36,6 +37,7 @@ from cluster_reconciler.messages import (
     BootstrapStarted,
     CancelBootstrap,
     CommandStopped,
+    CreateDeferred,
     CreateLease,
     DestroyHandle,
     DestroyLease,
@@ -49,7 +51,6 @@ from cluster_reconciler.messages import (
     LeaseCreated,
     LeaseDestroyed,
     LeaseFacts,
-    LogicalNodeSpec,
     LookupEndpoint,
     NodeManagerCommand,
     NotFetched,
@@ -112,8 +113,8 @@ class Carrier:
 
     def _carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
         match command:
-            case CreateLease(spec, adopt_only):
-                return self._create(spec, adopt_only=adopt_only)
+            case CreateLease():
+                return self._create(command)
             case LookupEndpoint(lease):
                 return self._look_up(lease)
             case StartBootstrap(session, adopt_only):
@@ -163,17 +164,22 @@ class Carrier:
 
     # -- the lease --------------------------------------------------------------------------------
 
-    def _create(self, spec: LogicalNodeSpec, *, adopt_only: bool) -> LeaseCreated | LeaseAbsent:
+    def _create(self, command: CreateLease) -> LeaseCreated | LeaseAbsent | CreateDeferred:
+        spec, adopt_only = command.spec, command.adopt_only
         if self.lease.known is not None:
             return self.lease.known
         if adopt_only or self.lease.unresolved:
             return self._find_lease(adopt_only=adopt_only)
+        if deferred := _as_meant(lambda: self._provider.prepare_lease(spec, command.price_max)):
+            return deferred
         self.lease = self.lease.making()
         self._done.clear()
         try:
             created = self._provider.create_lease(spec)
         except CallFailed as failed:
             self.lease = _after_failure(self.lease, failed, self._now())
+            if isinstance(failed.__cause__, Throttled) and not self.lease.unresolved:
+                return CreateDeferred(failed.error.retry_after or timedelta(0), command.price_max)
             raise
         self.lease = self.lease.made(created, self._now())
         return created

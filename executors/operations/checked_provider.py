@@ -21,11 +21,13 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     RunsLives,
 )
+from cluster_reconciler.executors.renting import Rents
 from cluster_reconciler.executors.wrong_values import field_fault, kind_of, named, unwritable
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
+    CreateDeferred,
     DestroyHandle,
     Disposition,
     EffectError,
@@ -69,8 +71,21 @@ class CheckedProvider:
         self._kind = kind
         self._identity = identity
 
+    def prepare_lease(self, spec: LogicalNodeSpec, price_max: float) -> CreateDeferred | None:
+        """See `Rents`."""
+        # `isinstance` with a protocol is slow, and this runs for every node.
+        if not hasattr(self._provider, "prepare_lease"):
+            return None
+        provider = cast("Rents", self._provider)
+        deferred = self._call(
+            "prepare_lease",
+            CreateDeferred | None,
+            lambda: provider.prepare_lease(self._identity, spec, price_max),
+        )
+        return cast("CreateDeferred | None", deferred)
+
     def create_lease(self, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Provider`."""
+        """See `Provider`.  A `CallFailed` has the provider's exception as its cause."""
         created = self._call(
             "create_lease",
             LeaseCreated,
@@ -260,4 +275,4 @@ def _classified(error: Exception, where: str, otherwise: Disposition) -> EffectE
         return EffectError(f"{where}: {said(error)} (its error is no {wrong})", otherwise)
     meant = cast("EffectError", meant)
     reason = meant.reason[:REASON_LENGTH_MAX] or f"{where}: refused without a reason"
-    return EffectError(reason, meant.disposition, meant.retry_after)
+    return replace(meant, reason=reason, not_run=False)

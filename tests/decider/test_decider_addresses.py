@@ -69,7 +69,7 @@ def test_a_long_chain_with_many_ways_is_no_circle():
     assert len(shape(*groups, group("g1500"), group("g1501")).expand()) == 1502
 
 
-@pytest.mark.parametrize("text", [" 1 Main St", "Main St 1-3", "", "home", "//x-1", "s-0:80"])
+@pytest.mark.parametrize("text", [" 1 Main St", "Main St 1-3", "", "home", "//x-1", "s-0:http"])
 def test_other_text_after_the_prefix_names_nothing(text):
     assert d.expand_shape(shape(group("s"), group("w", S=text))).references == {}
 

@@ -1,0 +1,64 @@
+"""The figures and words for what a run costs."""
+
+from datetime import datetime, timedelta
+
+from cluster_reconciler.decider import ClusterState, ManagedNode
+from cluster_reconciler.decider.account import MICRO, Account, micros
+from cluster_reconciler.decider.budget import budget_step
+from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.messages import (
+    ClusterShape,
+    NodeObservation,
+    OperationFailed,
+    OutputsAbandoned,
+    Spend,
+)
+from cluster_reconciler.messages.money import PRICE, RENTALS_MAX, RENTED_AT, dollars
+
+NO_MONEY = OutputsAbandoned("budget.total was reached first; set a longer budget.margin")
+
+
+def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend | None:
+    """None if the run has no budget and has rented nothing."""
+    account = state.account
+    leases = (node.record.lease for node in state.nodes.values() if node.bill is None)
+    marks = (lease.provider_metadata for lease in leases if lease is not None)
+    unpriced = sum(RENTED_AT in mark and PRICE not in mark for mark in marks)
+    if not (shape.budget or account.groups or account.closed or unpriced):
+        return None
+    due = None if account.stop else budget_step(account, shape, now)[1]
+    machines = sum(share.machines for share in account.groups.values())
+    stops_in = timedelta(seconds=round((due - now).total_seconds())) if due else None
+    return Spend(
+        round(account.spent(now), 6), account.prices / MICRO, machines, unpriced, shape.budget,
+        stops_in, is_spent=account.used_up > 0,
+    )  # fmt: skip
+
+
+def wait_for_budget(node: ManagedNode, account: Account, shape: ClusterShape) -> str | None:
+    """What a node that is held back waits for, if that is `per_hour`."""
+    if shape.budget is None or shape.budget.per_hour is None or node.quote is None:
+        return None
+    left = max(0, micros(shape.budget.per_hour) - account.prices) / MICRO
+    price = f"its machine costs {dollars(node.quote.price)}/h"
+    rest = f"{dollars(left)} of {dollars(shape.budget.per_hour)} is left"
+    kept = ", which must suffice for whole gangs" * (node.quote.price <= left)
+    return f"room in budget.per_hour: {price}, and {rest}{kept}; raise it, or lower a count"
+
+
+def why_stopped(account: Account, now: datetime) -> str:
+    """The event of a budget that stops the run."""
+    total = dollars(account.used_up)
+    spent = f"about {dollars(account.spent(now))} of budget.total = {total} is spent"
+    return f"{spent}: stopping all nodes and fetching their outputs; raise the total to go on"
+
+
+def why_blocked(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> str | None:
+    """The event of a failure after which only the user can help.  It is told once."""
+    if new.failed_rentals > old.failed_rentals >= RENTALS_MAX - 1 and not lifecycle_of(new).is_job:
+        again = f"the next is rented in an hour, or after `restart {new.record.logical_node_id}`"
+        return f"{new.record.failed_reason}; {again}"
+    is_new = new.retry.last_error != old.retry.last_error and new.record.lease is None
+    if type(cause) is OperationFailed and cause.error.needs_user and is_new and is_live(old):
+        return cause.error.reason
+    return None

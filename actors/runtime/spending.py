@@ -1,0 +1,84 @@
+"""Connects providers that rent machines with the run's account."""
+
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+
+from cluster_reconciler.actors.system.clock import Clock
+from cluster_reconciler.decider import ClusterState
+from cluster_reconciler.decider.budget import time_left
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.renting import Rents
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    ClusterShape,
+    LogicalNodeSpec,
+    NodeObservation,
+    RateObserved,
+)
+from cluster_reconciler.messages.ids import identity_in
+
+SLEEP_MIN = timedelta(seconds=5)
+"""A smaller step of the wall clock is taken for a correction."""
+
+
+def ends_after(provider: object, spec: LogicalNodeSpec) -> timedelta | None:
+    """See `Rents.ends_after`.  A provider that fails counts as having no timer."""
+    try:
+        found = provider.ends_after(spec) if isinstance(provider, Rents) else None
+    except Exception as error:  # noqa: BLE001 - foreign code
+        logger.warning("provider {}, ends_after: {}", spec.provider, said(error))
+        return None
+    return found if isinstance(found, timedelta) else None
+
+
+class RunSpending:
+    """See `executors.renting.Spending`."""
+
+    def __init__(
+        self,
+        providers: Iterable[Provider],
+        clock: Clock,
+        shape: Callable[[], ClusterShape],
+        state: Callable[[], ClusterState],
+        observed: Callable[[AttemptIdentity, NodeObservation], None],
+    ) -> None:
+        self._renting = {one.kind: one for one in providers if isinstance(one, Rents)}
+        self._clock, self._shape, self._state, self._observed = clock, shape, state, observed
+        self._lag = timedelta(0)
+
+    def begin(self) -> None:
+        """Call it before the first pass."""
+        for provider in self._renting.values():
+            provider.watch_spending(self)
+
+    def is_limited(self) -> bool:
+        """See `Spending`."""
+        return self._shape().budget is not None
+
+    def seconds_left(self) -> float | None:
+        """See `Spending`."""
+        if (shape := self._shape()).budget is None:
+            return None
+        left = time_left(self._state(), shape, self._clock.now())
+        return None if left is None else left.total_seconds()
+
+    def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
+        """See `Spending`."""
+        self._observed(identity, RateObserved(per_hour))
+
+    def note_lag(self, lag: Callable[[], timedelta]) -> None:
+        """`lag` tells how far the driver's clock is behind the wall clock.  It stands still while
+        this machine sleeps, and rented machines bill meanwhile."""
+        if not self._renting:
+            return
+        before, self._lag = self._lag, lag()
+        if (slept := self._lag - before) < SLEEP_MIN:
+            return
+        for node_id, node in self._state().nodes.items():
+            if node.bill is not None:
+                spec = node.record.desired
+                lasts = ends_after(self._renting.get(spec.provider), spec)
+                identity = identity_in(spec.run_id, node_id, node.attempt)
+                self._observed(identity, RateObserved(node.bill.price, min(slept, lasts or slept)))

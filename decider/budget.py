@@ -1,0 +1,152 @@
+"""The decisions of a budget: which machines may be rented, and when the run must stop.
+
+See "Money" in docs/design.md.
+"""
+
+from datetime import datetime, timedelta
+from enum import Enum, auto
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.account import HOUR, MICRO, Account, Share, Stop, micros
+from cluster_reconciler.decider.plan import Dispatch, ExpandedShape, NodeAction
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import ClusterState, ManagedNode, is_live
+from cluster_reconciler.messages import ClusterShape, CreateLease, NodeGroupId
+from cluster_reconciler.messages.money import MARGIN
+
+MARGIN_SHARE = 1 / 5
+"""The default margin takes at most so much of `total`."""
+FETCH_SHARE = 9 / 10
+"""So much of the margin is for stopping and fetching.  The rest is for the destroys."""
+_HOURS_MAX = 1_000_000.0
+
+
+def price_asked(action: NodeAction, node: ManagedNode | None, shape: ClusterShape) -> float:
+    """What the action would add to the sum that `per_hour` limits.  0 without that limit."""
+    if shape.budget is None or shape.budget.per_hour is None or node is None or node.bill:
+        return 0.0
+    command = action.effect.command if type(action) is Dispatch else None
+    return command.price_max if type(command) is CreateLease else 0.0
+
+
+class Purse:
+    """What is left of `per_hour` during one pass.
+
+    A gang is useless until it is whole.  So it begins only if all its members fit, and what a gang
+    still lacks is kept for it.
+    """
+
+    def __init__(self, account: Account, desired: ExpandedShape) -> None:
+        budget = desired.shape.budget
+        assert budget is not None and budget.per_hour is not None, "`price_asked` is 0"  # noqa: PT018
+        self._left = micros(budget.per_hour) - account.prices
+        self._shares, self._lives = dict(account.groups), desired.lives
+
+    def take(self, group: NodeGroupId, price: float) -> bool:
+        """Whether a node of this group may rent a machine.  If so, its price is taken."""
+        asked, share, size = micros(price), self._shares.get(group, Share()), self._gang(group)
+        completes = 0 < share.machines < size
+        needed = asked if completes else asked * max(1, size - share.machines) + self._kept()
+        if needed > self._left:
+            return False
+        self._left -= asked
+        self._shares[group] = Share(share.machines + 1, share.prices + asked)
+        return True
+
+    def _gang(self, name: NodeGroupId) -> int:
+        group = self._lives.get(name)
+        lifecycle = group.boot.lifecycle if group else None
+        return group.count if group and lifecycle and lifecycle.together else 0
+
+    def _kept(self) -> int:
+        return sum(
+            max(0, self._gang(name) - share.machines) * share.prices // share.machines
+            for name, share in self._shares.items()
+        )
+
+
+class BudgetStep(Enum):
+    """What `total` demands now."""
+
+    GO_ON = auto()
+    STOP = auto()
+    """Drain: stop the commands, fetch their outputs and destroy the machines."""
+    GIVE_UP = auto()
+    """The margin is over as well.  Destroy the machines without their outputs."""
+
+
+def budget_step(
+    account: Account, shape: ClusterShape, now: datetime
+) -> tuple[BudgetStep, datetime | None]:
+    """The step, and when the next one is due if no bill changes."""
+    if shape.budget is None or (total := shape.budget.total) is None:
+        return BudgetStep.GO_ON, None
+    prices = account.prices / MICRO
+    if (stop := account.stop) is None:
+        limit = total - prices * (margin_of(shape, prices) / HOUR)
+        due = now if total <= account.used_up else _moment_of(limit, account, now)
+        return (
+            (BudgetStep.STOP, None) if due is not None and due <= now else (BudgetStep.GO_ON, due)
+        )
+    # A run that is found beyond its total still gets its margin: its outputs are paid for.
+    due = _moment_of(total - prices * (stop.margin * (1 - FETCH_SHARE) / HOUR), account, now)
+    due = due and max(due, later(stop.at, stop.margin * FETCH_SHARE))
+    return (BudgetStep.GIVE_UP, None) if due is not None and due <= now else (BudgetStep.GO_ON, due)
+
+
+def stopped(account: Account, shape: ClusterShape, now: datetime, was_draining: bool) -> Account:
+    """The account after `BudgetStep.STOP`."""
+    account = replace(account, stop=Stop(now, margin_of(shape, account.prices / MICRO)))
+    total = shape.budget.total if shape.budget and not was_draining else None
+    return replace(account, used_up=total or account.used_up)
+
+
+def margin_of(shape: ClusterShape, prices: float) -> timedelta:
+    """How long before `total` a run stops whose machines cost so much per hour."""
+    budget = shape.budget
+    assert budget is not None and budget.total is not None, "only a total has one"  # noqa: PT018
+    if budget.margin is not None:
+        return budget.margin
+    margin = MARGIN + max((group.boot.stop_time for group in shape.groups), default=timedelta(0))
+    return min(margin, _time_for(budget.total * MARGIN_SHARE, prices)) if prices else margin
+
+
+def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:
+    """For the machines' own timers: until `total` is reached at the soonest.  None: never.
+
+    Nodes that wait for a machine count as if they had one, because a machine that still boots
+    cannot be told an earlier end.
+    """
+    budget, account = shape.budget, observed.account
+    if budget is None or budget.total is None or not account.prices:
+        return None
+    prices = account.prices / MICRO
+    most = prices + sum(_expected_price(node, account) for node in observed.nodes.values())
+    most = max(prices, min(most, budget.per_hour or most))
+    stop = account.stop
+    margin = margin_of(shape, most) if stop is None else later(stop.at, stop.margin) - now
+    return max(_time_for(budget.total - account.spent(now), most), margin, timedelta(0))
+
+
+def _expected_price(node: ManagedNode, account: Account) -> float:
+    if node.bill is not None or node.record.lease is not None or not is_live(node):
+        return 0.0
+    if node.quote is not None:
+        return node.quote.price
+    share = account.groups.get(node.record.group_id)
+    return share.prices / share.machines / MICRO if share else 0.0
+
+
+def _moment_of(amount: float, account: Account, now: datetime) -> datetime | None:
+    """When so much is spent.  Less than a millisecond counts as now, because of rounding."""
+    if (left := amount - account.spent(now)) <= 0:
+        return now
+    if not account.rate:
+        return None
+    wait = _time_for(left, account.rate / MICRO)
+    return later(now, wait) if wait >= timedelta(milliseconds=1) else now
+
+
+def _time_for(amount: float, per_hour: float) -> timedelta:
+    return HOUR * max(0.0, min(amount / per_hour, _HOURS_MAX))

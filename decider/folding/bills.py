@@ -1,0 +1,49 @@
+"""Opens, corrects and closes the bill of a node's machine."""
+
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.account import Bill, Quote
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import ManagedNode
+from cluster_reconciler.messages import CreateDeferred, LeaseFacts
+from cluster_reconciler.messages.money import PRICE, RENTED_AT, as_price
+
+QUOTE_TIME = timedelta(minutes=1)
+
+
+def quoted(node: ManagedNode, deferred: CreateDeferred, now: datetime) -> ManagedNode:
+    """The node with the price that its next create may pay."""
+    price, until = as_price(deferred.price), later(later(now, deferred.wait), QUOTE_TIME)
+    return replace(node, quote=Quote(price, until) if price else None)
+
+
+def after_operation(node: ManagedNode, now: datetime) -> ManagedNode:
+    """A bill lasts exactly while the machine exists or may exist."""
+    lease, bill = node.record.lease, node.bill
+    if lease is None:
+        is_over = bill is not None and node.retry.ambiguous_operation is None
+        return replace(node, bill=None) if is_over else node
+    if (bill is not None and bill.is_certain) or (bill is None and not lease.provider_metadata):
+        return node
+    return replace(node, bill=_bill_of(lease, bill, now), quote=None)
+
+
+def _bill_of(lease: LeaseFacts, doubted: Bill | None, now: datetime) -> Bill | None:
+    price = as_price(lease.provider_metadata.get(PRICE))
+    if doubted is not None:
+        # The provider may have told a lower rate before it has answered the create.
+        price, is_full = price or doubted.price, doubted.rate == doubted.price
+        return replace(
+            doubted, price=price, rate=price if is_full else doubted.rate, is_certain=True
+        )
+    return Bill(price, price, _rented_at(lease, now), is_certain=True) if price else None
+
+
+def _rented_at(lease: LeaseFacts, now: datetime) -> datetime:
+    """For a machine that was found without the state file."""
+    try:
+        return min(datetime.fromisoformat(lease.provider_metadata.get(RENTED_AT, "")), now)
+    except (TypeError, ValueError):  # It has no time zone, or is no time.
+        return now
