@@ -34,6 +34,7 @@ from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
 from cluster_reconciler.executors.node.places import START_FILE, Places
+from cluster_reconciler.executors.node.timer import find_timer, renew
 
 Message = Dict[str, Any]
 
@@ -66,6 +67,7 @@ class Agent:
         self._archives: dict[str, IO[bytes]] = {}
         self._after_hang_up: float | None = None
         self._pinged_at = 0.0
+        self._timer: int | None = None
         self._loop.ticks.append(self._tick)
 
     def serve(self) -> None:
@@ -90,6 +92,13 @@ class Agent:
     def on_ping(self, _request: Message) -> Message:
         """Answer."""
         return {}
+
+    def on_renew(self, request: Message) -> Message:
+        """See `timer.renew`."""
+        self._timer = find_timer(self._timer)
+        if self._timer is not None:
+            renew(request["seconds"], request["limit"], request["spare"])
+        return {"has_timer": self._timer is not None}
 
     def on_leave(self, request: Message) -> None:
         """End; the keepers wait so long for the next agent.  None: as they were told before."""
@@ -128,8 +137,9 @@ class Agent:
             # The reports of another command would show the node as ready.
             if keeper is not None and fits and is_known:
                 limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
+                hold = {"t": "hold", "seconds": request.get("hold", 0)}
                 relay = self._relay(name, keeper.detach(), request["key"])
-                relay.send(encoded(request["hello"]) + encoded(limit))
+                relay.send(encoded(request["hello"]) + encoded(limit) + encoded(hold))
         return {
             "runs": keeper is not None, "fits": fits, "start": start, "verdict": verdict,
             "state": places.read(name, STATE_FILE), "has_lived": places.has_lived(name),

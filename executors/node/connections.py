@@ -157,6 +157,8 @@ class Attachment:
         self, loop: Loop, output: RecentOutput, state: Callable[[], State], orphan_after: float
     ) -> None:
         self.orphan_after = orphan_after
+        self.hold = 0.0
+        """See `Spec.hold`."""
         self.asked_to_stop = False
         self.alone_since = NEVER
         """Since when nobody is attached."""
@@ -242,6 +244,8 @@ class Attachment:
             self._attach(connection, message)
         elif message["t"] == "orphan_after":
             self.orphan_after = float(message["seconds"])
+        elif message["t"] == "hold":
+            self.hold = float(message["seconds"])
         elif message["t"] == "beat":
             connection.beat(float(message["seconds"]))
 

@@ -29,12 +29,14 @@ from cluster_reconciler.executors.node.network import interface_of
 from cluster_reconciler.executors.node.readiness import Readiness
 from cluster_reconciler.executors.node.streams import Lines, Mask, Tail
 from cluster_reconciler.executors.node.swarm_client import SwarmClient
+from cluster_reconciler.executors.node.timer import extend
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Cause, End, Spec, Stage, State
 
 STATE_FILE = "state.json"
 SAVE_AGAIN_S = 5.0
+HOLD_AGAIN_S = 1.0
 
 
 class Over(Exception):
@@ -61,6 +63,7 @@ class Keeper:
             self._logs.continue_numbers()
         loop.ticks.append(self._tick)
         self.attachment = Attachment(loop, self._logs.recent, self._state, spec["orphan_after"])
+        self.attachment.hold = spec.get("hold", 0.0)
         ready = spec["ready"]
         self._readiness = Readiness(ready, self._shell, self._wait) if ready else None
         self._stage: Stage = "verifying"
@@ -68,7 +71,7 @@ class Keeper:
         self._end: End | None = None
         self._overdue_at = NEVER
         self._clean = False
-        self._save_at = 0.0
+        self._save_at = self._hold_at = 0.0
         self._command: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -266,7 +269,13 @@ class Keeper:
             self._fail(late, "time_limit")
 
     def _orphaned_at(self) -> float:
+        if self._holds_machine():
+            return NEVER
         return self.attachment.alone_since + self.attachment.orphan_after
+
+    def _holds_machine(self) -> bool:
+        """Only a command whose time limit runs: nothing else would end the bill."""
+        return self.attachment.hold > 0 and self._overdue_at < NEVER
 
     def _must_hurry(self) -> bool:
         """Whether the reconciler is gone, and the node must not outlive it."""
@@ -285,7 +294,10 @@ class Keeper:
         self._processes.collect()
         if now >= self._save_at:
             self._save(now)
-        ahead = [at for at in (self._orphaned_at(), self._overdue_at) if at > now]
+        if self._holds_machine() and now >= self._hold_at:
+            extend(self.attachment.hold + HOLD_AGAIN_S)
+            self._hold_at = now + HOLD_AGAIN_S
+        ahead = [at for at in (self._orphaned_at(), self._overdue_at, self._hold_at) if at > now]
         return min([self._save_at, *ahead]) - now
 
     def _state(self) -> State:

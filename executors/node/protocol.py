@@ -6,6 +6,7 @@ can be made to the socket `sock` in the node's folder:
 
     to the keeper     a `Hello`; then {"t": "ping"}, or {"t": "orphan_after", "seconds": ...};
                       {"t": "beat", "seconds": ...}, which asks for an empty line so often;
+                      {"t": "hold", "seconds": ...}, see `Spec.hold`;
                       {"t": "stop"}, which needs no hello
     from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
                       {"t": "warning", "text": ...};
@@ -86,6 +87,9 @@ class _SpecOptions(TypedDict, total=False):
     life: Life
     time_limit: float
     """From the command's start."""
+    hold: float
+    """Above 0, with `time_limit`: the command needs no reconciler.  Its machine's timer is kept so
+    far ahead until the command has ended; see `timer.py`."""
     shell: list[str]
     """The program that gets `-c` and a command line, with its own arguments."""
     workdir: str

@@ -85,6 +85,7 @@ class Link:
         """`open_another` starts Python on a connection for a download, on any event loop."""
         self.logins = threading.Semaphore(LOGINS_MAX)
         self.silence = PING_S * PINGS_MAX
+        self.lasting_pause_max = LASTING_PAUSE_MAX_S
         self.up, self.tried = asyncio.Event(), asyncio.Event()
         self.down_since = monotonic()
         self.fault: Fault | None = None
@@ -179,7 +180,7 @@ class Link:
             # Nodes stop unless they are reached in time, and a broken VPN takes names away too.
             can_wait = fault.lasts and not self.listeners and fault.phase is not Phase.NAME
             pause = min(
-                max(pause * 2, 2.0 * can_wait), LASTING_PAUSE_MAX_S if can_wait else PAUSE_MAX_S
+                max(pause * 2, 2.0 * can_wait), self.lasting_pause_max if can_wait else PAUSE_MAX_S
             )
 
     def _note(self, fault: Fault | None) -> None:
@@ -294,6 +295,7 @@ _WORK = {
     **dict.fromkeys(("start", "attach"), "the command cannot be started"),
     "stop": "the command cannot be stopped",
     "remove": "the command cannot be stopped",
+    "renew": "its timer cannot be renewed",
 }
 
 

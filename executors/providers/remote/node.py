@@ -2,6 +2,9 @@
 
 A node never runs twice.  While its machine is silent, it is given up only when its keeper, which
 hears nothing either, has certainly stopped it.  The same holds for each life of a node.
+
+On a machine with a timer, a job may use its whole time limit alone.  It is given up as early as any
+other node, but no stop is confirmed, so the reconciler destroys the machine before it goes on.
 """
 
 import asyncio
@@ -16,6 +19,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.code import fingerprint_in
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.places import KEPT
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
@@ -93,10 +97,13 @@ class Node:
         self.session: Session | None = None
         self.code = ""
         """The fingerprint of the code that it was given."""
+        self.title, self.is_forgotten = identity.node, False
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
         self._archives, self._may_run = archives, earlier is not None
         self._stop_time = earlier.stop_time if earlier else 0.0
         self._orphan_after = max(link.settings.orphan_after, earlier.orphan_after if earlier else 0)
+        self._hold = self._job_time = 0.0
+        self._is_inherited = earlier is not None
         self._following: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         self._detached = asyncio.Event()
@@ -105,6 +112,13 @@ class Node:
         self._fetched: Sequence[str] = ()
         self._takes_over = earlier is not None
         """Whether what its folder holds is from an earlier process, and is still to be reported."""
+
+    def has_timer(self, hold: float, job_time: float) -> None:
+        """Its machine destroys itself.  `hold` is the `Spec.hold` of a job with a time limit, and
+        `job_time` how long that job lasts at most."""
+        self._hold = hold
+        if hold or self._is_inherited:
+            self._job_time = max(self._job_time, job_time)
 
     async def start(self, session: Session) -> None:
         """Returns at once.  All that follows is reported."""
@@ -116,6 +130,9 @@ class Node:
         self.session, self._refusal = session, None
         self._fetched = ()
         self._stop_time = max(self._stop_time, session.spec["stop_time"])
+        if self._hold_of(session):
+            checks = session.spec["verify_time"] * len(session.spec["verify"])
+            self._job_time = max(self._job_time, checks + session.spec["time_limit"])
         self.link.listeners[self.name] = self._take
         self._following = asyncio.create_task(self._follow(session))
 
@@ -197,6 +214,7 @@ class Node:
 
     async def forget(self) -> None:
         """Its machine is gone."""
+        self.is_forgotten = True
         self.link.listeners.pop(self.name, None)
         self.waits(None)
         await self._links.give_back(self.link)
@@ -213,10 +231,19 @@ class Node:
         self._links.notices.waits(self._identity, wait)
 
     def _stopped_at(self) -> float:
-        """When its keeper has stopped it, if the machine stays silent.  First the agent, and then
-        the keeper has to notice the silence."""
+        """When its keeper has stopped it, if the machine stays silent."""
+        return self._lost_at() + max(0.0, self._job_time - self._orphan_after)
+
+    def _lost_at(self) -> float:
+        """The same, unless it is a job that holds its machine.  First the agent, and then the
+        keeper has to notice the silence."""
         orphaned_at = self.link.down_since + 2 * self.link.silence + self._orphan_after
         return orphaned_at + self._stop_time + KILL_TIME.total_seconds()
+
+    def _hold_of(self, session: Session) -> float:
+        life, job = session.asked.life, session.asked.boot.lifecycle
+        holds = life and not life.is_setup and job and job.is_job and job.time_limit
+        return self._hold if holds else 0.0
 
     def _take(self, report: Message) -> None:
         if report["t"] == "closed":
@@ -259,7 +286,7 @@ class Node:
     async def show_silence(self) -> float:
         """Show it as unreachable, and return the seconds left.  Raises when it is given up."""
         link = self.link
-        until = self._stopped_at() if self._may_run else link.down_since + link.silence
+        until = self._lost_at() if self._may_run else link.down_since + link.silence
         if (seconds := until - monotonic()) <= 0:
             silent = f"{link.name} has not answered for {_time(monotonic() - link.down_since)}"
             raise ProviderError(f"{silent}: {link.fault or 'no login'}", Disposition.ATTEMPT_ENDING)
@@ -271,7 +298,7 @@ class Node:
         found = await link.ask(
             "attach", name=self.name, hello=self._hello(session), key=session.key,
             orphan_after=link.settings.orphan_after, digest=session.digest, protocol=VERSION,
-            life=session.spec.get("life"), fence=self._fence,
+            life=session.spec.get("life"), fence=self._fence, hold=self._hold_of(session),
         )  # fmt: skip
         self.code = fingerprint_in(found["code"])
         self._may_run |= found["runs"]
@@ -330,7 +357,10 @@ class Node:
             archive = await self._archives.of_inputs(life.inputs, life.resumes)
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
         own = {"CLUSTER_RECONCILER_SLOT": str(slot), "CLUSTER_RECONCILER_ADDRESS": link.peer_host}
+        ports = link.address.ports if isinstance(link.address, SshAddress) else ()
+        own |= {f"CLUSTER_RECONCILER_PORT_{inner}": str(outer) for inner, outer in ports}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
+        spec["hold"] = self._hold_of(session)
         start = {
             "key": session.key, "digest": session.digest, "boot": link.machine["boot"],
             "stop_time": spec["stop_time"], "protocol": VERSION,
