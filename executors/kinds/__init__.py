@@ -15,6 +15,7 @@ BUILT_IN = {
     "process": "cluster_reconciler.executors.kinds.process",
     "ssh": "cluster_reconciler.executors.kinds.ssh",
     "docker": "cluster_reconciler.executors.kinds.docker",
+    "vast": "cluster_reconciler.executors.kinds.vast",
 }
 
 DEFAULT = ProviderKind("process")
@@ -23,9 +24,9 @@ EXAMPLE = "ssh"
 """The kind that messages suggest."""
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import cloud, docker, process
+    from cluster_reconciler.executors.kinds import cloud, docker, process, vast
 
-    class KindKeys(docker.GroupKeys, process.GroupKeys, cloud.GroupKeys):
+    class KindKeys(docker.GroupKeys, process.GroupKeys, cloud.GroupKeys, vast.GroupKeys):
         """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
 
 

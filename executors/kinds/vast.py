@@ -1,0 +1,193 @@
+"""The kind `vast`: nodes are containers that are rented at Vast.ai."""
+
+from datetime import timedelta
+from typing import Annotated, Any, TypedDict
+
+from cluster_reconciler.executors.kinds import cloud, login
+from cluster_reconciler.executors.kinds.key import (
+    Findings,
+    Key,
+    Path,
+    Texts,
+    above_zero,
+    as_text,
+    declared,
+    entries,
+)
+from cluster_reconciler.executors.kinds.kind import GroupTable, Request, Usage, Values
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.vast import label, wishes
+from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.messages.addresses import group_of, named_node, named_port
+
+
+def _check_image(findings: Findings, place: Path, image: str) -> None:
+    if image and (image.split() != [image] or len(image) > wishes.IMAGE_MAX):
+        findings.fault(place, 'the name of an image, such as "pytorch/pytorch"', quoted(image))
+
+
+def _check_ports(findings: Findings, place: Path, ports: tuple[str, ...]) -> None:
+    for path, text in entries(findings, place, ports):
+        if not wishes.is_port(text):
+            hint = "name only the port inside; Vast.ai chooses the one outside"
+            findings.fault(path, "a TCP port from 1 to 65535", quoted(text), hint=hint)
+    if len(ports) > wishes.PORTS_MAX:
+        findings.fault(place, f"at most {wishes.PORTS_MAX} ports", str(len(ports)))
+
+
+def _check_number(findings: Findings, place: Path, value: object) -> None:
+    if wishes.positive(text := as_text(value)) is None:
+        findings.fault(place, "a number above 0", quoted(text))
+
+
+class GroupKeys(TypedDict, total=False):
+    """The keys that this kind adds to a group, beyond those of all clouds and of `docker`."""
+
+    disk: Annotated[
+        int | None,
+        Key("The size of each machine's disk, in GB.", bounds=(1, 100_000), to="shape.disk_gb"),
+    ]
+    min_gpu_ram_mb: Annotated[
+        int | None, Key("The least memory of each GPU, in MB.", to="shape.min_gpu_ram_mb")
+    ]
+    min_down_mbps: Annotated[
+        float | None, Key("The least speed of downloads, in Mb/s.", to="shape.min_down_mbps")
+    ]
+    min_up_mbps: Annotated[
+        float | None, Key("The least speed of uploads, in Mb/s.", to="shape.min_up_mbps")
+    ]
+    min_reliability: Annotated[
+        float | None,
+        Key("The least reliability of the host.", bounds=(0, 1), to="shape.min_reliability"),
+    ]
+    require_verified: Annotated[
+        bool | None,
+        Key("Rent only from hosts that the cloud has verified.", to="shape.require_verified"),
+    ]
+    min_cuda: Annotated[
+        float | None,
+        Key(
+            "The CUDA version that the host's driver must support, such as 12.4.",
+            to="shape.options.min_cuda",
+            check=_check_number,
+        ),
+    ]
+    min_duration: Annotated[
+        timedelta | float | str | None,
+        Key(
+            "For how long the host must still offer the machine.  Default: 24h.",
+            to="shape.options.min_duration",
+            default=as_text(wishes.DURATION_S),
+            expected=above_zero,
+            check=_check_number,
+        ),
+    ]
+
+
+class _ContainerKeys:
+    image: Annotated[
+        str | None,
+        Key('The image, such as "pytorch/pytorch".', to="shape.image", check=_check_image),
+    ]
+    ports: Annotated[
+        Texts | None,
+        Key("The TCP ports that others may reach.", to="shape.options.ports", check=_check_ports),
+    ]
+
+
+class _Settings:
+    api_key: Annotated[
+        str | None,
+        Key("The account's key.  Default: VAST_API_KEY, or that of `vastai`.", secret=True),
+    ]
+    ssh_key: Annotated[
+        str | None,
+        Key(
+            "The private key to log in with.  Default: one that is made for you.",
+            is_path=True,
+            check=login.SETTINGS["ssh_config"].check,
+        ),
+    ]
+    load_timeout: Annotated[
+        timedelta | None,
+        Key("How long a host may load the image without progress.", expected=above_zero),
+    ]
+    url: Annotated[
+        str | None,
+        Key("The address of the API, for tests.", expected=wishes.expected_url, locates=True),
+    ]
+    rate_factor: Annotated[
+        float | None,
+        Key("How many times the usual rate of requests is allowed.", bounds=(0.01, 1000)),
+    ]
+    settle_time: Annotated[
+        timedelta | None, Key("How long a new machine may be missing from listings.")
+    ]
+
+
+class _Vast(cloud.CloudKind):
+    settings = declared(_Settings) | login.SETTINGS
+    group_keys = {**cloud.CloudKind.group_keys, **declared(_ContainerKeys), **declared(GroupKeys)}
+    also_reads = ("shape.gpu_name", "shape.provider_labels")
+    extras = {"vast": "httpx", "ssh": "asyncssh"}
+
+    def make(self, request: Request) -> Provider:
+        from cluster_reconciler.executors.providers.vast import VastProvider
+
+        return VastProvider(secrets=request.secrets, **request.common(), **request.settings)
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        for path, group in usage.groups.items():
+            has_image = self._value(group, usage.settings, "image")
+            if not (has_image or findings.was_tried("image", path, usage.place)):
+                hint = 'write one here or in its provider, such as image = "pytorch/pytorch"'
+                findings.fault(path, "an image", "none", hint=hint)
+        ports = {
+            group.group_id: as_text(self._value(group, usage.settings, "ports") or "").split()
+            for group in usage.groups.values()
+        }
+        for path, group in getattr(usage, "all_groups", usage.groups).items():
+            place = (*path, "env") if "env" in group.short else (*path, "boot", "env")
+            for name, value in (group.short.get("env") or group.boot.env).items():
+                if (node := named_node(value or "")) and group_of(node) in ports:
+                    _check_reference(findings, (*place, name), value, ports[group_of(node)])
+
+    def check_group(
+        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+    ) -> None:
+        if group.of_lifecycle("together") and group.count > 1:
+            findings.conflict((*place, "together"), *wishes.NO_GANG)
+        if over := label.excess(f"{group.group_id}-{group.count}", group.shape.provider_labels):
+            cause = f"the label of its machines would be {over} characters too long for Vast.ai"
+            findings.conflict(place, cause, "shorten the group's name or its provider_labels")
+        model = (cloud.parse_gpu(as_text(self._value(group, settings, "gpu") or "")) or [None])[0]
+        if model and group.shape.gpu_name not in {None, "", model}:
+            cause = f"gpu names another model, {quoted(model)}"
+            findings.conflict((*place, "shape", "gpu_name"), cause, "remove one of them")
+        rental = wishes.positive(as_text(self._value(group, settings, "min_duration")))
+        limit = group.of_lifecycle("time_limit")
+        if limit and limit.total_seconds() > (rental or wishes.DURATION_S):
+            text = "the host may end the rental before this time has passed; raise min_duration"
+            findings.caution((*place, "time_limit"), text)
+
+    def unread(self, part: str) -> str:
+        return "a vast provider does not read this; remove it"
+
+    def _value(self, group: GroupTable, settings: Values, name: str) -> Any:  # noqa: ANN401
+        """In its short form, in its long form, or as the provider's default."""
+        long = group.shape.image or None if name == "image" else group.shape.options.get(name)
+        forms = group.short.get(name), long, settings.get(name)
+        return next((value for value in forms if value is not None), None)
+
+
+def _check_reference(findings: Findings, place: Path, value: str, mapped: list[str]) -> None:
+    node, port = str(named_node(value)), named_port(value)
+    if port is None:
+        advice = f'write "{value}:PORT", and add PORT to the ports of group {group_of(node)}'
+        findings.caution(place, f"at Vast.ai the ports of {node} have other numbers; {advice}")
+    elif str(port) not in mapped:
+        advice = f'add "{port}" to the ports of group {group_of(node)}'
+        findings.caution(place, f"port {port} of {node} cannot be reached at Vast.ai; {advice}")
+
+
+KIND = _Vast()

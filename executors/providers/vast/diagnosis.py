@@ -1,0 +1,74 @@
+"""Checks an account at Vast.ai, and the offers for some groups.  It changes nothing."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.vast.api import BILLING_PAGE, Api, number, rows_of
+from cluster_reconciler.executors.providers.vast.market import Market
+from cluster_reconciler.executors.providers.vast.wishes import wishes_of
+from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.money import dollars
+
+HOURS_MIN = 2
+"""Credit that lasts for less gets a warning."""
+
+
+def diagnose(api: Api, market: Market, groups: Sequence[RunNodeGroupSpec]) -> Iterator[Finding]:
+    """The key, the offers of each group, and the credit."""
+    try:
+        with suppress(Throttled):  # A reconciler of this account is listing.
+            rows_of(
+                api.ask("GET", "/api/v1/instances/", query={"limit": 1}, penalty=0), "instances"
+            )
+    except ProviderError as error:
+        yield _failed("credentials", error)
+        return
+    yield Finding("credentials", "ok", "Vast.ai accepts the API key")
+    search, per_hour = cache(market.offers), 0.0
+    for group in groups:
+        topic, wanted = f"offers for {group.group_id}", min(group.count, group.parallel or 10**9)
+        try:
+            prices = [offer.price or 0 for offer in search(wishes_of(group.shape))]
+        except ProviderError as error:
+            yield _failed(topic, error)
+            continue
+        per_hour += sum(prices[:wanted])
+        text = f"{len(prices)} fit, from {dollars(prices[0])}/h"
+        if len(prices) < wanted:
+            advice = "lower count, raise max_price, or ask for less"
+            yield Finding(topic, "warning", f"{text}, but it has {wanted} nodes", advice)
+        else:
+            yield Finding(topic, "ok", text)
+    yield _credit(api, per_hour)
+
+
+def _credit(api: Api, per_hour: float) -> Finding:
+    try:
+        user = api.ask("GET", "/api/v0/users/current", penalty=0)
+    except ProviderError:
+        user = {}
+    # What was paid in advance is `credit`.  Debts are a `balance` below 0.
+    credit, balance = number(user, "credit"), number(user, "balance")
+    left = balance if credit is None else credit + min(balance or 0, 0)
+    if left is None:
+        advice = f"give the key the permission user_read, or look at {BILLING_PAGE}"
+        return Finding("credit", "warning", "the credit cannot be read", advice)
+    advice = f"add credit at {BILLING_PAGE}; without it, Vast.ai stops all machines"
+    if left <= 0:
+        return Finding("credit", "error", "the account has no credit", advice)
+    text = dollars(left)
+    if per_hour:
+        text += f", which pays these groups for {left / per_hour:.1f} h at {dollars(per_hour)}/h"
+    if left < HOURS_MIN * per_hour:
+        return Finding("credit", "warning", text, advice)
+    return Finding("credit", "ok", text)
+
+
+def _failed(topic: str, error: ProviderError) -> Finding:
+    cause, _, advice = str(error).partition("; ")
+    advice = advice or "try again in a minute"
+    return Finding(topic, "warning" if isinstance(error, Throttled) else "error", cause, advice)

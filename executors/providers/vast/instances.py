@@ -1,0 +1,125 @@
+"""Says what the rows of a listing mean."""
+
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from time import monotonic, time
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.machines import Machine, SshAddress
+from cluster_reconciler.executors.providers.vast.api import Row, number, text
+from cluster_reconciler.executors.providers.vast.label import parse_label
+
+LOAD_TIMEOUTS_MAX = 6
+"""A message that changes for ever is no progress either."""
+_LOADING = {"", "loading", "created", "scheduling"}
+_NO_IMAGE = re.compile(
+    "pull access denied|manifest unknown|manifest for .* not found|invalid reference format"
+)
+_NO_START = re.compile("OCI runtime|failed to start container|unresolvable CDI devices")
+_WAITS = {
+    "frozen": "Vast.ai has paused it",
+    "rebooting": "it reboots",
+    "unknown": "Vast.ai has lost contact with its host",
+}
+
+
+class _Load(Struct):
+    """An instance that has not started yet.  Times are `monotonic`."""
+
+    began: float
+    progressed: float
+    messages: set[str]
+
+
+class Instances:
+    """Remembers how far each image has been loaded.  Not for several threads at once."""
+
+    def __init__(self, key_file: str, load_timeout: float, settle_time: float) -> None:
+        self._key_file, self._load_timeout, self._settle_time = key_file, load_timeout, settle_time
+        self._loads: dict[str, _Load] = {}
+
+    def machines(self, rows: Sequence[Row]) -> list[Machine]:
+        """Give it the whole listing."""
+        started = {text(row, "id") for row in rows if text(row, "actual_status") not in _LOADING}
+        self._loads = {id_: load for id_, load in self._loads.items() if id_ not in started}
+        return [self._machine(row) for row in rows]
+
+    def _machine(self, row: Row) -> Machine:
+        status, message = text(row, "actual_status"), text(row, "status_msg")[-200:]
+        address = self._address(row) if status not in _LOADING else None
+        cause = waiting = ""
+        if status in _LOADING:
+            cause = self._why_it_never_starts(row, message)
+            waiting = "its host loads the image" + f" ({message})" * bool(message)
+        elif status == "offline":
+            cause = "its host is offline"
+        elif status in {"exited", "stopped"}:
+            cause = _why_stopped(row)
+        elif status != "running":
+            waiting = _WAITS.get(status, f"Vast.ai calls it {status!r}")
+        elif address is None:
+            waiting = "its host has not opened a port for SSH"
+        is_idle = status in {*_LOADING, "exited", "stopped"}  # Only its disk is billed then.
+        disk_price = 0.0 if status == "offline" else number(row, "storage_total_cost")
+        began = number(row, "start_date")
+        return Machine(
+            text(row, "id"),
+            *parse_label(text(row, "label")),
+            alive=not cause,
+            waiting="" if cause else waiting,
+            is_queued=not cause and status in _LOADING,
+            cause=cause,
+            address=None if cause else address,
+            host=text(row, "machine_id"),
+            price=number(row, "dph_total"),
+            price_now=disk_price if is_idle or status == "offline" else None,
+            rented_at=datetime.fromtimestamp(began, UTC) if began else None,
+        )
+
+    def _why_it_never_starts(self, row: Row, message: str) -> str:
+        whole = text(row, "status_msg")
+        if _NO_IMAGE.search(whole):
+            return f"its image cannot be pulled ({message}); check `image`, which must be public"
+        if _NO_START.search(whole):
+            return f"its host cannot start the container ({message})"
+        now = monotonic()
+        load = self._loads.setdefault(text(row, "id"), _Load(now, now, set()))
+        if message not in load.messages:
+            load.messages.add(message)
+            load.progressed = now
+        if text(row, "intended_status") == "stopped" and now > load.began + self._settle_time:
+            return _why_stopped(row)
+        if now > min(
+            load.progressed + self._load_timeout,
+            load.began + LOAD_TIMEOUTS_MAX * self._load_timeout,
+        ):
+            cause = f"its host has not loaded the image in {(now - load.began) / 60:.0f} min"
+            return f"{cause} ({message or 'no message'}); raise min_down_mbps or load_timeout"
+        return ""
+
+    def _address(self, row: Row) -> SshAddress | None:
+        host, table = text(row, "public_ipaddr"), row.get("ports")
+        ports = {}
+        for name, bindings in table.items() if isinstance(table, dict) else ():
+            inner = re.fullmatch("([0-9]+)/tcp", name)
+            if inner and bindings and (outer := text(bindings[0], "HostPort")).isdecimal():
+                ports[int(inner[1])] = int(outer)
+        if not host or 22 not in ports:
+            return None
+        return SshAddress(
+            host, ports.pop(22), "root", self._key_file, trust_first_key=True, peer_host=host,
+            ports=tuple(sorted(ports.items())),
+        )  # fmt: skip
+
+
+def _why_stopped(row: Row) -> str:
+    if (end := number(row, "end_date")) and end <= time():
+        return "its rental has reached the end date that its host set; raise min_duration"
+    if row.get("is_bid"):
+        return "it was outbid, or its container has ended"
+    if text(row, "intended_status") == "stopped":
+        return "it was stopped, by a person or because the account has no credit left"
+    message = text(row, "status_msg")[-200:]
+    return "its container has ended" + f" ({message})" * bool(message)

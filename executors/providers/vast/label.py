@@ -1,0 +1,45 @@
+"""Writes a machine's name and tags into its label, the only text that an instance carries.
+
+    cr-worker-0-1-5f1c2b7a90de .owner=8c1d55e0a3b2 .run=1 .node=worker-0 .attempt=1 team=vision
+
+A dot stands for the prefix of our own tags.  Running machines have this form, so it must stay
+readable.
+"""
+
+from collections.abc import Mapping
+from urllib.parse import quote, unquote
+
+LENGTH_MAX = 256
+_PREFIX = "cluster-reconciler-"
+_OURS = 182
+"""The most that the name and our six tags take, apart from the name of the node."""
+
+
+def label_of(name: str, tags: Mapping[str, str]) -> str:
+    """The result may be longer than `LENGTH_MAX`."""
+    pairs = (f"{_short(key)}={quote(value, safe='')}" for key, value in tags.items())
+    return " ".join((quote(name, safe=""), *pairs))
+
+
+def parse_label(label: str) -> tuple[str, dict[str, str]]:
+    """The name and the tags.  A label that a person wrote is a name without tags."""
+    name, *pairs = label.split(" ")
+    if not all("=" in pair for pair in pairs):
+        return label, {}
+    tags = (pair.split("=", 1) for pair in pairs)
+    return unquote(name), {_long(key): unquote(value) for key, value in tags}
+
+
+def excess(node: str, labels: Mapping[str, str]) -> int:
+    """By how many characters the label of this node may be too long."""
+    return max(0, _OURS + len(label_of(node, labels)) - LENGTH_MAX)
+
+
+def _short(key: str) -> str:
+    return "." * key.startswith(_PREFIX) + quote(key.removeprefix(_PREFIX), safe="").replace(
+        ".", "%2E"
+    )
+
+
+def _long(key: str) -> str:
+    return _PREFIX * key.startswith(".") + unquote(key.removeprefix("."))

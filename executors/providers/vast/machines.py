@@ -1,0 +1,180 @@
+"""Vast.ai as a `Machines` that sells."""
+
+import json
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from time import monotonic, sleep
+
+from cluster_reconciler.executors.machines import (
+    Address,
+    Machine,
+    OfferGone,
+    Order,
+    Pace,
+    Throttled,
+    Traits,
+)
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.vast import label, start
+from cluster_reconciler.executors.providers.vast.api import Api, Refused, Row, rows_of, unclear
+from cluster_reconciler.executors.providers.vast.diagnosis import diagnose
+from cluster_reconciler.executors.providers.vast.instances import Instances
+from cluster_reconciler.executors.providers.vast.market import BID, Market
+from cluster_reconciler.executors.providers.vast.wishes import wishes_of
+from cluster_reconciler.executors.renting import Finding, Offer
+from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
+
+CREATE_S, LIST_S, DESTROY_S, SEARCH_S = 4.7, 1.1, 3.15, 6.5
+"""A little more than Vast.ai demands, because requests do not all take equally long to arrive."""
+PENALTY_S = 12.0
+PAGE_ROWS, PAGES_MAX, PAGE_TRIES = 25, 400, 4
+ATTACH_TIMEOUT_S = 3.0
+
+
+class VastMachines:
+    """See `Machines`, `Sells` and `Diagnoses`."""
+
+    def __init__(
+        self,
+        api: Api,
+        key: tuple[str, str],
+        *,
+        rate_factor: float,
+        load_timeout: float,
+        settle_time: float,
+    ) -> None:
+        """`key` is the file of the private key, and the public key.  Times are seconds."""
+        self._api, self._public_key, self.settle_time = api, key[1], settle_time
+        self._penalty, self.close = PENALTY_S / rate_factor, api.close
+        pace = Pace(
+            create=CREATE_S / rate_factor,
+            list=LIST_S / rate_factor,
+            destroy=DESTROY_S / rate_factor,
+            offers=SEARCH_S / rate_factor,
+        )
+        self.traits = Traits(
+            pace, lists_addresses=True, sells=True, self_destruct=start.self_destruct(api.url)
+        )
+        self._market = Market(api, self._penalty)
+        self._instances = Instances(key[0], load_timeout, settle_time)
+        self._listing, self._next_page_at = threading.Lock(), 0.0
+        self._attach_at: dict[str, float | None] = {}
+        """For each machine that is to get our key, when to try.  None: it is done."""
+
+    def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
+        """See `Sells`."""
+        return self._market.offers(wishes_of(shape))
+
+    def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
+        """See `Machines`.  Such a machine has no timer."""
+        return self.rent(Order(name, tags, shape, self.offers(shape)[0]))
+
+    def rent(self, order: Order) -> str:
+        """See `Sells`."""
+        offer, path = order.offer, f"/api/v0/asks/{order.offer.id}/"
+        try:
+            answer = self._api.ask("PUT", path, body=self._request(order), penalty=self._penalty)
+        except Refused as refused:
+            is_outbid = offer.is_spot and "invalid_price" in refused.words
+            if refused.status in {404, 410} or "no_such_ask" in refused.words or is_outbid:
+                raise OfferGone(f"somebody else has taken offer {offer.id}") from None
+            raise
+        if not isinstance(made := answer.get("new_contract"), int):
+            raise unclear("the answer of Vast.ai names no instance")
+        return str(made)
+
+    def _request(self, order: Order) -> Row:
+        shape, wishes = order.shape, wishes_of(order.shape)
+        text = label.label_of(order.name, {**shape.provider_labels, **order.tags})
+        if (over := len(text) - label.LENGTH_MAX) > 0:
+            cause = f"its label is {over} characters too long for Vast.ai"
+            advice = "shorten the name of its group, or provider_labels"
+            raise ProviderError(f"{cause}; {advice}", needs_user=True)
+        if len(onstart := start.onstart(order.script, self._public_key)) > start.ONSTART_MAX:
+            cause = "its start script is too long for Vast.ai with this ssh_key"
+            raise ProviderError(f"{cause}; use an Ed25519 key", needs_user=True)
+        return {
+            "client_id": "me",
+            "image": shape.image,
+            "disk": wishes.disk,
+            "label": text,
+            "runtype": "ssh_direct",
+            "env": {f"-p {port}:{port}": "1" for port in wishes.ports},
+            "onstart": onstart,
+            "cancel_unavail": True,
+            **({"price": float(order.offer.details[BID])} if order.offer.is_spot else {}),
+        }
+
+    def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
+        """See `Machines`.  Vast.ai cannot search in labels, so this reads the whole account."""
+        with self._listing:
+            machines = self._instances.machines(self._all_rows())
+            self._attach_key(machines)
+        return [machine for machine in machines if tags.items() <= machine.tags.items()]
+
+    def _all_rows(self) -> Sequence[Row]:
+        query = {"limit": PAGE_ROWS, "order_by": json.dumps([{"col": "id", "dir": "asc"}])}
+        rows: dict[object, Row] = {}
+        for _ in range(PAGES_MAX):
+            page = self._page(query, PAGE_TRIES if rows else 1)
+            rows |= {row["id"]: row for row in rows_of(page, "instances")}
+            if not page.get("next_token"):
+                return [*rows.values()]
+            query["after_token"] = page["next_token"]
+        raise unclear("the listing of Vast.ai does not end")
+
+    def _page(self, query: Row, tries: int) -> Row:
+        """Each page counts against the rate, and the caller paces only whole listings."""
+        pause = self.traits.pace.list
+        for tried in count(1):
+            sleep(max(0.0, self._next_page_at - monotonic()))
+            self._next_page_at = monotonic() + pause
+            try:
+                return self._api.ask("GET", "/api/v1/instances/", query=query, penalty=2 * pause)
+            except Throttled:
+                if tried >= tries:
+                    raise
+        raise AssertionError
+
+    def let_in(self, machine: str) -> None:
+        """Have Vast.ai authorise our key for this machine, with one of the next listings.
+
+        `onstart` does that too, but Vast.ai may rewrite authorized_keys later, and the machine may
+        have been rented with a key that is lost.
+        """
+        self._attach_at.setdefault(machine, 0.0)
+
+    def _attach_key(self, machines: Sequence[Machine]) -> None:
+        """For one machine at a time, because the rate of this request is not documented."""
+        now = monotonic()
+        tries = ((self._attach_at.get(one.id), one.id) for one in machines if one.alive)
+        due = [(at, machine) for at, machine in tries if at is not None and at <= now]
+        if not due:
+            return
+        machine, body = min(due)[1], {"ssh_key": self._public_key}
+        self._attach_at[machine] = now + self._penalty
+        with suppress(ProviderError):
+            with suppress(Refused):  # It has the key already.
+                path = f"/api/v0/instances/{machine}/ssh/"
+                self._api.ask("POST", path, body=body, penalty=0, timeout=ATTACH_TIMEOUT_S)
+            self._attach_at[machine] = None
+
+    def address(self, machine: str) -> Address | None:
+        """See `Machines`."""
+        return next((one.address for one in self.list({}) if one.id == machine), None)
+
+    def destroy(self, machine: str) -> bool:
+        """See `Machines`."""
+        path, penalty = f"/api/v0/instances/{machine}/", 2 * self.traits.pace.destroy
+        try:
+            return self._api.ask("DELETE", path, body={}, penalty=penalty).get("success") is True
+        except Refused as refused:
+            if refused.status == 404 or "no_such_instance" in refused.words:
+                return True
+            raise
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        return [*diagnose(self._api, self._market, groups)]

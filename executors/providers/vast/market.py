@@ -1,0 +1,136 @@
+"""Finds the offers that fit, and says why there are none."""
+
+from collections.abc import Sequence
+from difflib import get_close_matches
+from time import monotonic
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.vast.api import USER_S, Api, Row, number, rows_of, text
+from cluster_reconciler.executors.providers.vast.wishes import Wish, Wishes, spellings
+from cluster_reconciler.executors.renting import Offer
+from cluster_reconciler.messages.money import dollars
+
+BID = "bid"
+"""The key of `Offer.details` that has the bid for the GPUs, in US dollars per hour."""
+OVERBID, BID_MIN = 1.2, 0.001
+"""At the least bid, anybody who bids at all takes the machine away."""
+OFFERS_MAX, SAMPLE_MAX = 200, 1000
+EXPLANATION_S = 120.0
+"""An explanation takes up to two further searches, of the ten that a minute allows."""
+_HOURS_A_MONTH = 720
+
+
+class Market:
+    """Safe for threads."""
+
+    def __init__(self, api: Api, penalty: float) -> None:
+        self._api, self._penalty = api, penalty
+        self._explained: dict[Wishes, tuple[str, float]] = {}
+
+    def offers(self, wishes: Wishes) -> list[Offer]:
+        """The cheapest first.  Raises ProviderError, also if there is none."""
+        rows = self._search(wishes, wishes.model, wishes.conditions, OFFERS_MAX)
+        offers = [_offer(row, wishes) for row in rows if not _unmet(row, wishes)]
+        if offers:
+            return sorted(offers, key=lambda offer: offer.price or 0)
+        why, until = self._explained.get(wishes, ("", 0.0))
+        if monotonic() >= until:
+            why = self._explain(wishes)
+            self._explained[wishes] = why, monotonic() + EXPLANATION_S
+        raise ProviderError(f"no offer at Vast.ai fits: {why}", retry_after=USER_S, needs_user=True)
+
+    def _search(
+        self, wishes: Wishes, model: str, conditions: Sequence[Wish], limit: int
+    ) -> list[Row]:
+        query: dict[str, object] = {
+            "type": "bid" if wishes.is_spot else "ondemand",
+            "rentable": {"eq": True},
+            "rented": {"eq": False},
+            "external": {"eq": False},
+            "allocated_storage": wishes.disk,
+            "order": [["dph_total", "asc"], ["reliability", "desc"]],
+            "limit": limit,
+            **({"gpu_name": {"in": spellings(model)}} if model else {}),
+            **{wish.field: {wish.operator: wish.value} for wish in conditions},
+        }
+        answer = self._api.ask("POST", "/api/v0/bundles/", body=query, penalty=self._penalty)
+        return [_completed(row, wishes) for row in rows_of(answer, "offers")]
+
+    def _explain(self, wishes: Wishes) -> str:
+        try:
+            if rows := self._search(wishes, wishes.model, (), SAMPLE_MAX):
+                return _worst_wish(rows, wishes)
+            if not wishes.model:
+                return "it has no free machine at all; try again later"
+            models = {text(row, "gpu_name") for row in self._search(wishes, "", (), SAMPLE_MAX)}
+        except ProviderError:
+            keys = [wishes.model, *(wish.key for wish in wishes.conditions)]
+            return f"none meets all of {', '.join(filter(None, keys))}; ask for less"
+        near = get_close_matches(wishes.model.upper(), models, 4, 0)
+        advice = f"check its spelling, or choose one of {', '.join(near)}" if near else "try later"
+        return f'gpu = "{wishes.model}" excludes all, as no free machine has that model; {advice}'
+
+
+def _disk_price(row: Row, wishes: Wishes) -> float:
+    return (number(row, "storage_cost") or 0) * wishes.disk / _HOURS_A_MONTH
+
+
+def _completed(row: Row, wishes: Wishes) -> Row:
+    """With the values under the names that the search has for them."""
+    least_bid, price = number(row, "min_bid"), number(row, "dph_total")
+    if wishes.is_spot:
+        price = None if least_bid is None else max(least_bid, BID_MIN) + _disk_price(row, wishes)
+    return {
+        "reliability": row.get("reliability2"),
+        **row,
+        "dph_total": price,
+        "verified": row.get("verification") == "verified",
+    }
+
+
+def _unmet(row: Row, wishes: Wishes) -> list[Wish]:
+    """The search is checked here too: a filter that it ignores must not cost money."""
+    return [wish for wish in wishes.conditions if not wish.allows(row.get(wish.field))]
+
+
+def _offer(row: Row, wishes: Wishes) -> Offer:
+    price = number(row, "dph_total")
+    down, up = (number(row, f"inet_{way}_cost") or 0 for way in ("down", "up"))
+    details = {
+        "reliability": f"{number(row, 'reliability') or 0:.3f}",
+        "CUDA": text(row, "cuda_max_good"),
+        "traffic": f"{dollars(down)}/GB in, {dollars(up)}/GB out",
+    }
+    if wishes.is_spot and price is not None:
+        disk = _disk_price(row, wishes)
+        price = min((price - disk) * OVERBID + disk, wishes.max_price)
+        details[BID] = f"{price - disk:.6f}"
+    gpu_gb, ram_gb = ((number(row, name) or 0) / 1024 for name in ("gpu_ram", "cpu_ram"))
+    machine = (
+        f"{text(row, 'num_gpus')}x {text(row, 'gpu_name')} ({gpu_gb:.0f} GB), "
+        f"{number(row, 'cpu_cores_effective') or 0:.0f} CPUs, {ram_gb:.0f} GB"
+    )
+    place, host = text(row, "geolocation").strip(", "), text(row, "machine_id")
+    return Offer(text(row, "id"), price, machine, place, host, wishes.is_spot, details=details)
+
+
+def _worst_wish(rows: Sequence[Row], wishes: Wishes) -> str:
+    """A wish whose change is enough comes before one that excludes more."""
+    unmet = [(row, _unmet(row, wishes)) for row in rows]
+
+    def only_by(wish: Wish) -> list[Row]:
+        return [row for row, failed in unmet if failed == [wish]]
+
+    def excluded(wish: Wish) -> int:
+        return sum(wish in failed for _, failed in unmet)
+
+    worst = max(wishes.conditions, key=lambda wish: (bool(only_by(wish)), excluded(wish)))
+    if not excluded(worst):
+        return "the market has just changed; try again"
+    among = f"{len(rows)} offers" + f" with {wishes.model}" * bool(wishes.model)
+    cause = f"{worst.key} excludes {excluded(worst)} of {among}"
+    prices = [row["dph_total"] for row in only_by(worst) if row["dph_total"] is not None]
+    if prices:
+        return f"{cause}; change it: the other wishes can be met from {dollars(min(prices))}/h"
+    others = [wish.key for wish in wishes.conditions if wish is not worst and excluded(wish)]
+    return f"{cause}; change it, and also {' or '.join(others) or 'try again later'}"

@@ -1,0 +1,78 @@
+"""The provider for Vast.ai."""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from cluster_reconciler.executors.providers.vast.start import with_image_environment
+from cluster_reconciler.executors.providers.vast.wishes import NO_GANG, URL, expected_url
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    EndpointLookup,
+    LeaseAbsent,
+    LeaseFacts,
+    RunNodeGroupSpec,
+)
+
+LOAD_TIMEOUT, SETTLE_TIME = timedelta(minutes=20), timedelta(seconds=60)
+
+
+class VastProvider(MachinesProvider):
+    """Rents a container at Vast.ai for each node.  See docs/vast.md."""
+
+    def __init__(
+        self,
+        *,
+        api_key: str | None = None,
+        url: str = URL,
+        ssh_key: Path | str | None = None,
+        load_timeout: timedelta | float = LOAD_TIMEOUT,
+        settle_time: timedelta | float = SETTLE_TIME,
+        rate_factor: float = 1,
+        kind: str = "vast",
+        python: str = "python3",
+        secrets: Sequence[str] = (),
+        **others: Any,  # noqa: ANN401
+    ) -> None:
+        """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
+
+        `api_key` is the key itself; None: the one that the `vastai` program uses.  `others` are the
+        arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
+        """
+        require("vast", "httpx")
+        require("vast", "asyncssh")
+        # ruff: noqa: PLC0415  # they import the extra
+        from cluster_reconciler.executors.providers.vast.api import Api, account_key
+        from cluster_reconciler.executors.providers.vast.login_key import login_key
+        from cluster_reconciler.executors.providers.vast.machines import VastMachines
+
+        if expected := expected_url(url):
+            raise ValueError(f"url must be {expected}")
+        if not rate_factor > 0:
+            raise ValueError(f"rate_factor must be above 0, found {rate_factor}")
+        key = account_key(api_key)
+        self._vast = VastMachines(
+            Api(url, key),
+            login_key(ssh_key),
+            rate_factor=rate_factor,
+            load_timeout=duration("load_timeout", load_timeout, above=timedelta(0)).total_seconds(),
+            settle_time=duration("settle_time", settle_time).total_seconds(),
+        )
+        python = with_image_environment(python)
+        super().__init__(self._vast, kind=kind, python=python, secrets=(*secrets, key), **others)
+
+    def refuses(self, group: RunNodeGroupSpec) -> str | None:
+        """Why this group cannot run here."""
+        is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
+        return "; ".join(NO_GANG) if is_gang and group.count > 1 else None
+
+    def lookup_endpoint(
+        self, identity: AttemptIdentity, lease: LeaseFacts
+    ) -> EndpointLookup | LeaseAbsent:
+        """See `MachinesProvider`."""
+        self._vast.let_in(lease.lease_id)
+        return super().lookup_endpoint(identity, lease)
