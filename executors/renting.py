@@ -60,6 +60,14 @@ class Diagnoses(Protocol):
         request."""
 
 
+@runtime_checkable
+class RefusesGroups(Protocol):
+    """Optional: a provider that knows before it rents that some groups cannot work on it."""
+
+    def refuses(self, group: RunNodeGroupSpec) -> str | None:
+        """The cause and what to do, or None.  Asked for groups with a lifecycle; return at once."""
+
+
 class Spending(Protocol):
     """What a provider knows of the run's budget.  For any thread; never blocks."""
 

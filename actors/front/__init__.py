@@ -11,6 +11,7 @@ __all__ = [
     "AsyncCluster",
     "BootSpec",
     "Budget",
+    "BudgetSpent",
     "Cluster",
     "ClusterClosed",
     "ClusterError",
@@ -90,6 +91,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.machine import collect_garbage, list_runs
     from cluster_reconciler.actors.control.reports import RunStatus
     from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
+    from cluster_reconciler.actors.runtime.errors import BudgetSpent
     from cluster_reconciler.actors.shapes.faults import ShapeFileError
     from cluster_reconciler.actors.shapes.group import Group
     from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape
@@ -146,6 +148,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.actors.shapes.group": ("Group",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),
             "cluster_reconciler.actors.runtime.async_cluster": ("AsyncCluster",),
+            "cluster_reconciler.actors.runtime.errors": ("BudgetSpent",),
             "cluster_reconciler.decider": ("RetryPolicy",),
             "cluster_reconciler.executors.machines": (
                 "CommandAddress",

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to
 from cluster_reconciler.executors.provider import FetchesOutputs, Provider, RunsLives
-from cluster_reconciler.executors.renting import prices_of
+from cluster_reconciler.executors.renting import RefusesGroups, prices_of
 from cluster_reconciler.messages import ClusterShape, ShapeError
 
 
@@ -114,6 +114,8 @@ def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) 
             )
         if lifecycle is None or provider is None:
             continue
+        if isinstance(provider, RefusesGroups) and (why := provider.refuses(group)):
+            raise ShapeError(f"group {group.group_id!r}: {why}")
         if not isinstance(provider, RunsLives):
             raise ShapeError(
                 f"{about} cannot run jobs or restart a command on its machine; "

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
 from cluster_reconciler.actors.system.describe import counted
 from cluster_reconciler.decider import ExpandedShape, Life, expand_shape
 from cluster_reconciler.decider.account import Account
+from cluster_reconciler.decider.folding.bills import bill_in
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.executors.provider import LeaseState, ListedLease
 from cluster_reconciler.executors.providers.digest import OF_THE_MACHINE, VERSION, digest_of
@@ -266,7 +267,7 @@ def _joined(
     time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
     node = InheritedNode(
         identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time,
-        entry.life, bill=entry.bill,
+        entry.life, bill=entry.bill or (machine and bill_in(machine.lease)),
     )  # fmt: skip
     if entry.bill and listing is not None and listing.leases is not None and machine is None:
         node = replace(node, lasts=listing.ends_after(spec))

@@ -38,12 +38,16 @@ def _bill_of(lease: LeaseFacts, doubted: Bill | None, now: datetime) -> Bill | N
         return replace(
             doubted, price=price, rate=price if is_full else doubted.rate, is_certain=True
         )
-    return Bill(price, price, _rented_at(lease, now), is_certain=True) if price else None
+    if (found := bill_in(lease)) is not None and found.since <= now:
+        return found
+    return Bill(price, price, now, is_certain=True) if price else None
 
 
-def _rented_at(lease: LeaseFacts, now: datetime) -> datetime:
-    """For a machine that was found without the state file."""
+def bill_in(lease: LeaseFacts) -> Bill | None:
+    """For a machine that was found without the state file.  None: the lease does not tell."""
+    price = as_price(lease.provider_metadata.get(PRICE))
     try:
-        return min(datetime.fromisoformat(lease.provider_metadata.get(RENTED_AT, "")), now)
-    except (TypeError, ValueError):  # It has no time zone, or is no time.
-        return now
+        since = datetime.fromisoformat(lease.provider_metadata.get(RENTED_AT, ""))
+    except ValueError:
+        return None
+    return Bill(price, price, since, is_certain=True) if price and since.tzinfo else None

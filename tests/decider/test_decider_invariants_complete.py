@@ -5,6 +5,7 @@ from pathlib import Path
 
 from cluster_reconciler.decider.invariants import state as invariants
 from tests.decider.test_decider_addresses import BROKEN_ADDRESSES
+from tests.decider.test_decider_budget import BROKEN_BUDGET
 from tests.decider.test_decider_changes import BROKEN_CHANGES
 from tests.decider.test_decider_invariants import BROKEN_NODES
 from tests.decider.test_decider_invariants_changes import BROKEN_STEPS
@@ -35,5 +36,5 @@ def test_every_assertion_has_been_seen_to_fail():
 
     assert len(can_raise) > 150
     broken = BROKEN_NODES + BROKEN_STEPS + BROKEN_PLANS + BROKEN_OTHERS + BROKEN_ADDRESSES
-    broken += BROKEN_CHANGES + BROKEN_LIVES
+    broken += BROKEN_CHANGES + BROKEN_LIVES + BROKEN_BUDGET
     assert can_raise - {raised_at(check) for _, check in broken} == set()

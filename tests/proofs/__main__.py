@@ -85,6 +85,11 @@ PROOFS = {
         tests.proofs.search job --faults 1
         tests.proofs.search service --kills 1 --faults 1""",
     ),
+    "budget": Proof(
+        "the same on rented machines: per_hour, total and the estimate hold",
+        "tests.proofs.simulation --budget --kills --seeds 5000 --first SEED --workers N",
+        "tests.proofs.simulation --budget --kills --seeds 60",
+    ),
     "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
     "tick": Proof(
         "the safety tick finds plans that are out of date",

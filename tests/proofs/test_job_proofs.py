@@ -1,18 +1,22 @@
 """Short forms of the proofs of jobs, and the planted faults that their laws must find."""
 
+import re
+from datetime import timedelta
 from importlib import import_module
 
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store import run_record
-from cluster_reconciler.decider import incremental, places
+from cluster_reconciler.actors.store import first_state, run_record
+from cluster_reconciler.decider import budget, incremental, places
+from cluster_reconciler.decider.folding import results
 from cluster_reconciler.decider.lives import rules
 from cluster_reconciler.executors.operations.carrier import Carrier
 from cluster_reconciler.messages import CommandStopped
 from tests.proofs.search.place import one_with_lives
 from tests.proofs.search.search import Broken
 from tests.proofs.simulation.__main__ import main
+from tests.proofs.simulation.budget import draw_rented
 from tests.proofs.simulation.jobs.schedule import draw_jobs
 from tests.proofs.simulation.kills import with_kills
 from tests.proofs.simulation.running import Mode, run
@@ -79,6 +83,46 @@ def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monk
     outcomes = (run(scenario, Mode.LIVENESS, plans_alone=True) for scenario in scenarios)
 
     assert any(said in outcome.failure.text for outcome in outcomes if outcome.failure)
+
+
+def forget_creates_in_doubt(put):
+    right = results.after_operation
+
+    def wrong(node, now):
+        return right(node if node.record.lease else replace(node, bill=None), now)
+
+    put(results, "after_operation", wrong)
+
+
+def leave_no_margin(put):
+    put(budget, "margin_of", lambda _shape, _prices: timedelta(seconds=-5))
+
+
+def forget_the_spend(put):
+    put(first_state, "_account", lambda _stored, _shape: None)
+
+
+BUDGET_FAULTS = {
+    forget_creates_in_doubt: ("per_hour is|the estimate is", 8),
+    leave_no_margin: ("is spent, total is|is rented after", 4),
+    forget_the_spend: ("the estimate is", 55),
+}
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_scenario_with_kills_keeps_its_budget(seed):
+    assert run(with_kills(draw_rented(seed)), Mode.LIVENESS).failure is None
+
+
+@pytest.mark.parametrize("plant", BUDGET_FAULTS)
+def test_a_law_of_the_budget_finds_its_fault(plant, monkeypatch):
+    said, first = BUDGET_FAULTS[plant]
+    plant(monkeypatch.setattr)
+
+    scenarios = (with_kills(draw_rented(seed)) for seed in range(first, first + 300))
+    outcomes = (run(scenario, Mode.LIVENESS, plans_alone=True) for scenario in scenarios)
+
+    assert any(re.search(said, one.failure.text) for one in outcomes if one.failure)
 
 
 def test_a_service_has_a_way_home_from_a_kill_at_any_place():

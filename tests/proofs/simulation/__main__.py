@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from tests.driver.planning_counts import Compared
 from tests.proofs.command_line import parser_of
 from tests.proofs.simulation.acts import ACTS
+from tests.proofs.simulation.budget import Rented, draw_rented
 from tests.proofs.simulation.faults import every_kind
 from tests.proofs.simulation.jobs import world as jobs_world
 from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
@@ -36,6 +37,7 @@ FAILURES_SHOWN = 5
 
 def main(arguments=None):
     asked = _parser().parse_args(arguments)
+    asked.jobs |= asked.budget
     logger.disable("cluster_reconciler")  # Thousands of scripted failures, each with a traceback.
     modes = [Mode(asked.mode)] if asked.mode else [Mode.LIVENESS] if asked.jobs else list(Mode)
     if asked.seed is not None:
@@ -73,6 +75,7 @@ def _parser():
     add("--nodes", type=number, help="lives of so many nodes; otherwise they are small")
     add("--kills", action="store_true", help="the reconciler is killed and started again")
     add("--jobs", action="store_true", help="groups with a lifecycle; by default in liveness mode")
+    add("--budget", action="store_true", help="as --jobs, on rented machines under a budget")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -94,7 +97,7 @@ def _live(asked, keep, seed_and_mode):
     if not asked.jobs:
         life = draw(seed, asked.nodes)
     else:
-        life = draw_jobs(seed)
+        life = (draw_rented if asked.budget else draw_jobs)(seed)
         life = replace(life, traced=life.traced and not asked.digest)  # A cluster has one sink.
     return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
 
@@ -173,7 +176,7 @@ class Totals:
 def replay_command(outcome, keep=None, nodes=None):
     """The command that replays exactly this."""
     size = f" --nodes {nodes}" if nodes is not None else ""
-    size += " --jobs" * isinstance(outcome.life, Scenario)
+    size += {Scenario: " --jobs", Rented: " --budget"}.get(type(outcome.life), "")
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"

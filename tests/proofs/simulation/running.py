@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.trace.recording import line_of
 from tests.driver.planning_counts import Compared, compared_by, planning_of
-from tests.proofs.simulation import liveness
+from tests.proofs.simulation import budget, liveness
 from tests.proofs.simulation.acts import act
 from tests.proofs.simulation.jobs import liveness as jobs_liveness
 from tests.proofs.simulation.jobs.oracle import JobsOracle
@@ -108,6 +108,8 @@ def run(life, mode, *, moves=None, faults=None, plans_alone=False, digest=False)
 
 def _parts(life):
     """Its world, its oracle, and what shows its liveness."""
+    if isinstance(life, budget.Rented):
+        return budget.RentedWorld, JobsOracle, budget.show
     if isinstance(life, Scenario):
         return JobsWorld, JobsOracle, jobs_liveness.show
     is_killed = any(move.kind == KILL for move in life.moves)

@@ -24,12 +24,17 @@ def show(world):
             world.cluster.tell(OrderNodes("start", tuple(world.wanted.stopped)))
         _wait(world, _unfinished)
         world.cluster.tell(Drain())
+    return Found(claim, (await_the_end(world) - begun).total_seconds(), 2 * BOUND)
+
+
+def await_the_end(world):
+    """Of a drain.  Returns when it came."""
     _wait(world, _left)
-    took = (world.now - begun).total_seconds()
+    ended_at = world.now
     world.run(max(LATE))
     assert not _left(world), f"after the end: {_left(world)}"
     world.check_trace()
-    return Found(claim, took, 2 * BOUND)
+    return ended_at
 
 
 def _wait(world, what_lacks):
