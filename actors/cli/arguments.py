@@ -2,13 +2,14 @@
 
 import argparse
 import re
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.actors.cli.bench.arguments import add_bench
 from cluster_reconciler.actors.cli.run.arguments import add_run
-from cluster_reconciler.actors.cli.running.arguments import add_running
+from cluster_reconciler.actors.cli.running.arguments import add_running, count
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, parse_text
@@ -79,6 +80,8 @@ class Options(argparse.Namespace):
     old: str | None
     exit_code: bool
 
+    limit: int  # offers
+
     log: Path  # trace and replay
     node: str | None
     attempt: int | None
@@ -128,6 +131,8 @@ def make_parser() -> Parser:
     )
     new.add_argument("--exit-code", action="store_true", help="exit with 3 if anything changes")
 
+    _add_questions(verb, data)
+
     log = Parser(add_help=False)
     log.add_argument("log", metavar="LOG", type=Path, help="a file that `up --trace` has written")
     log.add_argument("--node", help="only what concerns this node, such as worker-1")
@@ -172,6 +177,21 @@ def _add_up(parser: Parser) -> None:
     add("-q", "--quiet", action="store_true", help="only faults and failures")
     more = "also the nodes' output and the log; -vv, -vvv: more"
     add("-v", "--verbose", action="count", default=0, help=more)
+
+
+def _add_questions(verb: Callable[..., Parser], data: Parser) -> None:
+    """The verbs that ask the providers of a file, and rent nothing."""
+    asks = Parser(add_help=False)
+    waits = "how long a provider may take to answer; default: 1m"
+    asks.add_argument("--timeout", type=duration, metavar="TIME", help=waits)
+    does = "list machines that fit, with their prices"
+    add = verb("offers", does, "train.toml worker --limit 20", data, asks).add_argument
+    about = f"default: all groups; a file may come first, in place of {PROJECT_FILE}"
+    add("names", nargs="*", metavar="GROUP", help=about)
+    about = "offers for each group; 0: all; default: 10"
+    add("--limit", type=count, default=10, metavar="N", help=about)
+    new = verb("doctor", "check the providers of a file, without renting", "train.toml", data, asks)
+    _add_file(new, "file", default=PROJECT_FILE)
 
 
 def duration(text: str) -> timedelta:

@@ -18,7 +18,9 @@ from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
 
 _MODULES = {
+    "doctor": "doctor",
     "init": "init",
+    "offers": "offers",
     "replay": "trace.command",
     "schema": "schema",
     "validate": "validate",

@@ -20,6 +20,8 @@ VERBS_ELSEWHERE = {
     **dict.fromkeys(("get", "describe", "inspect"), "`status [NODE]` shows the nodes"),
     **dict.fromkeys(("ls", "list"), "`ps` lists the runs"),
     **dict.fromkeys(("rm", "delete", "destroy", "kill"), "`down` ends a run, `stop` a node"),
+    **dict.fromkeys(("check", "diagnose"), "`doctor` checks the providers, `validate` the file"),
+    **dict.fromkeys(("search", "prices", "show-gpus"), "`offers` lists machines with prices"),
     "prune": "`gc` finds machines that no run knows",
 }
 """Verbs of other tools, and what to use here."""

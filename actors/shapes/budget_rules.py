@@ -22,6 +22,15 @@ def judge_budget(document: Document, checked: Checked) -> None:
 
 
 def _judge_lack(document: Document, checked: Checked) -> None:
+    for name, entry in checked.providers.items():
+        # In TOML, a line below a plug-in's table is part of that table.
+        if isinstance(own := entry.arguments.get("budget"), dict) and {*own} & {
+            "per_hour",
+            "total",
+        }:
+            cause = "this is an argument of the plug-in, and does not limit the run"
+            remedy = "for that, move it to the top of the file"
+            document.notice(("providers", name, "budget"), f"{cause}; {remedy}")
     for path, group in checked.groups.items():
         if group.count and kinds.kind_of(checked.providers[group.provider].kind).rents:
             if not document.has_fault_in(["budget"]):

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.shapes.keys import KIND_KEY, OWN_KEY, ShapeFile, 
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.durations import parse_duration
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.kinds.key import Key, Keys, Path
+from cluster_reconciler.executors.kinds.key import Key, Keys, NumbersToo, Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.text import nearest, quoted
@@ -233,6 +233,8 @@ def _form(key: Key, value: object) -> tuple[type, Key]:
     """The class that the value must have and, for a list or a dict, the key of its entries."""
     wanted = key.types[key.name == "groups" and type(value) is list]
     form: Any = get_origin(wanted) or getattr(wanted, "__supertype__", wanted)
+    if form is tuple and NumbersToo in key.types:
+        return form, Key(types=(str, int))
     return form, Key(types=(get_args(wanted)[form is dict],)) if form in {tuple, dict} else key
 
 

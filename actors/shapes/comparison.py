@@ -23,6 +23,7 @@ from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration, parse_duration
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
+from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import (
     ClusterShape,
     Lifecycle,
@@ -30,6 +31,7 @@ from cluster_reconciler.messages import (
     ReadyCheck,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.money import MAX_PRICE
 from cluster_reconciler.messages.shape import expand_node_group
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
@@ -38,7 +40,8 @@ _SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORM
 _ALWAYS_SHORT: dict[Path, Path] = {key.destination: (n,) for n, key in LIFECYCLE_KEYS.items()}
 _NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
 """What a group without one does, in the words of one."""
-_OF_THE_START = ("swarm", "providers", "unattended", "owner")
+_OF_THE_START = ("swarm", "providers", "unattended")
+_MAX_PRICE = f"shape.options.{MAX_PRICE}"
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 
 
@@ -60,6 +63,8 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
         yield f"{'~' if restarts else _SIGNS[fate]} {names}: {words}"
         if fate in {"replaced", "kept"}:
             yield from (f"    {change_words(change)}" for change in plan.changes)
+        if fate == "kept" and any(change.path == _MAX_PRICE for change in plan.changes):
+            yield f"    {MAX_PRICE} counts for machines that are rented from now on"
         if restarts or fate == "replaced":
             if plan.together and plan.old_count != plan.new_count:
                 yield f"    count: {plan.old_count} -> {plan.new_count}, and a gang starts as one"
@@ -116,6 +121,12 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
 def succession_faults(old: LoadedShape, new: LoadedShape) -> tuple[Fault, ...]:
     """Return why a cluster that runs `old` would refuse `new`.  Empty if it would not."""
     was, shape = old.shape, shape_file.next_generation(old.shape, new)
+    if old.owner != new.owner:
+        expected, found = (
+            f"owner {quoted(f.owner)}" if f.owner else "no owner" for f in (old, new)
+        )
+        hint = "its machines are marked with it: end the run with `down` before you change it"
+        return (Fault(new.file, f"{expected}, as in the run", found, "owner", hint=hint),)
     if shape.run_id != was.run_id:
         by_name = old.name != new.name
         runs, wanted = ((by_name and file.name) or file.shape.run_id for file in (old, new))
@@ -207,7 +218,6 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[plans.ValueChange, ..
         {
             "limits": {name: file.shape.limits.get(name, ProviderLimits()) for name in limited},
             "budget": file.shape.budget,
-            "owner": file.owner or None,
             "retry": file.retry,
             "swarm": file.swarm,
             "unattended": file.unattended,

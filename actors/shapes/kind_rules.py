@@ -44,7 +44,8 @@ def judge_providers(document: Document, checked: Checked) -> None:
                 if same != path:
                     found = f"{quoted(value)}, as on line {document.line_of(same)}"
                     document.fault(path, f"a {key.name} of its own", found)
-        kind.check(document, Usage(entry.kind, place, entry.settings, groups, stages))
+        usage = Usage(entry.kind, place, entry.settings, groups, stages, checked.groups)
+        kind.check(document, usage)
         for extra, library in kind.extras.items():
             _judge_extra(document, place, extra, library)
 

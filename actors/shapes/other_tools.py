@@ -33,6 +33,10 @@ NAMES = TABLES | _by_word({
     "memory": "mem_limit mem ram",
     "cpus": "num_cpus cores",
     "gpus": "num_gpus",
+    "spot": "use_spot spot_policy interruptible preemptible",
+    "max_price": "max_hourly_cost max_cost max_bid price",
+    "budget": "budgets spend_limit cost_limit",
+    "instance_type": "instance_types InstanceType",
     "network": "network_mode",
     "disk_gb": "disk disk_size",
     "provider_labels": "labels tags",
@@ -74,15 +78,15 @@ HINTS = _by_word({
         "working_dir workingDir directory cwd WorkingDirectory",
     "a group's copy sends a folder to each node, and mounts shares one with a container":
         "file_mounts files repos cluster_synced_files",
-    "a group of containers has cpus, memory and gpus; for other machines see [groups.NAME.shape]":
+    "a group on a cloud has gpu, max_price and spot; one of containers has cpus, memory and gpus":
         "resources node_config",
-    "a group of containers has gpus; for other machines see gpu_name in [groups.NAME.shape]":
+    'a group on a cloud has gpu, such as gpu = "A100:2"; one of containers has gpus':
         "accelerators gres",
     "a group has count and max_unavailable, and for containers cpus, memory and gpus": "deploy",
     "a group's max_unavailable sets the pace of a rolling update": "update_config strategy",
     PROVIDER_HINT: "cloud infra backend backends fleets auth",
-    "no built-in kind reads this; a plug-in gets what is in [groups.NAME.shape.options]":
-        "region regions zone instance_type instance_types use_spot spot spot_policy max_price",
+    "an ec2 provider has region; a plug-in gets what is in [groups.NAME.shape.options]":
+        "regions zone availability_zone availability_zones",
     "for containers, give the group an image and a provider that runs them": "docker container",
     "images are not built here; build it first, and name it in a group's image": "build dockerfile",
     "a group of containers joins one existing network, which it names in network": "networks",
@@ -97,7 +101,7 @@ HINTS = _by_word({
     _RESTARTS: "job_recovery",
     "there is no autoscaling; set a group's count, and change it with `scale`":
         "max_workers min_replicas max_replicas scaling autoscaling upscaling_speed",
-    "a job gives its machines back when it ends, and time_limit ends a command; remove this key":
+    "a job gives its machines back when it ends, time_limit ends a command, and budget a run":
         "idle_duration idle_timeout_minutes autostop",
 })  # fmt: skip
 

@@ -13,6 +13,8 @@ from cluster_reconciler.executors.text import quoted
 SIZE_MAX = 1024 * 1024
 """Bytes.  A thousand groups need a tenth of this, so a larger file is probably not a shape file."""
 
+SUFFIXES = (".toml", ".yaml", ".yml", ".json")
+
 _TOO_LONG = re.compile(r"(?m)^[ \t]*\[*(?:[\w-]+[ \t]*\.[ \t]*){64}|(?<=[=:,\[\s])\d{4000}")
 """A key of thousands of parts, or a number of thousands of digits, would keep parsers busy."""
 
@@ -21,8 +23,8 @@ def read_document(file: str) -> Document:
     """Read the file and report syntax errors.  The values are not checked here."""
     document = Document(file)
     suffix = os.path.splitext(file)[1].lower()
-    if suffix not in {".toml", ".yaml", ".yml", ".json"}:
-        document.fault((), "a name that ends in .toml, .yaml, .yml, .json", quoted(file))
+    if suffix not in SUFFIXES:
+        document.fault((), f"a name that ends in {', '.join(SUFFIXES)}", quoted(file))
         return document
     document.text = _text(document)
     if long := _TOO_LONG.search(document.text):

@@ -24,6 +24,9 @@ from cluster_reconciler.executors.redaction.secret_words import value_without_se
 from cluster_reconciler.executors.text import printable, quoted, shortened
 from cluster_reconciler.messages.shape import NODES_MAX, OF_ITS_SHAPE
 
+UNREADABLE = "leads to nothing here and now"
+"""Begins the warning about a reference."""
+
 _PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
 _VARIABLE_NAME = "a name of letters, digits and _, no digit first"
 _ADDRESS = 'host:port with a port up to 65535, such as "127.0.0.1:0" or "[::1]:0"'
@@ -171,7 +174,7 @@ def _judge_reference(document: Document, place: Path, text: str) -> None:
         value = secret_references.resolve(full)
     except secret_references.ReferenceUnresolved as unresolved:
         reason = unresolved.reason.replace(full, text)
-        document.caution(place, f"leads to nothing here and now: {reason}{hint}")
+        document.caution(place, f"{UNREADABLE}: {reason}{hint}")
         return
     is_uri = text.startswith("file:") and str(place[-1]).upper().endswith(("URI", "URL"))
     if is_uri and not re.match(r"[\w+.-]+:", value):

@@ -10,7 +10,7 @@ from cluster_reconciler.actors.shapes.keys import KIND_KEY, OWN_KEY, ShapeFile, 
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds import plug_in
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.kinds.key import Key, Keys
+from cluster_reconciler.executors.kinds.key import Key, Keys, NumbersToo
 from cluster_reconciler.messages import RunNodeGroupSpec
 
 Schema = dict[str, Any]
@@ -99,6 +99,8 @@ def _of_key(key: Key, tables: Schema) -> Schema:
     ]
     if get_origin(key.types[0]) is tuple and str in key.types:
         others.append("string")
+    if NumbersToo in key.types:
+        schema["items"]["type"] = ["string", "integer"]
     if key.name == "env":
         schema["additionalProperties"]["type"] = ["string", "integer"]
     if others and key.types[0] is not timedelta:

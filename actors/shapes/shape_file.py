@@ -161,19 +161,22 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
     """Return the given run_id, or one computed from the name."""
     if file.run_id is not None or not file.name:
         return RunId(1) if file.run_id is None else file.run_id
-    return run_id_of(file.name, create=starts)
+    return run_id_of(file.name, create=starts, owner=file.owner)
 
 
-def run_id_of(name: str, *, create: bool) -> RunId:
+def run_id_of(name: str, *, create: bool, owner: str = "") -> RunId:
     """Two users may choose the same name, so a random text in the user's state directory is
-    included.  `create`: write it, which only the start of a run does.  Raises ShapeRefused."""
+    included, or else an `owner`, which outlasts that directory.
+
+    `create`: write that text, which only the start of a run does.  Raises ShapeRefused.
+    """
     from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
 
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
     from cluster_reconciler.executors.providers.state_dir import user_text  # noqa: PLC0415
 
     try:
-        user = user_text(create=create)
+        user = f"owner {owner}" if owner else user_text(create=create)
     except ProviderError as error:
         if create:
             raise ShapeRefused(str(error)) from error

@@ -1,14 +1,16 @@
 """Which groups have machines at the same time, given their `after`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
+from typing import TypeVar
 
-from cluster_reconciler.executors.kinds.key import Path
-from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.messages import RunNodeGroupSpec
+
+K = TypeVar("K")
 
 
-def stages_of(groups: Mapping[Path, GroupTable]) -> dict[Path, int]:
+def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
     """For each group, the length of the longest chain of jobs that it waits for."""
     waits = {group.group_id: group.after for group in groups.values() if group.after}
     stages: dict[str, int] = {}
@@ -16,3 +18,16 @@ def stages_of(groups: Mapping[Path, GroupTable]) -> dict[Path, int]:
         for name in TopologicalSorter(waits).static_order():
             stages[name] = max((stages[other] + 1 for other in waits.get(name, ())), default=0)
     return {path: stages.get(group.group_id, 0) for path, group in groups.items()}
+
+
+def at_the_same_time(groups: Sequence[RunNodeGroupSpec]) -> list[list[RunNodeGroupSpec]]:
+    """For each stage its jobs, and the services so far."""
+    stages = stages_of(dict(enumerate(groups)))
+
+    def runs_in(stage: int, number: int) -> bool:
+        lifecycle = groups[number].boot.lifecycle
+        return (
+            stages[number] == stage if lifecycle and lifecycle.is_job else stages[number] <= stage
+        )
+
+    return [[groups[n] for n in stages if runs_in(s, n)] for s in sorted({*stages.values()})]

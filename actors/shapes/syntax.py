@@ -22,6 +22,7 @@ _REASONS = {
     r"Invalid control.*\n\t": "a text without tabs; write \\t",
     r".*\n\t": "spaces as indentation",
     r".* value\n(?:True|False|None)\b": "a value; write true or false, or leave the key out",
+    r".* value\n\$\d": "a value; write an amount of dollars without the $",
     r".* value\n": "a value; text stands in double quotes",
     r"Expecting prop": "a key in double quotes",
     r"Expected newline": "the end of the line after the value",

@@ -7,6 +7,7 @@ from cluster_reconciler.executors.kinds import folders
 from cluster_reconciler.executors.kinds.key import (
     Findings,
     Key,
+    NumbersToo,
     Path,
     Texts,
     above_zero,
@@ -86,7 +87,7 @@ class GroupKeys(folders.GroupKeys, total=False):
         Key('Who runs the command, such as "1000:1000".', to="shape.options.user", check=_check),
     ]
     ports: Annotated[
-        Texts | None,
+        Texts | NumbersToo | None,
         Key('Published ports, such as "8080:80".', to="shape.options.ports", check=_check),
     ]
 

@@ -23,6 +23,8 @@ Path = tuple[str | int, ...]
 Duration = timedelta | float | str
 PathText = str | os.PathLike[str]
 Texts = tuple[str, ...] | Sequence[PathText]
+NumbersToo = Sequence[PathText | int]
+"""A further form of `Texts`, as for ports.  The numbers are loaded as texts."""
 
 FROM_ONE = (1, 1_000_000)
 """The bounds of a count that cannot be 0."""

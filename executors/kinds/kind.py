@@ -48,6 +48,8 @@ class Usage(Struct, frozen=True):
     groups: Mapping[Path, GroupTable]
     stages: Mapping[Path, int] = {}
     """For each group, the length of the longest chain of jobs that it waits for."""
+    all_groups: Mapping[Path, GroupTable] = {}
+    """Also those of other providers."""
 
     def most_at_once(self, counts: Callable[[GroupTable], bool] = lambda _: True) -> int:
         """The nodes of its busiest stage: the jobs of that stage, and the services so far."""

@@ -29,7 +29,7 @@ def _for_any_cloud(key: Key) -> Key:
     """A plug-in has its own names of images and sizes, so only what we read is checked."""
     if key.name in {"mounts", *login.GROUP_KEYS}:
         return key
-    return replace(key, check=None, expected=None, choices=())
+    return replace(key, check=None, expected=None, choices=(), default="")
 
 
 class _PlugIn(login.MachinesKind):

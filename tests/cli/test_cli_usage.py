@@ -26,6 +26,8 @@ VERBS = [
     "gc",
     "validate",
     "plan",
+    "offers",
+    "doctor",
     "trace",
     "replay",
     "bench",

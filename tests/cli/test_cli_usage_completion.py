@@ -58,7 +58,7 @@ def typed(line, folder):
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (ALL, sorted(["bench", "gc", "init", "plan", "replay", "run", "schema", "trace", "up", "validate", *VERBS])),
+        (ALL, sorted(["bench", "doctor", "gc", "init", "offers", "plan", "replay", "run", "schema", "trace", "up", "validate", *VERBS])),
         (f"down {ALL}", ["down", "job", "other"]),
         (f"logs -r j{TAB} {ALL}", ["logs", "-r", "job", "web", "web-0"]),
         (f"restart a{TAB}", ["restart", "a b-0"]),

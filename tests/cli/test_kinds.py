@@ -19,6 +19,7 @@ from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, declared
 from cluster_reconciler.messages import Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.money import MAX_PRICE
 from tests.cli.shape_file_kit import read, told
 
 
@@ -158,4 +159,4 @@ def test_a_key_replaces_nodes_exactly_if_it_reaches_their_spec():
     for key in (GROUP_KEYS | kinds.all_group_keys()).values():
         assert key.help
         is_of_nodes = key.destination[0] in LogicalNodeSpec.__struct_fields__
-        assert key.replaces == (is_of_nodes and key.name not in in_place), key.name
+        assert key.replaces == (is_of_nodes and key.name not in {*in_place, MAX_PRICE}), key.name

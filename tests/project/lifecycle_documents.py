@@ -27,7 +27,9 @@ from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
 from cluster_reconciler.actors.control import reports
+from cluster_reconciler.actors.service.doctor import DoctorReport
 from cluster_reconciler.actors.service.file_watcher import ShapeLine
+from cluster_reconciler.actors.service.offers import OffersReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.decider import ROWS
 from tests.decider.decider_walk import walk
@@ -38,7 +40,8 @@ DOCS = Path(__file__).resolve().parent.parent.parent / "docs"
 JSON = (
     ValidateReport, PlanReport, UpReport, EventLine, ShapeLine, HeaderEntry, Entry, TraceSummary,
     ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
-    reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport,
+    reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
+    DoctorReport,
 )  # fmt: skip
 """What a line or a document of `--json` can be."""
 

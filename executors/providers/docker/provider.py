@@ -17,6 +17,7 @@ from time import monotonic
 from urllib.parse import quote
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.node.files import may_be_mistyped
@@ -32,7 +33,7 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.providers.common.outputs import LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.executors.providers.docker import containers, lives, record
+from cluster_reconciler.executors.providers.docker import checks, containers, lives, record
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
@@ -49,6 +50,7 @@ from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_k
 from cluster_reconciler.executors.providers.docker.watch import Watch
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -65,8 +67,10 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     ProviderKind,
     RunId,
+    RunNodeGroupSpec,
     SwactorId,
 )
+from cluster_reconciler.messages.shape import expand_node_group
 
 CLOSE_S = 1.5
 
@@ -171,6 +175,20 @@ class DockerProvider:
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes."""
         return self._ownership.lock_run(run_id)
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        specs = (expand_node_group(replace(group, count=1))[0] for group in groups)
+        requests: dict[str, Json] = {
+            spec.group_id: containers.describe(spec, *self._settings, {}, 0) for spec in specs
+        }
+        try:
+            return [*checks.diagnose(self._engine, requests)]
+        except ProviderError as error:
+            cause, _, advice = str(error).rpartition("; ")
+            return [
+                Finding("engine", "error", cause or advice, advice if cause else "read its log")
+            ]
 
     # -- leases -----------------------------------------------------------------------------------
 

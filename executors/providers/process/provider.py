@@ -28,7 +28,7 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.digest import digest_of
-from cluster_reconciler.executors.providers.process import kept
+from cluster_reconciler.executors.providers.process import checks, kept
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
     LeaseRecord,
@@ -50,6 +50,7 @@ from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS
 from cluster_reconciler.executors.providers.process.working_folder import WorkingFolder
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, expanded
+from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -69,6 +70,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     ProviderLeaseId,
     RunId,
+    RunNodeGroupSpec,
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import LOOPBACK, is_host
@@ -104,7 +106,7 @@ class ProcessProvider:
         other nodes reach this machine; None: 127.0.0.1.  Nodes go on for `unattended` after this
         provider has ended, and the next one can take them over.  Raises ProviderError.
         """
-        launcher = Launcher(containment)
+        self._launcher = Launcher(containment)
         self._unattended = duration("unattended", unattended)
         join_after = duration("join_after", join_after)
         verify_timeout = duration("verify_timeout", verify_timeout, above=timedelta(0))
@@ -128,7 +130,7 @@ class ProcessProvider:
         self._join_after = join_after
         self._verify_timeout = verify_timeout
         self._run_name = run_name
-        self._sessions = Sessions(kind, launcher, self._unattended)
+        self._sessions = Sessions(kind, self._launcher, self._unattended)
         self._lives = Lives(self._sessions)
         self._fetches, self._lost_files = Fetches(), LostFiles()
 
@@ -151,6 +153,11 @@ class ProcessProvider:
     def ended_dir(self) -> Path:
         """Where the logs of ended leases are kept for a while."""
         return self._leases.ended.folder
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:  # noqa: ARG002
+        """See `Diagnoses`."""
+        state = checks.check_state_dir(self._leases.state_dir)
+        return state, checks.check_containment(self._launcher)
 
     # -- leases -----------------------------------------------------------------------------------
 

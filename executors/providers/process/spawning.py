@@ -172,6 +172,10 @@ class Launcher:
         self._lock = threading.Lock()
         """One start at a time, because each needs several more descriptors for a moment."""
 
+    def describe(self) -> str:
+        """How nodes are contained.  Raises OSError."""
+        return _described(_prefix_for(self._containment))
+
     def start(self, directory: str) -> KeeperProcess:
         """Start a keeper, which then waits for `program`.  Raises OSError."""
         with self._lock, ExitStack() as handed_down, ExitStack() as on_failure:

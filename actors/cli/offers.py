@@ -1,0 +1,110 @@
+"""The verb `offers`: prints what the groups of a file could rent, and at what price."""
+
+import os
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.doctor import finding_lines, quiet_log
+from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID, LEFT_OR_DIED
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.plain_text import aligned
+from cluster_reconciler.actors.cli.usage import PROGRAM, UsageFault, WrongUsage
+from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.service.asking import ANSWER_TIMEOUT
+from cluster_reconciler.actors.service.doctor import rounded
+from cluster_reconciler.actors.service.offers import GroupOffers, OffersReport, offers_for
+from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.reading import SUFFIXES
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.messages import ShapeError
+from cluster_reconciler.messages.money import dollars
+
+_LEFT_OUT = (
+    "Prices can change before a machine is rented. They include its disk, and leave out traffic, "
+    "taxes and whatever else is not billed by the hour."
+)
+
+
+def offers(options: Options, output: Output) -> int:
+    """Returns 1 if a group could not be rented, and 2 for a file with faults."""
+    first = options.names[0] if options.names else ""
+    is_file = first.lower().endswith(SUFFIXES) or os.sep in first
+    loading = load(first if is_file else PROJECT_FILE)
+    report = OffersReport(loading.file, faults=loading.faults, exit_code=INVALID)
+    if loading.loaded is not None:
+        groups, timeout = options.names[is_file:], options.timeout or ANSWER_TIMEOUT
+        try:
+            with quiet_log(output):
+                report = offers_for(
+                    loading.loaded, groups, limit=options.limit or None, timeout=timeout
+                )
+        except ShapeError as error:
+            usage = UsageFault(printable(error.reason), f"{PROGRAM} offers --help", "offers")
+            raise WrongUsage(usage) from None
+        is_refused = any(one.level == "error" for one in report.findings)
+        fails = is_refused or any(group.error for group in report.groups)
+        report = replace(report, exit_code=LEFT_OR_DIED if fails else DONE)
+    if options.json:
+        output.data(as_json(report))
+    elif report.faults:
+        output.data("\n".join(told(report.faults, sources=output.stdout_is_terminal)))
+    else:
+        output.data("\n".join(_lines(report, colours=output.colours_data)))
+        if any(group.offers for group in report.groups):
+            output.say(_LEFT_OUT)
+    return report.exit_code
+
+
+def _lines(report: OffersReport, *, colours: bool) -> Iterator[str]:
+    rented = [group for group in report.groups if group.prices != "free"]
+    if not rented:
+        names = ", ".join(dict.fromkeys(group.provider for group in report.groups))
+        where = f": these nodes run on {names}, at no price" if names else ""
+        yield printable(f"nothing to rent{where}")
+        return
+    for group in rented:
+        yield from _group_lines(group)
+        yield ""
+    if report.per_hour is None:
+        yield "in all: not known"
+    else:
+        yield f"in all: {dollars(report.per_hour)} an hour, {dollars(24 * report.per_hour)} a day"
+    if (budget := report.budget) is None:
+        yield "budget: none, so nothing limits the bill"
+    else:
+        limits = [f"{dollars(budget.per_hour)} an hour"] if budget.per_hour else []
+        limits += [f"{dollars(budget.total)} in total"] if budget.total else []
+        lasts = "" if report.lasts is None else f", which lasts {rounded(report.lasts)}"
+        yield f"budget: {' and '.join(limits)}{lasts}"
+    yield from finding_lines(report.findings, colours=colours)
+
+
+def _group_lines(group: GroupOffers) -> Iterator[str]:
+    head = f"{group.group}: {counted(group.machines, 'machine')} from {group.provider}"
+    if not group.offers:
+        yield printable(head)
+        yield printable(f"  {group.error or 'this provider shows no offers and no prices'}")
+        return
+    price = "an unknown price" if group.per_hour is None else f"{dollars(group.per_hour)} an hour"
+    yield printable(f"{head}, for {price}")
+    rows = [
+        {
+            "RENT": str(offer.machines or ""),
+            "PER HOUR": "unknown" if offer.price is None else dollars(offer.price),
+            "MACHINE": offer.machine,
+            "PLACE": offer.place,
+            "SPOT": "yes" * offer.is_spot,
+            **{name.upper(): text for name, text in offer.details.items()},
+            "OFFER": offer.id,
+        }
+        for offer in group.offers
+    ]
+    used = {name for row in rows for name in row if row[name]}
+    columns = [name for name in dict.fromkeys(n for row in rows for n in row) if name in used]
+    cells = [[printable(row.get(name, "")) for name in columns] for row in rows]
+    yield from (f"  {line}" for line in aligned([*map(printable, columns)], cells).split("\n"))
+    if more := group.found - len(rows):
+        yield f"  and {more} more; --limit 0 shows all"

@@ -1,0 +1,222 @@
+"""Checks whether the providers of a file are ready for its groups.  Rents and starts nothing."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.takeover import begin_call
+from cluster_reconciler.actors.service.asking import ANSWER_TIMEOUT, cause_of, providers_of
+from cluster_reconciler.actors.service.offers import OffersReport, offers_for
+from cluster_reconciler.actors.shapes.faults import Fault, format_path
+from cluster_reconciler.actors.shapes.rules import UNREADABLE
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.paths import full_reference
+from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.redaction import secret_references
+from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.renting import Diagnoses, Finding
+from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.money import dollars
+
+
+class ProviderCheck(Struct, frozen=True):
+    """What was found for one provider and its groups."""
+
+    provider: str
+    kind: str
+    findings: tuple[Finding, ...]
+
+
+class DoctorReport(Struct, frozen=True, tag_field="type", tag="doctor"):
+    """What `doctor --json` prints.  Programs rely on the existing fields."""
+
+    file: str
+    ok: bool
+    """No finding is an error."""
+    providers: tuple[ProviderCheck, ...] = ()
+    findings: tuple[Finding, ...] = ()
+    """Of the whole file, such as its budget."""
+    faults: tuple[Fault, ...] = ()
+    exit_code: int = 0
+
+
+def diagnose(loaded: LoadedShape, *, timeout: timedelta = ANSWER_TIMEOUT) -> DoctorReport:
+    """Check all providers at the same time.  Each answer may take `timeout`."""
+    secrets: list[str] = []
+    groups: dict[str, list[RunNodeGroupSpec]] = {name: [] for name in loaded.providers}
+    for group in loaded.shape.groups:
+        groups[group.provider].append(group)
+    found: dict[str, list[Finding]] = {
+        name: [*_extras(entry), *_secrets("secrets", loaded.file, _of_provider(entry), secrets)]
+        for name, entry in loaded.providers.items()
+    }
+    with providers_of(loaded, _sound(found), timeout) as (made, errors):
+        for name, error in errors.items():
+            found[name].append(_finding("provider", "error", error, "correct its table"))
+        for name, findings in _diagnoses(made, groups, timeout):
+            found[name] += findings
+        usable = {name: made[name] for name in _sound(found)}
+        rented = [group.group_id for name in usable for group in groups[name]]
+        prices = offers_for(loaded, rented, providers=usable, timeout=timeout) if rented else None
+    for name, own in groups.items():
+        found[name] += _offers(prices, name, found[name])
+        found[name] += _secrets("env", loaded.file, _of_groups(own), secrets)
+    is_whole = len(rented) == len(loaded.shape.groups)
+    general = [*_warnings(loaded, found), *(_money(prices, is_whole=is_whole) if prices else ())]
+    checks = tuple(
+        ProviderCheck(name, entry.kind, _masked(found[name], secrets))
+        for name, entry in loaded.providers.items()
+    )
+    is_ok = len(_sound(found)) == len(found) and all(one.level != "error" for one in general)
+    return DoctorReport(loaded.file, is_ok, checks, _masked(general, secrets))
+
+
+def _sound(found: Mapping[str, Sequence[Finding]]) -> list[str]:
+    return [name for name in found if all(one.level != "error" for one in found[name])]
+
+
+def _finding(topic: str, level: Literal["warning", "error"], said: str, advice: str) -> Finding:
+    """Our messages give the cause, and after a semicolon what to do.  `advice` is for others."""
+    cause, _, remedy = said.partition("; ")
+    return Finding(topic, level, cause, remedy or advice)
+
+
+def _masked(findings: Sequence[Finding], secrets: Sequence[str]) -> tuple[Finding, ...]:
+    mask = partial(secret_references.mask, secrets=secrets)
+    return tuple(Finding(mask(f.topic), f.level, mask(f.text), mask(f.advice)) for f in findings)
+
+
+def _extras(entry: ProviderEntry) -> Iterator[Finding]:
+    for extra, library in kind_of(entry.kind).extras.items():
+        try:
+            require(extra, library)
+            yield Finding("extra", "ok", f"{library} is installed")
+        except ProviderError as error:
+            yield _finding("extra", "error", str(error), f"install {library}")
+
+
+def _of_provider(entry: ProviderEntry) -> dict[Path, str]:
+    keys = kind_of(entry.kind).settings
+    settings = {name: value for name, value in entry.settings.items() if keys[name].secret}
+    return dict(_texts({**settings, **entry.arguments}, ()))
+
+
+def _of_groups(groups: Sequence[RunNodeGroupSpec]) -> dict[Path, str]:
+    tables = {
+        g.group_id: {
+            "env": g.boot.env,
+            "swarm_join": {"join_token_ref": g.swarm_join.join_token_ref},
+        }
+        for g in groups
+    }
+    return dict(_texts(tables, ("groups",)))
+
+
+def _texts(value: object, path: Path) -> Iterator[tuple[Path, str]]:
+    if isinstance(value, str):
+        yield path, value
+    elif isinstance(value, dict | list):
+        for part, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _texts(item, (*path, part))
+
+
+def _secrets(topic: str, file: str, texts: Mapping[Path, str], secrets: list[str]) -> list[Finding]:
+    """Read each reference.  Adds what must not be shown to `secrets`."""
+    found, readable = [], 0
+    for path, text in texts.items():
+        try:
+            value = secret_references.resolve(full_reference(file, text))
+        except secret_references.ReferenceUnresolved as unresolved:
+            said = f"{format_path(path)} = {unresolved.reason}"
+            found.append(_finding(topic, "error", said, "provide it, or correct the reference"))
+            continue
+        is_secret = secret_references.is_reference(text)
+        if is_secret or without_secrets(text, str(path[-1])) != text:
+            secrets += value, repr(value)[1:-1]
+        if is_secret and not value.strip():
+            said = f"{format_path(path)} = {text} is empty"
+            found.append(Finding(topic, "warning", said, "give it its value"))
+        readable += secret_references.is_read(text)
+    if readable and not found:
+        return [Finding(topic, "ok", f"{counted(readable, 'reference')} can be read")]
+    return found
+
+
+def _diagnoses(
+    providers: Mapping[str, Provider],
+    groups: Mapping[str, Sequence[RunNodeGroupSpec]],
+    timeout: timedelta,
+) -> Iterator[tuple[str, Sequence[Finding]]]:
+    answers = {
+        name: begin_call(timeout, f"provider {name}", "answer", partial(_ask, one, groups[name]))
+        for name, one in providers.items()
+    }
+    for name, answer in answers.items():
+        try:
+            yield name, answer()
+        except StartFailed as error:
+            yield name, [_finding("provider", "error", cause_of(error), _SEE_ITS_DOCS)]
+
+
+_SEE_ITS_DOCS = "check the provider's table and its account"
+
+
+def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+    said = [*provider.diagnose(groups)] if isinstance(provider, Diagnoses) else []
+    try:
+        found = msgspec.convert(msgspec.to_builtins(said), list[Finding])
+    except (msgspec.ValidationError, TypeError) as error:
+        raise ProviderError(f"its diagnose gave no findings: {error}; mend the plug-in") from None
+    found = [replace(f, advice=f.advice or _SEE_ITS_DOCS) if f.level != "ok" else f for f in found]
+    return found or [Finding("provider", "ok", "it loads, and has no checks of its own")]
+
+
+def _offers(prices: OffersReport | None, provider: str, own: Sequence[Finding]) -> list[Finding]:
+    """A provider that tells of its offers by itself is not repeated, unless they have gone."""
+    found, has_told = [], any(one.topic.startswith("offers") for one in own)
+    for row in prices.groups if prices else ():
+        if row.provider == provider and row.error:
+            said, advice = f"{row.group}: {row.error}", "ask for less, or try again later"
+            found.append(_finding("offers", "error" if row.machines else "warning", said, advice))
+        elif row.provider == provider and row.offers and not has_told:
+            cheapest = row.offers[0].price
+            price = "" if cheapest is None else f", from {dollars(cheapest)} an hour"
+            found.append(
+                Finding("offers", "ok", f"{row.group}: {counted(row.found, 'offer')}{price}")
+            )
+    return found
+
+
+def _money(prices: OffersReport, *, is_whole: bool) -> Iterator[Finding]:
+    yield from prices.findings
+    if is_whole and prices.per_hour and all(one.level != "error" for one in prices.findings):
+        text = f"the machines would cost {dollars(prices.per_hour)} an hour"
+        if prices.lasts is not None:
+            text += f"; the budget lasts {rounded(prices.lasts)}"
+        yield Finding("price", "ok", text)
+
+
+def rounded(seconds: float) -> str:
+    """As a duration in whole minutes, unless it is very short."""
+    return format_duration(timedelta(seconds=seconds if seconds < 600 else seconds // 60 * 60))
+
+
+def _warnings(loaded: LoadedShape, found: Mapping[str, Sequence[Finding]]) -> Iterator[Finding]:
+    """Those of the file that no check has repeated."""
+    told = {f"{one.text}; {one.advice}" for findings in found.values() for one in findings}
+    for caution in loaded.warnings:
+        if caution.text not in told and not caution.text.startswith(UNREADABLE):
+            place = "".join(filter(None, [caution.line and f"line {caution.line}: ", caution.path]))
+            yield _finding("file", "warning", f"{place}: {caution.text}", "correct it there")

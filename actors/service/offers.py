@@ -1,0 +1,181 @@
+"""Asks the providers of a file what its machines would cost.  Rents nothing."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from math import inf
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.takeover import begin_call
+from cluster_reconciler.actors.service import costs
+from cluster_reconciler.actors.service.asking import ANSWER_TIMEOUT, cause_of, providers_of
+from cluster_reconciler.actors.shapes.faults import Fault
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.renting import Finding, Offer, Prices, Rents, prices_of
+from cluster_reconciler.executors.text import nearest, quoted
+from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec, ShapeError
+from cluster_reconciler.messages.money import Budget
+
+
+class ListedOffer(Offer, frozen=True):
+    """An offer for one group."""
+
+    machines: int = 0
+    """How many of the group's machines would come from it."""
+
+
+class GroupOffers(Struct, frozen=True):
+    """What fits one group."""
+
+    group: str
+    provider: str
+    machines: int
+    """How many it has at the same time."""
+    prices: Prices
+    offers: tuple[ListedOffer, ...] = ()
+    """The cheapest first."""
+    found: int = 0
+    """How many offers fit, also beyond the limit."""
+    per_hour: float | None = None
+    """Of all its machines.  None: not known."""
+    error: str | None = None
+    """Why nothing fits, or why the provider could not be asked."""
+
+
+class OffersReport(Struct, frozen=True, tag_field="type", tag="offers"):
+    """What `offers --json` prints.  Programs rely on the existing fields."""
+
+    file: str
+    groups: tuple[GroupOffers, ...] = ()
+    per_hour: float | None = None
+    """Of these groups, while most of them run.  None: not known."""
+    budget: Budget | None = None
+    lasts: float | None = None
+    """The seconds that the budget's total pays for."""
+    findings: tuple[Finding, ...] = ()
+    """What would keep the groups from running, or delay them."""
+    faults: tuple[Fault, ...] = ()
+    exit_code: int = 0
+
+
+def offers_for(
+    loaded: LoadedShape,
+    groups: Sequence[str] = (),
+    *,
+    limit: int | None = None,
+    timeout: timedelta = ANSWER_TIMEOUT,
+    providers: Mapping[str, Provider] | None = None,
+) -> OffersReport:
+    """What fits these groups, or all, with at most `limit` offers for each.
+
+    Providers are asked at the same time.  Without `providers` they are made and closed here.  Their
+    errors are in the report.
+
+    Raises:
+        ShapeError: the file has no such group.
+    """
+    asked = _selected(loaded, groups)
+    names = [g.provider for g in asked if providers is None and _may_rent(loaded, g.provider)]
+    with providers_of(loaded, names, timeout) as (made, errors):
+        known = made if providers is None else providers
+        offers, refusals = _ask(asked, known, timeout)
+        prices = {name: prices_of(provider) for name, provider in known.items()}
+    rows = []
+    for group in asked:
+        error = errors.get(group.provider) or refusals.get(group.group_id)
+        price = prices.get(group.provider, "unknown" if error else "free")
+        if price != "free":
+            offers.setdefault(group.group_id, ())
+        rows.append(_row(group, price, offers, error, limit))
+    shape, per_hour = loaded.shape, costs.highest_per_hour(loaded.shape, offers)
+    lasts = costs.time_paid_for(shape, per_hour)
+    findings = (*_shortfalls(asked, rows, offers, shape.budget), *costs.over_budget(shape, offers))
+    seconds = None if lasts is None else lasts.total_seconds()
+    return OffersReport(loaded.file, tuple(rows), per_hour, shape.budget, seconds, findings)
+
+
+def _selected(loaded: LoadedShape, names: Sequence[str]) -> list[RunNodeGroupSpec]:
+    known: list[str] = [group.group_id for group in loaded.shape.groups]
+    for name in names:
+        if name not in known:
+            meant = f" (did you mean {quoted(near)}?)" if (near := nearest(name, known)) else ""
+            has = ", ".join(known) or "none"
+            raise ShapeError(f"{loaded.file} has no group {quoted(name)}{meant}; it has {has}")
+    return [group for group in loaded.shape.groups if not names or group.group_id in names]
+
+
+def _may_rent(loaded: LoadedShape, name: str) -> bool:
+    """The others need not even be made, so that a missing Docker does not hide the prices."""
+    kind = next(entry.kind for key, entry in loaded.providers.items() if key == name)
+    return kind not in BUILT_IN or kind_of(kind).rents
+
+
+def _ask(
+    groups: Sequence[RunNodeGroupSpec], providers: Mapping[str, Provider], timeout: timedelta
+) -> tuple[dict[str, Sequence[Offer]], dict[str, str]]:
+    """The offers and the errors, by group.  Groups that want the same machine share a question."""
+    calls, answers = {}, {}
+    for group in groups:
+        provider = providers.get(group.provider)
+        if isinstance(provider, Rents) and prices_of(provider) != "free":
+            key = group.provider, msgspec.json.encode(group.shape, order="sorted")
+            if key not in calls:
+                ask = partial(_checked_offers, provider, group.shape)
+                calls[key] = begin_call(timeout, f"provider {key[0]}", "list its offers", ask)
+            answers[group.group_id] = calls[key]
+    offers: dict[str, Sequence[Offer]] = {}
+    errors: dict[str, str] = {}
+    for name, answer in answers.items():
+        try:
+            offers[name] = answer()
+        except StartFailed as error:
+            errors[name] = cause_of(error)
+    return offers, errors
+
+
+def _checked_offers(provider: Rents, shape: DesiredNodeShape) -> list[Offer]:
+    return msgspec.convert(msgspec.to_builtins([*provider.list_offers(shape)]), list[Offer])
+
+
+def _row(
+    group: RunNodeGroupSpec,
+    prices: Prices,
+    offers: costs.Offers,
+    error: str | None,
+    limit: int | None,
+) -> GroupOffers:
+    machines, own = costs.at_once(group), offers.get(group.group_id, ())
+    taken = {offer.id: number for offer, number in costs.chosen(own, machines)}
+    cheapest = sorted(own, key=lambda one: inf if one.price is None else one.price)[:limit]
+    listed = tuple(ListedOffer(**asdict(one), machines=taken.get(one.id, 0)) for one in cheapest)
+    per_hour = costs.per_hour_of([(group, machines)], offers)
+    return GroupOffers(
+        group.group_id, group.provider, machines, prices, listed, len(own), per_hour, error
+    )
+
+
+def _shortfalls(
+    groups: Sequence[RunNodeGroupSpec],
+    rows: Sequence[GroupOffers],
+    offers: costs.Offers,
+    budget: Budget | None,
+) -> Iterator[Finding]:
+    for group, row in zip(groups, rows, strict=True):
+        if row.error or row.prices == "free":
+            continue
+        there = sum(number for _, number in costs.chosen(offers[row.group], row.machines))
+        if budget is not None and (row.prices == "unknown" or row.per_hour is None):
+            text = f"provider {row.provider} does not tell what the machines of {row.group} cost"
+            advice = "a budget refuses them: remove it, or use a provider that knows its prices"
+            yield Finding("budget", "error", text, advice)
+        elif row.found and there < row.machines:
+            text = f"only {there} of the {row.machines} machines of {row.group} are on offer now"
+            if group.boot.lifecycle and group.boot.lifecycle.together:
+                text += ", and the gang would pay for them while it waits for the others"
+            yield Finding("offers", "warning", text, "lower count, or allow more kinds of machines")

@@ -1,0 +1,87 @@
+"""What `doctor` asks an engine.  Nothing is pulled or started."""
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from http.client import HTTPException
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker.configuration import login_headers
+from cluster_reconciler.executors.providers.docker.connection import ANSWER_S
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused, send
+from cluster_reconciler.executors.renting import Finding
+
+_REGISTRY_S = 20.0
+_REFUSALS = ("denied", "unauthorized", "manifest unknown", "no basic auth", "http 404")
+
+
+def diagnose(engine: Engine, requests: Mapping[str, Json]) -> Iterator[Finding]:
+    """`requests` would make the containers, by group.  Raises ProviderError."""
+    version = engine.call("GET /version", seconds=ANSWER_S)
+    is_podman = "Podman" in str(version.get("Components"))
+    name = f"{'Podman' if is_podman else 'Docker'} {version.get('Version')}"
+    if version.get("Os", "linux") != "linux":
+        text = f"{name} at {engine.location.url} runs {version['Os']} containers"
+        yield Finding("engine", "error", text, "switch it to Linux containers")
+        return
+    yield Finding("engine", "ok", f"{name} answers at {engine.location.url}")
+    for image in dict.fromkeys(request["Image"] for request in requests.values()):
+        yield _image(engine, image, str(version.get("Arch")))
+    configs = {group: request["HostConfig"] for group, request in requests.items()}
+    if groups := [group for group, config in configs.items() if config.get("DeviceRequests")]:
+        yield _gpus(engine, ", ".join(groups), is_podman=is_podman)
+    networks = {config["NetworkMode"] for config in configs.values()}
+    for network in sorted(networks - {"default", "bridge", "host", "none"}):
+        if _found(engine, f"/networks/{network}") is None:
+            advice = f"run `docker network create {network}`, or change network"
+            yield Finding("network", "error", f"the engine has no network {network}", advice)
+    mounts = (mount for config in configs.values() for mount in config["Mounts"])
+    for source in sorted({mount["Source"] for mount in mounts if mount["Type"] == "bind"}):
+        # A warning, because an engine behind a socket file may run in a virtual machine.
+        if engine.location.url.startswith("unix:") and not os.path.exists(source):
+            advice = "make it on the engine's machine, or change mounts"
+            yield Finding("mounts", "warning", f"{source} does not exist here", advice)
+
+
+def _found(engine: Engine, path: str) -> Json | None:
+    try:
+        return dict(engine.call(f"GET {path}", seconds=ANSWER_S))
+    except Refused:
+        return None
+
+
+def _image(engine: Engine, image: str, architecture: str) -> Finding:
+    if _found(engine, f"/images/{image}/json") is not None:
+        return Finding("image", "ok", f"{image} is present")
+    headers: dict[str, str] = {}
+    with suppress(ProviderError):  # A public image needs no login.
+        headers = login_headers(image)
+    try:
+        with (
+            engine.connection() as connection,
+            send(connection, f"GET /distribution/{image}/json", None, _REGISTRY_S, headers) as said,
+        ):
+            platforms = json.load(said).get("Platforms") or ()
+    except (Refused, OSError, HTTPException, ValueError) as error:
+        if any(sign in str(error).lower() for sign in _REFUSALS):
+            advice = "check its name, and run `docker login` if it is private"
+            return Finding("image", "error", f"{image} cannot be pulled: {error}", advice)
+        text = f"{image} is not present, and the engine cannot tell if it can be pulled: {error}"
+        return Finding("image", "warning", text, f"try `docker pull {image}`")
+    built_for = {one.get("architecture") for one in platforms} - {None, "", "unknown"}
+    if built_for and architecture not in built_for:
+        text = f"{image} is built for {', '.join(sorted(built_for))}, not for {architecture}"
+        return Finding("image", "warning", text, "name an image for the engine's processor")
+    return Finding("image", "ok", f"{image} is in its registry, and is pulled at the first start")
+
+
+def _gpus(engine: Engine, groups: str, *, is_podman: bool) -> Finding:
+    """Only a container could prove it: Docker also finds a toolkit that it does not list."""
+    info = engine.call("GET /info", seconds=ANSWER_S)
+    if "nvidia" in f"{[*(info.get('Runtimes') or ())]} {info.get('DiscoveredDevices')}":
+        return Finding("gpus", "ok", "the engine knows NVIDIA's runtime or devices")
+    advice = "install the NVIDIA Container Toolkit on the engine's machine, or remove gpus"
+    if is_podman:
+        advice = "check that `nvidia-ctk cdi list` names them on the engine's machine"
+    return Finding("gpus", "warning", f"the engine lists no GPUs for {groups}", advice)
