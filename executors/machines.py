@@ -157,3 +157,9 @@ class Sells(Protocol):
 
     def rent(self, order: Order) -> str:
         """As `Machines.create`, for this offer and at no more than its price."""
+
+
+def traits_of(machines: object) -> Traits | None:
+    """None also if a plug-in uses the name `traits` for something of its own."""
+    traits: object = getattr(machines, "traits", None)
+    return traits if isinstance(traits, Traits) else None

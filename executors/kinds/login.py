@@ -2,7 +2,7 @@
 
 import os
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Any
 
 from cluster_reconciler.executors.kinds import folders
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, above_zero, declared
@@ -52,5 +52,10 @@ def provider_of(machines: Machines, request: Request) -> Provider:
     from cluster_reconciler.executors.providers.remote import MachinesProvider
 
     proxy = proxy_of(machines, request.name, request.secrets)
+    return MachinesProvider(proxy, **provider_arguments(request))
+
+
+def provider_arguments(request: Request) -> dict[str, Any]:
+    """The keyword arguments of `MachinesProvider`."""
     login = {name: value for name, value in request.settings.items() if name in SETTINGS}
-    return MachinesProvider(proxy, secrets=request.secrets, **request.common(), **login)
+    return {"secrets": request.secrets, "owner": request.owner, **request.common(), **login}

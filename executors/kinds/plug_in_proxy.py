@@ -6,9 +6,16 @@ from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors import provider
+from cluster_reconciler.executors import provider, renting
 from cluster_reconciler.executors.foreign_code import where_raised
-from cluster_reconciler.executors.machines import Machines
+from cluster_reconciler.executors.machines import (
+    Machine,
+    Machines,
+    OfferGone,
+    Sells,
+    Throttled,
+    traits_of,
+)
 from cluster_reconciler.executors.provider import ListedLease, ProviderError
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts, LogicalNodeSpec
@@ -18,8 +25,11 @@ T = TypeVar("T")
 _PROTOCOLS = (
     Machines, provider.Provider, provider.LocksRuns, provider.ListsRuns,
     provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
-    provider.KnowsExitCodes, provider.RunsLives, provider.FetchesOutputs,
+    provider.KnowsExitCodes, provider.RunsLives, provider.FetchesOutputs, renting.Rents,
+    renting.Diagnoses,
 )  # fmt: skip
+_TEXTS = {renting.Finding: ("text", "advice"), Machine: ("waiting", "cause")}
+"""The fields of answers that may quote the service."""
 
 
 class PlugInProxy:
@@ -29,7 +39,9 @@ class PlugInProxy:
         self._secrets = secrets
         self._inner_kind = getattr(inner, "kind", kind)
         # Real attributes: from Python 3.12 on, `isinstance` with a protocol ignores `__getattr__`.
-        for name in {name for protocol in _PROTOCOLS for name in vars(protocol)}:
+        self.traits, self.machine_prices = traits_of(inner), renting.prices_of(inner)
+        protocols = (*_PROTOCOLS, Sells) if self.traits and self.traits.sells else _PROTOCOLS
+        for name in {name for protocol in protocols for name in vars(protocol)}:
             if not name.startswith("_") and hasattr(inner, name):
                 value = getattr(inner, name)
                 setattr(self, name, partial(self._call, value) if callable(value) else value)
@@ -43,12 +55,22 @@ class PlugInProxy:
         except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
             text = mask(str(error), self._secrets)
             if isinstance(error, ProviderError):
-                raise ProviderError(
-                    text, error.error.disposition, error.error.retry_after
+                kinds, said = (OfferGone, Throttled, ProviderError), error.error
+                raise next(kind for kind in kinds if isinstance(error, kind))(
+                    text, said.disposition, said.retry_after, needs_user=said.needs_user
                 ) from None
             # Messages name the type, whose constructor may need other arguments.
             raise type(type(error).__name__, (Exception,), {})(text + where_raised(error)) from None
+        if self._secrets and isinstance(answer, list | tuple):
+            answer = [*map(self._masked, answer)]
         return _renamed(answer, self._inner_kind, self.kind)
+
+    def _masked(self, value: object) -> object:
+        if not isinstance(value, renting.Finding | Machine):
+            return value
+        names = _TEXTS[Machine if isinstance(value, Machine) else renting.Finding]
+        texts = {name: mask(str(getattr(value, name) or ""), self._secrets) for name in names}
+        return replace(value, **texts)
 
 
 def proxy_of(inner: T, kind: str, secrets: Sequence[str]) -> T:

@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import EventKind, MachinesProvider
 from cluster_reconciler.executors.machines import CommandAddress, Machine, SshAddress
-from cluster_reconciler.executors.providers.remote import checked_machines, links, node
+from cluster_reconciler.executors.providers.remote import addresses, links, node
 from cluster_reconciler.messages import AttemptIdentity
 from tests.process.process_kit import wait_until
 from tests.ssh.hosts import new_key
@@ -132,7 +132,7 @@ def test_a_wrong_answer_is_named(cloud, start):
 
 @pytest.mark.parametrize("returns", [False, True])
 def test_a_slow_address_is_used_and_keeps_no_machine(cloud, start, monkeypatch, returns):
-    monkeypatch.setattr(checked_machines, "ADDRESS_S", 0.05)
+    monkeypatch.setattr(addresses, "ADDRESS_S", 0.05)
     answers = threading.Semaphore(0)
     cloud.address = lambda machine: answers.acquire(timeout=90) and Cloud.address(cloud, machine)
     cluster = start(workers(1), provider=MachinesProvider(cloud))

@@ -25,9 +25,12 @@ OWNER, RUN, NODE, ATTEMPT, DIGEST = (
 class Ownership:
     """Marks the machines of one user at one provider."""
 
-    def __init__(self, kind: str) -> None:
-        """Raises ProviderError if the user's state directory cannot be written."""
-        self.owner = _hashed(user_text(create=True), kind)
+    def __init__(self, kind: str, owner: str = "") -> None:
+        """Without an `owner`, the user's state directory stands for one.  Raises ProviderError if
+        that cannot be written."""
+        self.owner = (
+            _hashed("owner", owner, kind) if owner else _hashed(user_text(create=True), kind)
+        )
         self._locks = default_state_dir() / "locks" / self.owner
 
     def name(self, identity: AttemptIdentity) -> str:

@@ -2,6 +2,11 @@
 
     provider.py   the `Provider`, called by the executors' threads
     hosts.py      a list of SSH hosts as a kind of machine
+    orders.py     renting: turns.py says when, market.py which offer; rental.py is the record
+    listing.py    one listing for all nodes; lookout.py draws the conclusions
+    addresses.py  the addresses of machines that boot; logins.py waits for their logins
+    checked_machines.py  calls the plug-in, at the pace that pacing.py keeps
+    timers.py     the deadlines at which machines destroy themselves
     node.py       one node: its start, its reports, its end
     archive.py    its code and inputs, on their way there
     download.py   its outputs, on their way back

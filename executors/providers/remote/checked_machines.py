@@ -1,102 +1,142 @@
-"""Calls a `Machines`, and says what is wrong with an answer before it can do harm."""
+"""Calls a `Machines` at its pace, and says what is wrong with an answer before it can do harm."""
 
+import math
 import threading
-from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import Future, wait
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from time import monotonic
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import msgspec
 
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.foreign_code import where_raised
-from cluster_reconciler.executors.machines import Address, Machine, Machines
+from cluster_reconciler.executors.machines import (
+    Address,
+    Machine,
+    Machines,
+    Order,
+    Throttled,
+    Traits,
+    traits_of,
+)
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.pacing import Pacer
+from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.executors.wrong_values import kind_of
-from cluster_reconciler.messages import DesiredNodeShape, Disposition
+from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
+
+T = TypeVar("T")
 
 SETTLE_TIME = timedelta(seconds=60)
-ADDRESS_S, ASK_AGAIN_S = 3.0, 120.0
-
-
-class NoAddressYet(ProviderError):
-    """`address` has not returned so far."""
+CREATE_PATIENCE_S = 1.0
+"""A create has got its turn before.  While it waits here, nobody can cancel it."""
+PATIENCE_S = 60.0
+"""Other calls wait so long for their turn: half of the default `operation_timeout`."""
+REPEAT_S = 0.05
 
 
 class CheckedMachines:
-    """See `Machines`.  A wrong answer raises ProviderError."""
+    """See `Machines`.  A wrong answer raises ProviderError, and a distant turn Throttled."""
 
     def __init__(self, machines: Machines) -> None:
         """Raises ValueError."""
-        self._machines, self._name = machines, type(machines).__name__
-        for method in ("create", "list", "address", "destroy"):
+        self._machines, self.name = machines, type(machines).__name__
+        self.traits = traits_of(machines) or Traits()
+        selling = ("offers", "rent") if self.traits.sells else ()
+        for method in ("create", "list", "address", "destroy", *selling):
             if not callable(getattr(machines, method, None)):
-                raise ValueError(f"{self._name} has no method {method}; see docs/machines.md")
+                raise ValueError(f"{self.name} has no method {method}; see docs/machines.md")
         self.settle_time = duration("settle_time", getattr(machines, "settle_time", SETTLE_TIME))
-        self.close = getattr(machines, "close", lambda: None)
-        self._asked: dict[str, tuple[Future[Address | None], float]] = {}
+        self.can_diagnose = callable(getattr(machines, "diagnose", None))
+        self.closed = threading.Event()
+        self.pacers = {
+            method: Pacer(duration(f"pace.{method}", seconds).total_seconds(), self.closed)
+            for method, seconds in msgspec.structs.asdict(self.traits.pace).items()
+        }
+
+    def close(self) -> None:
+        """End the waits for a turn, and close the plug-in."""
+        self.closed.set()
+        getattr(self._machines, "close", lambda: None)()
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
         """See `Machines`."""
-        found: object = self._call("create", name, dict(tags), shape)
-        return (
-            found
-            if isinstance(found, str) and found
-            else self._wrong("create", "an id as str", found)
-        )
+        with self.pacers["create"].turn(CREATE_PATIENCE_S):
+            return self._id("create", self._call("create", name, dict(tags), shape))
 
-    def list(self, tags: Mapping[str, str]) -> list[Machine]:
+    def rent(self, order: Order) -> str:
+        """See `Sells`."""
+        with self.pacers["create"].turn(CREATE_PATIENCE_S):
+            return self._id("rent", self._call("rent", order))
+
+    def _id(self, method: str, found: object) -> str:
+        is_id = isinstance(found, str) and found
+        return str(found) if is_id else self._wrong(method, "an id as str", found)
+
+    def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
+        """See `Sells`."""
+        offers = self._each("offers", Offer, self._read("offers", shape))
+        for offer in offers:
+            self._check_price("offers", offer.price)
+        return offers
+
+    def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """The tags are compared here too: a lax filter must not cost a stranger his machine."""
-        found: object = self._call("list", dict(tags))
-        if not isinstance(found, Iterable):
-            self._wrong("list", "a list of Machine", found)
-        listed = [*found]
+        listed = self._each("list", Machine, self._read("list", dict(tags)))
         for one in listed:
-            kinds = (one, Machine), (getattr(one, "id", 0), str), (getattr(one, "tags", 0), Mapping)
-            for value, kind in kinds:
+            for value, kind in (one.id, str), (one.tags, Mapping):
                 if not isinstance(value, kind):
                     self._wrong("list", "a list of Machine(id: str, name: str, tags: dict)", value)
-        return [one for one in listed if tags.items() <= one.tags.items()]
+        ours = [one for one in listed if tags.items() <= one.tags.items()]
+        for one in ours:
+            self._check_price("list", one.price)
+            self._check_price("list", one.price_now)
+        return ours
 
     def address(self, machine: str) -> Address | None:
         """See `Machines`."""
-        found: object = self._call("address", machine)
+        return self.checked_address("address", self._read("address", machine))
+
+    def checked_address(self, method: str, found: object) -> Address | None:
+        """The address that this method has given."""
         if found is None:
             return None
         if not isinstance(found, Address):
-            self._wrong("address", "an SshAddress, a CommandAddress or None", found)
+            self._wrong(method, "an SshAddress, a CommandAddress or None", found)
         try:
             return msgspec.convert(
                 msgspec.to_builtins(found, enc_hook=str), type(found), strict=False
             )
         except msgspec.ValidationError as error:
-            raise ProviderError(f"{self._name}.address has a wrong field: {error}") from None
-
-    def address_soon(self, machine: str) -> Address | None:
-        """Raises NoAddressYet after a short time, and a later call gets the answer.  While a call
-        for a machine runs, that machine cannot be destroyed."""
-        answer, since = self._asked.pop(machine, (None, 0.0))
-        if answer is None or (monotonic() > since + ASK_AGAIN_S and not answer.done()):
-            answer, since = Future(), monotonic()
-            threading.Thread(target=self._ask, args=(machine, answer), daemon=True).start()
-        if wait([answer], max(0.0, since + ADDRESS_S - monotonic())).done:
-            return answer.result()
-        self._asked[machine] = answer, since
-        raise NoAddressYet(f"{self._name}.address has not returned yet")
-
-    def _ask(self, machine: str, answer: Future[Address | None]) -> None:
-        try:
-            answer.set_result(self.address(machine))
-        except BaseException as error:  # noqa: BLE001 - `address_soon` raises it
-            answer.set_exception(error)
+            raise ProviderError(f"{self.name}.{method} has a wrong field: {error}") from None
 
     def destroy(self, machine: str) -> bool:
-        """See `Machines`."""
-        self._asked.pop(machine, None)
-        found: object = self._call("destroy", machine)
+        """See `Machines`.  Also False if the rate limit has prevented the call."""
+        try:
+            with self.pacers["destroy"].turn(PATIENCE_S):
+                found = self._call("destroy", machine)
+        except Throttled:
+            return False
         return found if isinstance(found, bool) else self._wrong("destroy", "True or False", found)
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        return self._each("diagnose", Finding, self._call("diagnose", groups))
+
+    def _read(self, method: str, given: object) -> object:
+        """A call that changes nothing, so one that was throttled is simply repeated."""
+        deadline = monotonic() + PATIENCE_S
+        pacer = self.pacers[method]
+        while True:
+            try:
+                with pacer.turn(PATIENCE_S):
+                    return self._call(method, given)
+            except Throttled as refusal:
+                after = refusal.error.retry_after or timedelta(0)
+                if monotonic() + after.total_seconds() > deadline or self.closed.wait(REPEAT_S):
+                    raise
 
     def _call(self, method: str, *given: object) -> object:
         try:
@@ -105,9 +145,23 @@ class CheckedMachines:
         except ProviderError:
             raise
         except (Exception, SystemExit) as error:
-            reason = f"{self._name}.{method} raised {said(error)}{where_raised(error)}"
+            reason = f"{self.name}.{method} raised {said(error)}{where_raised(error)}"
             raise ProviderError(reason, Disposition.AMBIGUOUS) from error
 
+    def _each(self, method: str, kind: type[T], found: object) -> Sequence[T]:
+        if not isinstance(found, Iterable):
+            self._wrong(method, f"a list of {kind.__name__}", found)
+        fields = "(id: str, name: str, tags: dict)" * (kind is Machine)
+        listed = [*found]
+        for one in listed:
+            if not isinstance(one, kind):
+                self._wrong(method, f"a list of {kind.__name__}{fields}", one)
+        return listed
+
+    def _check_price(self, method: str, price: object) -> None:
+        if price is not None and not (isinstance(price, int | float) and 0 <= price < math.inf):
+            self._wrong(method, "prices as numbers from 0, or None", price)
+
     def _wrong(self, method: str, expected: str, found: object) -> NoReturn:
-        reason = f"{self._name}.{method} must return {expected}, found {kind_of(found)}"
+        reason = f"{self.name}.{method} must return {expected}, found {kind_of(found)}"
         raise ProviderError(reason, Disposition.AMBIGUOUS)

@@ -12,18 +12,23 @@ from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
 
-from cluster_reconciler.executors.machines import Machine, SshAddress
+from cluster_reconciler.executors.machines import Address, Machine, SshAddress, Traits
 from cluster_reconciler.executors.node.logs import replace_file
 from cluster_reconciler.executors.node.protocol import Place
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError
 from cluster_reconciler.executors.providers.common.keeper_reports import end_in
 from cluster_reconciler.executors.providers.common.ownership import NODE
 from cluster_reconciler.executors.providers.extras import require
+from cluster_reconciler.executors.providers.remote.diagnosis import findings_of_hosts
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from cluster_reconciler.executors.providers.remote.link import Link, Unreachable
 from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.listing import Listed
+from cluster_reconciler.executors.providers.remote.node import Node
 from cluster_reconciler.executors.providers.remote.provider import LOST_AFTER, MachinesProvider
+from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import (
     AttemptIdentity,
     DesiredNodeShape,
@@ -35,6 +40,7 @@ from cluster_reconciler.messages import (
     LeaseFacts,
     LogicalNodeSpec,
     RunId,
+    RunNodeGroupSpec,
 )
 
 FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
@@ -61,6 +67,7 @@ class SshProvider(MachinesProvider):
         lost_after: timedelta | float = LOST_AFTER,
         unattended: timedelta | float = 0,
         run_name: str = "",
+        owner: str = "",
     ) -> None:
         """It connects at its first use.  Raises ValueError or ProviderError."""
         require("ssh")
@@ -69,10 +76,12 @@ class SshProvider(MachinesProvider):
         if type(slots) is not int or slots < 1:
             raise ValueError(f"slots: expected an integer from 1, found {slots!r}")
         self._slots = slots
+        self._expected: list[AttemptIdentity] = []
         self._hosts = Hosts([*map(_parsed, hosts)], slots, lambda: self._links)
         super().__init__(
             self._hosts, kind=kind, copy=copy, python=python, ssh_config=ssh_config,
             state_dir=state_dir, lost_after=lost_after, unattended=unattended, run_name=run_name,
+            owner=owner,
         )  # fmt: skip
         self._hosts.lists_exits = bool(self.unattended)
 
@@ -96,18 +105,54 @@ class SshProvider(MachinesProvider):
     ) -> None:
         """Its place is listed until its host says that there is none."""
         super().expect(identity, spec, lease_id)
+        self._expected.append(identity)
         if lease_id is not None:
             with suppress(ValueError):  # Another kind of provider had this name.
                 self._links.run(self._hosts.expect(lease_id, self._tags(identity)))
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Also forget the time of earlier processes when none of their nodes is left."""
-        if self._earlier_orphan_after and not self._expected:
+        if self._earlier_orphan_after and not any(map(self._rentals.get, self._expected)):
             self._earlier_orphan_after = 0.0
             self._save_orphan_after(identity.run_id)
         return super().create_lease(identity, spec)
 
-    def _lease(self, machine: str) -> LeaseFacts:
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """The login and the Python of each host, and whether the places suffice."""
+        nodes, hosts = sum(group.count for group in groups), self._hosts
+        return self._links.run(findings_of_hosts(self._links, hosts.addresses, hosts.slots, nodes))
+
+    def _fresh(self, run_id: RunId, *, is_patient: bool = False) -> Listed:  # noqa: ARG002
+        """Hosts have no rate limit, and their listing limits its own time."""
+        return self._listing.alone(run_id)
+
+    def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
+        """Also end the nodes whose places are dead."""
+        listed = super().list_leases(run_id)
+        for one in listed:
+            if one.state is LeaseState.DEAD and (node := self._nodes.get(one.identity)):
+                self._links.run(node.machine_has_stopped())
+        return listed
+
+    def _address(
+        self, identity: AttemptIdentity, machine: str, *, is_urgent: bool  # noqa: ARG002
+    ) -> Address | None:  # fmt: skip
+        return self._machines.address(machine)
+
+    def _without_login(
+        self, identity: AttemptIdentity, rental: Rental, node: Node | None, *, is_first: bool  # noqa: ARG002
+    ) -> EndpointLookup | LeaseAbsent:  # fmt: skip
+        if (found := self._fresh(identity.run_id).find(identity)) is None:
+            return LeaseAbsent()
+        if not found.alive:
+            raise ProviderError("its machine has stopped", Disposition.ATTEMPT_ENDING)
+        if node is not None and node.session is None:
+            if rental.is_new:  # Another host may be free.
+                raise ProviderError(node.link.trouble(), Disposition.ATTEMPT_ENDING)
+            self._links.run(node.show_silence())
+        return EndpointLookup()
+
+    def _lease(self, machine: str, rental: Rental) -> LeaseFacts:  # noqa: ARG002
         """With its host, so that the status names one that does not answer."""
         host = machine.rpartition("/")[0]
         return LeaseFacts(self.kind, machine, provider_metadata={"host": host})
@@ -140,6 +185,7 @@ class Hosts:
     """See `Machines`.  An id is `HOST/PLACE`."""
 
     settle_time = 0
+    traits = Traits(is_free=True)
 
     def __init__(
         self, addresses: Sequence[SshAddress], slots: int, links: Callable[[], Links]
@@ -150,7 +196,7 @@ class Hosts:
         """Whether a place is alive while the exit of its command is still to be reported."""
         self._exited: dict[Link, set[str]] = {}
         self.names = set(map(host_text, addresses))
-        self._addresses, self._slots, self._links = addresses, slots, links
+        self.addresses, self.slots, self._links = addresses, slots, links
         self._places: dict[Link, dict[str, Place]] = {}
         """Of all runs, as last seen."""
         self._expected: dict[Link, set[str]] = defaultdict(set)
@@ -190,7 +236,7 @@ class Hosts:
 
     @cached_property
     def _connecting(self) -> asyncio.Task[None]:
-        for address in self._addresses:
+        for address in self.addresses:
             self._link(address)
         return asyncio.create_task(self._await_hosts())
 
@@ -260,7 +306,7 @@ class Hosts:
             places = self._places[link]
             load = self._claiming[link] + sum(place["alive"] for place in places.values())
             return (
-                not link.up.is_set(), name not in places, load >= self._slots,
+                not link.up.is_set(), name not in places, load >= self.slots,
                 self.failures[node, link.name], link is not self._last_host.get(node), load,
             )  # fmt: skip
 
@@ -285,7 +331,7 @@ class Hosts:
             raise ProviderError(f"{link.name}: the place of the last try is still being removed")
         self._claiming[link] += 1
         try:
-            slot = (await link.ask("claim", name=name, tags=tags, slots=self._slots))["slot"]
+            slot = (await link.ask("claim", name=name, tags=tags, slots=self.slots))["slot"]
         except ProviderError:
             link.abandon(name)  # Nothing runs in it, so another host may be tried at once.
             raise

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from time import monotonic
 from typing import Any, TypeVar
@@ -12,6 +12,7 @@ from cluster_reconciler.executors.machines import Address
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
 from cluster_reconciler.executors.providers.remote.channel import Phase
 from cluster_reconciler.executors.providers.remote.link import Link, Settings
+from cluster_reconciler.executors.providers.remote.pacing import CLOSED
 from cluster_reconciler.messages import Disposition
 
 T = TypeVar("T")
@@ -19,7 +20,6 @@ T = TypeVar("T")
 CLOSE_S = 1.2
 BOOT_S = 5.0
 """For so long nothing is printed about a new machine that cannot be reached."""
-_CLOSED = "the provider is closed: make another one"
 
 
 class Links:
@@ -28,6 +28,8 @@ class Links:
     def __init__(self, settings: Settings, *, are_booted: bool) -> None:
         """`are_booted`: a machine that has never answered is a fault already."""
         self.notices: Notices = NoNotices()
+        self.broke: Callable[[], None] = lambda: None
+        """Called on the links' thread when a link that was up is down."""
         self._settings, self._are_booted = settings, are_booted
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
@@ -43,7 +45,7 @@ class Links:
         with self._lock:
             if self._is_closed:
                 work.close()
-                raise ProviderError(_CLOSED)
+                raise ProviderError(CLOSED)
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
                 # Names are looked up in threads, and a few slow ones must not take them all.
@@ -53,7 +55,7 @@ class Links:
         try:
             return result.result()
         except CancelledError:
-            raise ProviderError(_CLOSED, Disposition.AMBIGUOUS) from None
+            raise ProviderError(CLOSED, Disposition.AMBIGUOUS) from None
 
     def close(self) -> None:
         """End all links and the thread."""
@@ -99,6 +101,8 @@ class Links:
                 self._awaited[link] = link.fault.phase
                 self.notices.progress(f"no login yet to {link.trouble()}")
         elif self._warned.get(link) != link.fault.phase:
+            if link not in self._warned:
+                self.broke()
             self._warned[link] = link.fault.phase
             self.notices.warn(f"link {id(link)}", link.trouble())
 

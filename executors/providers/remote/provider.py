@@ -2,15 +2,18 @@
 
 import os
 from collections.abc import Sequence
+from concurrent.futures import wait
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.machines import Address, Machine, Machines
+from cluster_reconciler.executors.machines import Address, Machines, SshAddress
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     LeaseState,
@@ -23,21 +26,30 @@ from cluster_reconciler.executors.providers.common.node_spec import join_after_o
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNER, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.executors.providers.remote.addresses import Addresses, NoAddressYet
 from cluster_reconciler.executors.providers.remote.archive import Archives
-from cluster_reconciler.executors.providers.remote.checked_machines import (
-    CheckedMachines,
-    NoAddressYet,
-)
+from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
+from cluster_reconciler.executors.providers.remote.diagnosis import findings_of
 from cluster_reconciler.executors.providers.remote.download import Download
 from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.listing import SOON_S, Listed
+from cluster_reconciler.executors.providers.remote.logins import wait_for_login
+from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_stopped
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node, Session
+from cluster_reconciler.executors.providers.remote.orders import Orders
+from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.providers.remote.rental import Rental, Rentals
+from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
+from cluster_reconciler.executors.renting import Finding, Offer, Prices, Spending
 from cluster_reconciler.messages import (
     DEFAULT_STOP_TIME,
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
+    CreateDeferred,
+    DesiredNodeShape,
     DestroyHandle,
     Disposition,
     EndpointLookup,
@@ -52,20 +64,14 @@ from cluster_reconciler.messages import (
     NotFetched,
     ProviderKind,
     RunId,
+    RunNodeGroupSpec,
     SwactorId,
 )
 
 LOST_AFTER = timedelta(minutes=2)
-
-
-class _Order(Struct):
-    """A machine that this object has asked for."""
-
-    spec: LogicalNodeSpec
-    machine: str | None = None
-    """None: the answer was lost."""
-    hidden_until: float = 0.0
-    """Until then the service may deny that it exists."""
+CONNECT_S = 5.0
+LOGIN_PAUSE_MAX_S = 10.0
+"""Between two refused logins to a machine that boots."""
 
 
 class MachinesProvider:
@@ -88,11 +94,13 @@ class MachinesProvider:
         unattended: timedelta | float = 0,
         run_name: str = "",
         secrets: Sequence[str] = (),
+        owner: str = "",
     ) -> None:
         """Make a provider.  Durations are timedeltas or seconds.
 
         `kind` is its name in shapes; None: that of `machines`, or "machines".  `secrets` are
-        masked in what the program of a `CommandAddress` prints.  For the others see docs/ssh.md.
+        masked in what the program of a `CommandAddress` prints.  `owner` marks the machines in
+        place of the state directory.  For the others see docs/ssh.md.
         Raises ValueError or ProviderError.
         """
         self._machines = CheckedMachines(machines)
@@ -108,50 +116,136 @@ class MachinesProvider:
             tuple(secrets),
         )
         self._copy, self._run_name = _full(copy) if copy else "", run_name
-        self._ownership = Ownership(self.kind)
+        self._ownership = Ownership(self.kind, owner)
         self._links = Links(self._settings, are_booted=self._slots is not None)
         self._archives = Archives()
         self._fetches, self._lost_files = Fetches(), LostFiles()
-        self._orders: dict[AttemptIdentity, _Order] = {}
-        self._expected: dict[AttemptIdentity, LogicalNodeSpec | None] = {}
+        self._rentals: Rentals = {}
         self._nodes: dict[AttemptIdentity, Node] = {}
+        traits, known = self._machines.traits, (self._rentals, self._nodes)
+        self.machine_prices: Prices = (
+            "free" if traits.is_free else "known" if traits.sells else "unknown"
+        )
+        self._timers = Timers(self._links, self._settings, traits)
+        self._orders = Orders(self._machines, self._links, self._timers)
+        self._addresses = Addresses(self._machines)
+        self._lookout = Lookout(self.kind, self._machines, self._ownership, self._links, known)
+        self._listing = self._lookout.listing
+        if self._slots is None:
+            self._links.broke = self._lookout.wake
+
+    # -- renting ----------------------------------------------------------------------------------
+
+    def prepare_lease(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
+    ) -> CreateDeferred | None:
+        """See `Rents`."""
+        self._check(spec)
+        if (rental := self._rentals.get(identity)) is not None and rental.machine is not None:
+            return None
+        return self._orders.prepare(identity, spec, price_max)
+
+    def _check(self, spec: LogicalNodeSpec) -> None:
+        join_after_of(spec.shape.options)
+        folder = spec.shape.options.get("copy", self._copy)
+        if folder and not os.path.isdir(_full(folder)):
+            raise ProviderError(f"{folder} is no folder; check `copy`")
+
+    def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
+        """See `Rents`."""
+        if not self._machines.traits.sells:
+            return []
+        return self._orders.market.ranked(self._machines.offers(shape), shape, needs_price=False)
+
+    def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
+        """See `Rents`."""
+        return self._timers.ends_after(spec)
+
+    def watch_spending(self, spending: Spending) -> None:
+        """See `Rents`."""
+        self._timers.spending = self._lookout.spending = spending
+        for identity, rental in self._rentals.copy().items():
+            rental.rate = None
+            self._lookout.tell_rate(identity, rental)
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        return findings_of(self._machines, groups, {OWNER: self._ownership.owner})
 
     # -- leases -----------------------------------------------------------------------------------
 
     def expect(
-        self,
-        identity: AttemptIdentity,
-        spec: LogicalNodeSpec | None,
-        lease_id: str | None,  # noqa: ARG002 - a service also lists machines that are silent
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
         """See `KeepsNodes`."""
-        self._expected[identity] = spec
+        self._rentals[identity] = rental = Rental(spec, lease_id)
+        listed = self._listing.newest(identity.run_id)
+        if listed is not None and (found := listed.find(identity, lease_id)) is not None:
+            self._lookout.note(identity, rental, found)
+        if lease_id is not None and self._machines.traits.self_destruct:
+            in_background("connect", partial(self._connect, identity, rental, lease_id))
+
+    def _connect(self, identity: AttemptIdentity, rental: Rental, machine: str) -> None:
+        """Its deadline is renewed over its link, also if the decider has nothing to ask of it."""
+        while True:
+            with rental.lock, suppress(ProviderError):
+                if rental.is_ending or rental.has_died or rental.has_had_login:
+                    return
+                node = self._node(identity, machine, is_urgent=False)
+                if node is not None and node.link.machine:
+                    return
+            if self._machines.closed.wait(CONNECT_S):
+                return
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """See `Provider`."""
-        join_after_of(spec.shape.options)
-        if (folder := spec.shape.options.get("copy", self._copy)) and not os.path.isdir(
-            _full(folder)
-        ):
-            raise ProviderError(f"{folder} is no folder; check `copy`")
-        order = self._orders.setdefault(identity, _Order(spec))
-        if order.machine is None:
-            name = self._ownership.name(identity)
-            order.machine = self._machines.create(name, self._tags(identity), spec.shape)
-            order.hidden_until = monotonic() + self.settle_time.total_seconds()
-        return LeaseCreated(self._lease(order.machine))
+        """See `Provider`.  After `prepare_lease` it raises Throttled if another turn is needed."""
+        self._check(spec)
+        rental = self._rentals.setdefault(identity, Rental())
+        if rental.is_in_doubt:
+            self._settle(identity, rental)
+        if rental.machine is None:
+            rental.spec = spec
+            name, tags = self._ownership.name(identity), self._tags(identity)
+            try:
+                self._orders.place(identity, rental, name, tags)
+            finally:
+                if rental.machine is None and not rental.is_in_doubt:
+                    del self._rentals[identity]
+            self._lookout.rented()
+        assert rental.machine is not None, "it is made or found"
+        return LeaseCreated(self._lease(rental.machine, rental))
+
+    def _settle(self, identity: AttemptIdentity, rental: Rental) -> None:
+        """An order whose answer was lost is repeated only when it has certainly made nothing."""
+        reason = "an earlier order may have made a machine, which is not listed yet"
+        try:
+            self.find_lease(identity)
+        except ProviderError as error:
+            reason = str(error)
+        if rental.is_in_doubt:
+            raise ProviderError(reason, Disposition.AMBIGUOUS)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
-        found = self._find(identity)
-        return None if found is None else LeaseCreated(self._lease(found.id))
+        listed, rental = self._fresh(identity.run_id), self._rentals.get(identity) or Rental()
+        found = listed.find(identity, rental.machine)
+        if found is not None or listed.began >= rental.settled_at:
+            rental.is_in_doubt = False
+        if found is None:
+            return None
+        if not rental.was_looked_up:
+            rental.machine = found.id
+        self._lookout.note(identity, rental, found)
+        return LeaseCreated(self._lease(found.id, rental))
 
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
         """A machine has an endpoint when it answers.  That counts more than any listing."""
+        rental = self._rentals.get(identity) or Rental(machine=lease.lease_id)
+        is_first, rental.was_looked_up = not rental.was_looked_up, True
         try:
-            node = self._node(identity, lease.lease_id)
+            node = self._node(identity, lease.lease_id, is_urgent=False)
         except NoAddressYet as late:
             self._links.notices.waits(identity, Wait(f"its address: {late}"))
             return EndpointLookup()
@@ -160,116 +254,173 @@ class MachinesProvider:
             self._links.run(happens(link.tried, RECONNECT_S))
             if link.up.is_set():
                 node.waits(None)
-                return EndpointLookup(HostEndpoint(link.peer_host, link.name))
-        if (found := self._find(identity)) is None:
-            return LeaseAbsent()
-        if not found.alive:
-            raise ProviderError("its machine has stopped", Disposition.ATTEMPT_ENDING)
-        if node is not None and node.session is None:
-            self._show_no_login(node, is_new=identity in self._orders)
-        return EndpointLookup()
+                self._rentals.setdefault(identity, rental).has_had_login = True
+                self._addresses.forget(lease.lease_id)
+                self._lookout.tell_rate(identity, rental)
+                ports = link.address.ports if isinstance(link.address, SshAddress) else ()
+                return EndpointLookup(HostEndpoint(link.peer_host, link.name, peer_ports=ports))
+        return self._without_login(identity, rental, node, is_first=is_first)
 
-    def _show_no_login(self, node: Node, *, is_new: bool) -> None:
+    def _without_login(
+        self, identity: AttemptIdentity, rental: Rental, node: Node | None, *, is_first: bool
+    ) -> EndpointLookup | LeaseAbsent:
         """Raises ProviderError if waiting does not help."""
-        link = node.link
-        if self._slots is None:
-            if link.fault is not None and link.fault.lasts:
-                raise ProviderError(link.trouble())
-            what = f"a login to {link.trouble().partition(';')[0]}"
-            node.waits(Wait(what, unreachable=not is_new))
-        elif is_new:  # Another host may be free.
-            raise ProviderError(link.trouble(), Disposition.ATTEMPT_ENDING)
-        else:
-            self._links.run(node.show_silence())
+        listed, waits = self._listing.recent(identity.run_id), self._links.notices.waits
+        if listed is None:
+            waits(identity, Wait(f"an answer of {self._machines.name}.list"))
+            return EndpointLookup()
+        found = listed.find(identity, rental.machine)
+        if found is None and (rental.listed is not None or listed.began >= rental.settled_at):
+            # The first answer about an inherited lease only starts the executor's settle time.
+            is_harmless = is_first and not rental.is_new and bool(self.settle_time)
+            is_trusted = identity not in self._rentals or is_harmless
+            if is_trusted or self._lookout.believes(identity, listed):
+                listed = self._fresh(identity.run_id)
+                if (found := listed.find(identity, rental.machine)) is None:
+                    return LeaseAbsent()
+            else:
+                waits(identity, Wait("a listing that has any machine", unreachable=True))
+                return LeaseAbsent(conclusive=False)
+        if found is not None and not found.alive:
+            rental.has_died = True
+            raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
+        if node is None or node.session is None:
+            wait = wait_for_login(node.link, rental) if node else None
+            if found is not None and found.waiting:
+                wait = Wait(f"its machine: {found.waiting}")
+            waits(identity, wait)
+        return EndpointLookup(is_queued=found is not None and found.is_queued)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Stop the node, then destroy its machine."""
+        machine, rental = handle.lease_id, self._rentals.setdefault(identity, Rental())
+        if self._slots is None and rental.machine not in {machine, None}:
+            return self._machines.destroy(machine)  # A second one: the node runs on the other.
+        if not rental.is_ending:
+            with rental.lock:
+                self._release(identity, rental, machine)
+        # "No such machine" proves nothing about one that has never been seen.
+        if not rental.was_seen and monotonic() < rental.settled_at:
+            wait([self._listing.ask(identity.run_id)], SOON_S)
+        is_hidden = not rental.was_seen and monotonic() < rental.settled_at
+        listed = self._listing.newest(identity.run_id)
+        twins = self._lookout.twins(identity, rental, listed) if rental.was_looked_up else []
+        rental.twins = {one for one in (*rental.twins, *twins) if not self._machines.destroy(one)}
+        is_gone = self._machines.destroy(machine)
+        self._listing.forget(identity)
+        if not is_gone or is_hidden or rental.twins:
+            return False
+        self._rentals.pop(identity, None)
+        if rental.offer is not None and rental.machine == machine:
+            self._orders.market.give_back(rental.offer)
+        return True
+
+    def _release(self, identity: AttemptIdentity, rental: Rental, machine: str) -> None:
         self._fetches.cancel(identity)
+        is_unused = self._slots is None and rental.is_new and identity not in self._nodes
         try:
-            if (node := self._node(identity, handle.lease_id)) is not None:
+            if not is_unused and (node := self._node(identity, machine)) is not None:
+                self._warn_of_new_machine(node.session)
                 self._lost_files.warn(identity, self._links.run(node.remove()))
         except Exception:
             if self._slots is not None:  # A rented machine must go, whatever happens on it.
                 raise
+        rental.is_ending = True
         self._forget(identity)  # First, because the end of its machine is no fault to warn of.
-        order = self._orders.get(identity)
-        # "No such machine" proves nothing about one that has never been seen.
-        is_hidden = (
-            order is not None and monotonic() < order.hidden_until and not self._is_listed(identity)
-        )
-        if not self._machines.destroy(handle.lease_id) or is_hidden:
-            return False
-        self._orders.pop(identity, None)
-        self._expected.pop(identity, None)
-        return True
+        self._addresses.forget(machine)
+        self._orders.end(rental)
+
+    def _warn_of_new_machine(self, session: Session | None) -> None:
+        if self.machine_prices == "free" or session is None or session.end is None:
+            return
+        lifecycle = session.asked.boot.lifecycle
+        if session.end.exit_code is not None and lifecycle is None:
+            self._links.notices.warn(
+                f"restarts at {self.kind}",
+                f"provider {self.kind} rents a new machine each time that a command ends; "
+                'set restart_on = "same-machine" in the group to keep the machine',
+            )
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """See `Provider`."""
         listed = []
-        for machine in self._machines.list(self._ownership.tags_of_run(run_id)):
-            if (identity := self._ownership.identity(machine.tags)) is None:
-                continue
-            if not machine.alive and (node := self._nodes.get(identity)) is not None:
-                self._links.run(node.machine_has_stopped())
-            state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
-            lease, digest = self._lease(machine.id), machine.tags.get(DIGEST, "")
-            listed.append(ListedLease(identity, lease, state, digest=digest))
+        for identity, machines in self._fresh(run_id, is_patient=True).machines.items():
+            for machine in machines:
+                rental = self._rentals.get(identity)
+                if rental is None or rental.machine not in {machine.id, None}:
+                    rental = Rental(listed=machine)
+                state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
+                lease, digest = self._lease(machine.id, rental), machine.tags.get(DIGEST, "")
+                detail = machine.waiting if machine.alive else machine.cause
+                listed.append(ListedLease(identity, lease, state, detail, digest))
         return listed
 
-    def _lease(self, machine: str) -> LeaseFacts:
-        return LeaseFacts(self.kind, machine)
+    def _lease(self, machine: str, rental: Rental) -> LeaseFacts:
+        metadata = {} if self.machine_prices == "free" else rental.metadata()
+        return LeaseFacts(self.kind, machine, provider_metadata=metadata)
 
     def _spec(self, identity: AttemptIdentity) -> LogicalNodeSpec | None:
-        order = self._orders.get(identity)
-        return order.spec if order else self._expected.get(identity)
+        return rental.spec if (rental := self._rentals.get(identity)) else None
 
     def _tags(self, identity: AttemptIdentity) -> dict[str, str]:
         spec = self._spec(identity)
         return self._ownership.tags(identity) | ({DIGEST: digest_of(spec)} if spec else {})
 
-    def _find(self, identity: AttemptIdentity) -> Machine | None:
-        """If there are two, the regular listing names the other one."""
-        found = self._machines.list(self._ownership.tags(identity))
-        if found:
-            self._seen(identity)
-        return max(found, key=lambda machine: machine.alive, default=None)
+    def _fresh(self, run_id: RunId, *, is_patient: bool = False) -> Listed:
+        """A listing that began after this call.  `is_patient`: no destroy waits for the caller."""
+        return self._listing.ask(run_id).result() if is_patient else self._listing.fresh(run_id)
 
-    def _is_listed(self, identity: AttemptIdentity) -> bool:
-        try:
-            return self._find(identity) is not None
-        except Exception:  # noqa: BLE001 - a broken listing must not keep a machine
-            return False
+    def _address(
+        self, identity: AttemptIdentity, machine: str, *, is_urgent: bool
+    ) -> Address | None:
+        if not self._machines.traits.lists_addresses:
+            return self._addresses.of(machine, is_urgent=is_urgent)
+        listed = self._listing.recent(identity.run_id)
+        if listed is None:
+            raise NoAddressYet(f"{self._machines.name}.list has not returned yet")
+        found = listed.find(identity, machine)
+        if found is None or found.id != machine or not found.alive:
+            return None
+        return self._machines.checked_address("list", found.address)
 
-    def _seen(self, identity: AttemptIdentity) -> None:
-        if identity in self._orders:
-            self._orders[identity].hidden_until = 0.0
+    def _node(
+        self, identity: AttemptIdentity, machine: str, *, is_urgent: bool = True
+    ) -> Node | None:
+        """None if the machine has no address.  Until the start, the address may change.  Once a
+        rented machine has answered, only another address counts, and no error."""
+        rental, is_rented = self._rentals.get(identity) or Rental(), self._slots is None
+        with rental.lock:
+            node = self._nodes.get(identity)
+            if node and (node.session is not None or (is_rented and node.link.up.is_set())):
+                return node
+            try:
+                address = self._address(identity, machine, is_urgent=is_urgent)
+            except ProviderError:
+                if node is None or not is_rented:
+                    raise
+                return node
+            if node is not None and address is None and is_rented and node.link.machine:
+                return node
+            if node is None or node.link.address != address:
+                self._forget(identity)
+                if address is not None:
+                    rental.machine, rental.was_seen = rental.machine or machine, True
+                    self._rentals.setdefault(identity, rental)
+                    node = self._links.run(self._new_node(identity, rental, address))
+                    self._nodes[identity] = node
+                    self._timers.keep(node, rental.spec)
+            return self._nodes.get(identity)
 
-    def _node(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """None if the machine has no address.  Until the start, the address may change."""
-        node = self._nodes.get(identity)
-        if node is not None and node.session is not None:
-            return node
-        ask = self._machines.address_soon if self._slots is None else self._machines.address
-        try:
-            address = ask(machine)
-        except NoAddressYet:
-            if node is None:
-                raise
-            return node
-        if node is None or node.link.address != address:
-            self._forget(identity)
-            if address is not None:
-                self._seen(identity)
-                self._nodes[identity] = self._links.run(self._new_node(identity, address))
-        return self._nodes.get(identity)
-
-    async def _new_node(self, identity: AttemptIdentity, address: Address) -> Node:
-        stop_time = spec.boot.stop_time if (spec := self._spec(identity)) else DEFAULT_STOP_TIME
+    async def _new_node(self, identity: AttemptIdentity, rental: Rental, address: Address) -> Node:
+        stop_time = rental.spec.boot.stop_time if rental.spec else DEFAULT_STOP_TIME
         earlier = Earlier(stop_time.total_seconds(), self._earlier_orphan_after)
+        link = self._links.take(address)
+        if self._slots is None and rental.is_new:
+            link.lasting_pause_max = LOGIN_PAUSE_MAX_S
         return Node(
-            self._links, self._links.take(address), identity, name=self._ownership.name(identity),
+            self._links, link, identity, name=self._ownership.name(identity),
             tags=self._tags(identity), slots=self._slots, archives=self._archives,
-            earlier=None if identity in self._orders else earlier,
+            earlier=None if rental.is_new else earlier,
         )  # fmt: skip
 
     def _forget(self, identity: AttemptIdentity) -> None:
@@ -293,6 +444,7 @@ class MachinesProvider:
         copy = _full(folder) if folder else ""
         _warn_of_loopback(session, node.link)
         started = Session(context, node.link.name, session, spec, copy)
+        self._timers.keep(node, known and replace(known, boot=session.boot))
         self._links.run(node.start(started))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
@@ -345,7 +497,7 @@ class MachinesProvider:
     def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:
         """A machine that has no address may still run.  Raises ProviderError then."""
         node = self._node(identity, lease.lease_id)
-        if node is None and (found := self._find(identity)) is not None and found.alive:
+        if node is None and (found := self._fresh(identity.run_id).find(identity)) and found.alive:
             raise ProviderError("its machine has no address now")
         return node
 
@@ -375,6 +527,7 @@ class MachinesProvider:
 
     def close(self) -> None:
         """The machines stay.  Their nodes go on for `unattended`."""
+        self._machines.closed.set()
         self._fetches.close()
         self._links.close()
         self._machines.close()

@@ -1,0 +1,184 @@
+"""Draws the conclusions from each listing: rates, dead and vanished machines, and second ones."""
+
+import threading
+from collections.abc import Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+
+from cluster_reconciler.executors.machines import Machine
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.doubt import Doubt
+from cluster_reconciler.executors.providers.common.ownership import Ownership
+from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
+from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.listing import Listed, Listing
+from cluster_reconciler.executors.providers.remote.node import Node
+from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.providers.remote.rental import Rental, Rentals
+from cluster_reconciler.executors.renting import NoSpending, Spending
+from cluster_reconciler.messages import AttemptIdentity
+
+LOOK_S, LOOK_MAX_S = 1.0, 10.0
+"""Between two looks while a link is broken.  A service learns of a machine's end late too."""
+MISSES_MIN = 2
+
+
+class Lookout:
+    """For any thread.  A machine that answers counts more than any listing."""
+
+    def __init__(
+        self,
+        kind: str,
+        machines: CheckedMachines,
+        ownership: Ownership,
+        links: Links,
+        known: tuple[Rentals, Mapping[AttemptIdentity, Node]],
+    ) -> None:
+        """`known` are the provider's own tables."""
+        self.listing = Listing(machines, ownership, self._take)
+        self.spending: Spending = NoSpending()
+        self._kind, self._machines, self._links = kind, machines, links
+        self._rentals, self._nodes = known
+        self._lock, self._woken = threading.Lock(), threading.Event()
+        self._is_looking = False
+        self._doubt = Doubt()
+        self._twins: dict[str, Future[bool]] = {}
+
+    def wake(self) -> None:
+        """Look now, and then from time to time while something is unclear.  Never blocks."""
+        with self._lock:
+            self._woken.set()
+            if not self._is_looking:
+                self._is_looking = True
+                in_background("lookout", self._look)
+
+    def _look(self) -> None:
+        pause = LOOK_S
+        while True:
+            with self._lock:
+                runs = {one.run_id for one in self._unclear()}
+                if not runs or self._machines.closed.is_set():
+                    self._is_looking = False
+                    return
+                self._woken.clear()
+            for run_id in runs:
+                with suppress(ProviderError):  # The regular listing warns of it.
+                    self.listing.fresh(run_id)
+            self._machines.closed.wait(LOOK_S)
+            pause = LOOK_S if self._woken.wait(pause - LOOK_S) else min(1.5 * pause, LOOK_MAX_S)
+
+    def _unclear(self) -> list[AttemptIdentity]:
+        return [
+            identity
+            for identity, rental in self._held().items()
+            if not rental.has_died and (self._doubt.is_on or self._is_cut_off(identity))
+        ]
+
+    def _held(self) -> Rentals:
+        rentals = self._rentals.copy().items()
+        return {key: one for key, one in rentals if one.machine and not one.is_ending}
+
+    def _answers(self, identity: AttemptIdentity) -> bool:
+        return (node := self._nodes.get(identity)) is not None and node.link.up.is_set()
+
+    def _is_cut_off(self, identity: AttemptIdentity) -> bool:
+        node = self._nodes.get(identity)
+        return node is not None and bool(node.link.machine) and not node.link.up.is_set()
+
+    def _take(self, listed: Listed) -> None:
+        rentals = [one for one in self._rentals.copy().items() if one[0].run_id == listed.run_id]
+        if listed.machines or not self._rentals:
+            with self._lock:
+                self._end_doubt()
+        for identity, rental in rentals:
+            if (found := listed.find(identity, rental.machine)) is not None:
+                self.note(identity, rental, found)
+                self._end_twins(identity, rental, listed)
+                if not found.alive:
+                    self._give_up(identity, rental, why_stopped(found))
+            elif self._is_missed(identity, rental, listed) and self.believes(identity, listed):
+                reason = f"is gone: provider {self._kind} does not list it any more"
+                self._give_up(identity, rental, f"its machine {rental.machine} {reason}")
+
+    def note(self, identity: AttemptIdentity, rental: Rental, found: Machine) -> None:
+        """A listing has it."""
+        rental.listed, rental.was_seen, rental.misses = found, True, 0
+        self.tell_rate(identity, rental)
+
+    def tell_rate(self, identity: AttemptIdentity, rental: Rental) -> None:
+        """A machine that answers costs its full price, whatever a listing says."""
+        with self._lock:
+            rate, listed = rental.price, rental.listed
+            if listed is not None and listed.price_now is not None and not self._answers(identity):
+                rate = listed.price_now
+            if rate is not None and rate != rental.rate and rental.machine is not None:
+                rental.rate = rate
+                self.spending.costs(identity, rate)
+
+    def _is_missed(self, identity: AttemptIdentity, rental: Rental, listed: Listed) -> bool:
+        node = self._nodes.get(identity)
+        is_due = rental.listed is not None or listed.began >= rental.settled_at
+        if node and is_due and self._is_cut_off(identity) and listed.began >= node.link.down_since:
+            rental.misses += 1
+        else:
+            rental.misses = 0
+        return rental.misses >= MISSES_MIN and not rental.has_died
+
+    def believes(self, identity: AttemptIdentity, listed: Listed) -> bool:
+        """Whether a listing that lacks this machine is trusted.  An empty one is suspect, and is
+        certainly wrong while a machine of the run answers."""
+        with self._lock:
+            if listed.machines:
+                return True
+            is_wrong = any(
+                self._answers(other) and rental.listed is not None
+                for other, rental in self._held().items()
+            )
+            if is_wrong:
+                return False
+            gives_up = self._doubt.gives_up(identity, monotonic())
+            self._links.notices.warn(f"doubt of {self._kind}", self._doubt.warning(self._kind))
+            return gives_up
+
+    def rented(self) -> None:
+        """A new machine may be the replacement that ends a doubt."""
+        if self._doubt.is_on:
+            self.wake()
+
+    def _end_doubt(self) -> None:
+        if self._doubt.spared:
+            self._links.notices.warn(f"doubt of {self._kind}", None)
+        self._doubt.end()
+
+    def _give_up(self, identity: AttemptIdentity, rental: Rental, reason: str) -> None:
+        if not rental.is_ending and not self._answers(identity):
+            rental.has_died = True
+            if (node := self._nodes.get(identity)) is not None:
+                self._links.run(_fail(node, reason))
+
+    def twins(self, identity: AttemptIdentity, rental: Rental, listed: Listed | None) -> list[str]:
+        """Further machines of the attempt, as after an order that took effect very late."""
+        ids = [one.id for one in listed.machines.get(identity, ())] if listed else []
+        return [one for one in ids if one != rental.machine] if rental.machine in ids else []
+
+    def _end_twins(self, identity: AttemptIdentity, rental: Rental, listed: Listed) -> None:
+        """Only the process that runs the node does that."""
+        self._twins = {key: one for key, one in self._twins.items() if not one.done()}
+        for twin in self.twins(identity, rental, listed) if rental.was_looked_up else ():
+            if twin not in self._twins and not rental.is_ending:
+                text = f"{identity.node} has a second machine, {twin}, which is destroyed"
+                self._links.notices.progress(text)
+                self._twins[twin] = in_background("twin", partial(self._machines.destroy, twin))
+
+
+def why_stopped(machine: Machine) -> str:
+    """For the failure of its node."""
+    return f"its machine {machine.id} has stopped" + f": {machine.cause}" * bool(machine.cause)
+
+
+async def _fail(node: Node, reason: str) -> None:
+    if not node.link.up.is_set() and node.session is not None:
+        node.session.fail(reason)
+    await node.machine_has_stopped()

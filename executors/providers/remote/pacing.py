@@ -1,0 +1,110 @@
+"""Keeps the calls of one method of a service apart."""
+
+import math
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from time import monotonic
+from typing import TypeVar
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import ProviderError
+
+T = TypeVar("T")
+
+MARGIN = 1.02
+"""The service measures between arrivals, and requests travel at different speeds."""
+THROTTLED_S = 2.0
+"""The least pause after a refusal that names none."""
+CLOSED = "the provider is closed: make another one"
+
+
+class Pacer:
+    """For any thread."""
+
+    def __init__(self, seconds: float, closed: threading.Event) -> None:
+        """`closed` ends all waits."""
+        self.seconds = seconds * MARGIN
+        self.free_at = -math.inf
+        """No call begins before this time."""
+        self._closed = closed
+        self._lock, self._first = threading.Lock(), threading.Lock()
+        self._waiting = 0
+        self._fastest = math.inf
+
+    @contextmanager
+    def turn(self, patience: float) -> Iterator[None]:
+        """Wait for the turn of one call.  Raises Throttled at once if that takes longer."""
+        began = self._wait(patience)
+        try:
+            yield
+        except Throttled as refusal:
+            after = refusal.error.retry_after
+            pause = max(self.seconds, THROTTLED_S) if after is None else after.total_seconds()
+            self._hold_until(monotonic() + pause)
+            raise
+        finally:
+            # A request that was slow, as on a new connection, may have arrived late.
+            took = monotonic() - began
+            late = took - self._fastest if self._fastest < math.inf else took
+            self._fastest = min(self._fastest, took)
+            self._hold_until(began + self.seconds + min(max(late, 0.0), self.seconds / 4))
+
+    def _wait(self, patience: float) -> float:
+        with self._lock:
+            now = monotonic()
+            self._refuse_after(
+                max(self.free_at, now) + self._waiting * self.seconds, now + patience
+            )
+            self._waiting += 1
+        try:
+            with self._first:
+                while (left := self.free_at - monotonic()) > 0:
+                    self._refuse_after(self.free_at, now + patience + self.seconds)
+                    if self._closed.wait(left):
+                        raise ProviderError(CLOSED)
+                self._hold_until((began := monotonic()) + self.seconds)
+                return began
+        finally:
+            with self._lock:
+                self._waiting -= 1
+
+    def _refuse_after(self, turn_at: float, deadline: float) -> None:
+        if turn_at > deadline:
+            reason = "the service's rate limit allows no call now"
+            raise Throttled(reason, retry_after=max(0.0, turn_at - monotonic()))
+
+    def _hold_until(self, at: float) -> None:
+        with self._lock:
+            self.free_at = max(self.free_at, at)
+
+
+class Allowance:
+    """Allows some calls at once, and then one each `seconds`.  Its owner guards it."""
+
+    def __init__(self, seconds: float, at_once: int) -> None:
+        self._seconds, self._ahead = seconds, seconds * (at_once - 1)
+        self._used_until = -math.inf
+
+    def wait(self) -> float:
+        """The seconds until the next call is allowed."""
+        return max(0.0, self._used_until - self._ahead - monotonic())
+
+    def use(self, calls: int = 1) -> None:
+        """Count calls.  A negative number gives them back."""
+        self._used_until = max(self._used_until, monotonic()) + calls * self._seconds
+
+
+def in_background(name: str, call: Callable[[], T]) -> Future[T]:
+    """Make the call on a thread of its own.  One that hangs does not keep the process alive."""
+    answer: Future[T] = Future()
+
+    def work() -> None:
+        try:
+            answer.set_result(call())
+        except BaseException as error:  # noqa: BLE001 - who reads the answer raises it
+            answer.set_exception(error)
+
+    threading.Thread(target=work, name=name, daemon=True).start()
+    return answer
