@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import decider as d
 from cluster_reconciler import messages as msg
+from cluster_reconciler.actors.testing.cluster import SteppingCluster
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider.account import Bill, Quote
@@ -215,17 +216,15 @@ def test_a_throttled_create_is_no_failure():
 
 
 def test_a_deferral_that_comes_during_the_cleanup_delays_nothing():
-    world = Rented(group("g", 2), pace=HOUR)
-    world.cluster.sleep(HOUR)
-    world.provider.prices = (9.0,)
-    world.cluster.trigger()
-    world.cluster.drive()
-    world.pump()
-    world.cluster.update_desired(shape(group("g", 0), generation=-1))
-    world.cluster.step()
-    world.run(1)
+    cluster = SteppingCluster(shape(group("g", 1)))
+    [create] = cluster.drive()
+    cluster.tell(msg.Drain())
+    cluster.drive()
 
-    assert not world.cluster.state.nodes
+    cluster.succeed(create, msg.CreateDeferred(HOUR, 1.0))
+    cluster.drive()
+
+    assert not cluster.state.nodes
 
 
 def test_endpoint_timeout_pauses_while_the_machine_is_queued():
@@ -251,10 +250,10 @@ def test_the_run_stops_fetches_and_destroys_before_its_total():
     assert (len(world.told("fetched")), world.live) == (2, frozenset())
     assert 9.8 < world.provider.cost < 10
     assert world.status().spend.is_spent
-    assert world.told("budget_spent") == [
+    assert "".join(world.told("budget_spent")) == (
         "None about $9.83 of budget.total = $10.00 is spent: stopping all nodes and fetching "
         "their outputs; raise the total to go on"
-    ]
+    )
 
 
 def never_fetches(script):
@@ -263,15 +262,15 @@ def never_fetches(script):
 
 @pytest.mark.parametrize("is_down", [False, True])
 def test_a_fetch_that_would_pass_the_total_is_given_up(is_down):
-    budget = Budget(total=1, margin=10 * MINUTE)
+    budget = Budget(total=1, margin=MINUTE)
     world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
-    world.run(45 * MINUTE)
+    world.run(58.5 * MINUTE)
     if is_down:
         world.cluster.tell(msg.Drain())
 
-    world.run(13 * MINUTE)
-    assert (len(world.live), world.seconds_left()) == (1, 120)
-    world.run(2 * MINUTE)
+    world.run(80)
+    assert (len(world.live), world.seconds_left()) == (1, 10)
+    world.run(10)
 
     assert not world.live
     assert world.provider.cost < 1
@@ -284,10 +283,10 @@ def test_a_total_that_is_lowered_below_the_spend_still_leaves_time_for_the_fetch
     world = Rented(*work, given=never_fetches)
     world.run(10 * HOUR)
 
-    world.change(*work, budget=Budget(total=1))
-    world.run(4 * MINUTE)
-    assert (len(world.live), world.seconds_left()) == (1, 70)
-    world.run(MINUTE)
+    world.change(*work, budget=Budget(total=1, margin=MINUTE))
+    world.run(50)
+    assert (len(world.live), world.seconds_left()) == (1, 10)
+    world.run(10)
 
     assert not world.live
 
@@ -329,10 +328,10 @@ def test_a_service_pauses_after_three_unusable_machines_until_it_is_restarted():
 
     world.run(50 * MINUTE)
     assert (len(world.provider.ledger), world.live) == (3, frozenset())
-    assert world.told("blocked") == [
+    assert "".join(world.told("blocked")) == (
         "g-0 3 rented machines in a row were unusable: machine 7: login refused; the next is "
         "rented in an hour, or after `restart g-0`"
-    ]
+    )
     world.order("restart", "g-0")
     world.run(MINUTE)
 
