@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from threading import Timer
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.renting import Finding
 
+_QUIET_S = 5.0
 _COLOURS = {"ok": "\x1b[32m", "warning": "\x1b[33m", "error": "\x1b[31m"}
 
 
@@ -26,7 +28,7 @@ def doctor(options: Options, output: Output) -> int:
     report = DoctorReport(loading.file, ok=False, faults=loading.faults, exit_code=INVALID)
     if loading.loaded is not None:
         loaded = replace(loading.loaded, warnings=loading.cautions)
-        with quiet_log(output):
+        with asking(output):
             report = diagnose(loaded, timeout=options.timeout or ANSWER_TIMEOUT)
         report = replace(report, exit_code=DONE if report.ok else LEFT_OR_DIED)
     if options.json:
@@ -38,12 +40,15 @@ def doctor(options: Options, output: Output) -> int:
 
 
 @contextmanager
-def quiet_log(output: Output) -> Iterator[None]:
-    """What providers log is in the report already."""
+def asking(output: Output) -> Iterator[None]:
+    """Tells of a long wait.  What providers log is left out, because the report has it."""
+    note = Timer(_QUIET_S, output.say, ["waiting for the providers to answer; Ctrl-C is safe"])
     configure_log(Options(verbose=0, quiet=True, log_file=None), output, output.say)
     try:
+        note.start()
         yield
     finally:
+        note.cancel()
         restore_log()
 
 

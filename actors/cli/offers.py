@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.arguments import Options
-from cluster_reconciler.actors.cli.doctor import finding_lines, quiet_log
+from cluster_reconciler.actors.cli.doctor import asking, finding_lines
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plain_text import aligned
@@ -37,7 +37,7 @@ def offers(options: Options, output: Output) -> int:
     if loading.loaded is not None:
         groups, timeout = options.names[is_file:], options.timeout or ANSWER_TIMEOUT
         try:
-            with quiet_log(output):
+            with asking(output):
                 report = offers_for(
                     loading.loaded, groups, limit=options.limit or None, timeout=timeout
                 )

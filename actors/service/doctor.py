@@ -218,5 +218,5 @@ def _warnings(loaded: LoadedShape, found: Mapping[str, Sequence[Finding]]) -> It
     told = {f"{one.text}; {one.advice}" for findings in found.values() for one in findings}
     for caution in loaded.warnings:
         if caution.text not in told and not caution.text.startswith(UNREADABLE):
-            place = "".join(filter(None, [caution.line and f"line {caution.line}: ", caution.path]))
-            yield _finding("file", "warning", f"{place}: {caution.text}", "correct it there")
+            place = filter(None, [f"line {caution.line}" if caution.line else "", caution.path])
+            yield _finding("file", "warning", ": ".join([*place, caution.text]), "correct it there")

@@ -1,9 +1,10 @@
 """Asks the providers of a file what its machines would cost.  Rents nothing."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from math import inf
+from time import monotonic, sleep
 
 import msgspec
 from msgspec import Struct
@@ -16,11 +17,15 @@ from cluster_reconciler.actors.service.asking import ANSWER_TIMEOUT, cause_of, p
 from cluster_reconciler.actors.shapes.faults import Fault
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
-from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.renting import Finding, Offer, Prices, Rents, prices_of
 from cluster_reconciler.executors.text import nearest, quoted
 from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec, ShapeError
 from cluster_reconciler.messages.money import Budget
+
+_Answer = Callable[[], list[Offer]]
+_PAUSE = timedelta(seconds=2)
 
 
 class ListedOffer(Offer, frozen=True):
@@ -120,13 +125,14 @@ def _ask(
     groups: Sequence[RunNodeGroupSpec], providers: Mapping[str, Provider], timeout: timedelta
 ) -> tuple[dict[str, Sequence[Offer]], dict[str, str]]:
     """The offers and the errors, by group.  Groups that want the same machine share a question."""
-    calls, answers = {}, {}
+    calls: dict[tuple[str, bytes], _Answer] = {}
+    answers: dict[str, _Answer] = {}
     for group in groups:
-        provider = providers.get(group.provider)
+        provider: object = providers.get(group.provider)
         if isinstance(provider, Rents) and prices_of(provider) != "free":
             key = group.provider, msgspec.json.encode(group.shape, order="sorted")
             if key not in calls:
-                ask = partial(_checked_offers, provider, group.shape)
+                ask = partial(_checked_offers, provider, group.shape, timeout)
                 calls[key] = begin_call(timeout, f"provider {key[0]}", "list its offers", ask)
             answers[group.group_id] = calls[key]
     offers: dict[str, Sequence[Offer]] = {}
@@ -139,8 +145,17 @@ def _ask(
     return offers, errors
 
 
-def _checked_offers(provider: Rents, shape: DesiredNodeShape) -> list[Offer]:
-    return msgspec.convert(msgspec.to_builtins([*provider.list_offers(shape)]), list[Offer])
+def _checked_offers(provider: Rents, shape: DesiredNodeShape, timeout: timedelta) -> list[Offer]:
+    """Waits out a rate limit: a reconciler of the same account may be searching too."""
+    deadline = monotonic() + timeout.total_seconds()
+    while True:
+        try:
+            return msgspec.convert(msgspec.to_builtins([*provider.list_offers(shape)]), list[Offer])
+        except Throttled as error:
+            pause = max((error.error.retry_after or _PAUSE).total_seconds(), 0.1)
+            if monotonic() + pause >= deadline:
+                raise ProviderError(f"{error}; try again in a minute") from None
+            sleep(pause)
 
 
 def _row(

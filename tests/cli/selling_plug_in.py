@@ -2,7 +2,7 @@
 
 import threading
 
-from cluster_reconciler.executors.machines import Traits
+from cluster_reconciler.executors.machines import Throttled, Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.renting import Finding, Offer
 
@@ -44,6 +44,11 @@ class Shop(Silent):
     def offers(self, shape):
         if self.mood == "hangs":
             answer.wait(60)
+        if self.mood == "busy":
+            self.mood = ""
+            raise Throttled("too many requests", retry_after=0.01)
+        if self.mood == "closed":
+            raise Throttled("too many requests", retry_after=3600)
         if self.mood == "types":
             return [Offer("large", 2.0, is_single=False), Offer("small", 1.0, is_single=False)]
         if self.mood == "unpriced":

@@ -38,7 +38,8 @@ def write(*top, mood="", **groups):
 
 def report(*words):
     said = run_verb(*words, "--json")
-    assert (found := json.loads(said.out))["exit_code"] == said.code
+    found = json.loads(said.out)
+    assert found["exit_code"] == said.code
     return found
 
 
@@ -116,6 +117,13 @@ def test_when_nothing_fits_one_group_the_others_are_still_shown():
     assert said.code == 1
     assert "no offer costs at most 0.1; raise max_price" in said.out
     assert "b: 1 machine from shop, for $0.40" in said.out and "in all: not known" in said.out
+
+
+@pytest.mark.parametrize(("mood", "text"), [("busy", "for $0.40"), ("closed", "; try again")])
+def test_a_rate_limit_is_waited_out_if_there_is_time(mood, text):
+    write(mood=mood, w="")
+
+    assert text in run_verb("offers").out
 
 
 def test_a_file_that_rents_nothing_says_so():
