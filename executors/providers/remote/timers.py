@@ -17,7 +17,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import VERIFY_TIMEOUT
-from cluster_reconciler.executors.providers.remote.link import Settings, Unreachable
+from cluster_reconciler.executors.providers.remote.link import Settings, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.node import Node
 from cluster_reconciler.executors.providers.remote.timer_script import timer_script
@@ -100,6 +100,7 @@ class Timers:
         kept.grace = self._grace(spec)
         node.has_timer(kept.grace if self._settings.unattended else 0.0, _job_time(spec))
         self._ticking = self._ticking or asyncio.create_task(self._tick())
+        kept.renewal = kept.renewal or asyncio.create_task(self._renew_when_up(node, kept))
 
     async def _tick(self) -> None:
         while self._kept:
@@ -108,7 +109,7 @@ class Timers:
                 if node.is_forgotten:
                     self._warn(node, self._kept.pop(node), None)
                 elif kept.renewal is None or kept.renewal.done():
-                    kept.renewal = asyncio.create_task(self._renew(node, kept))
+                    kept.renewal = asyncio.create_task(self._renew_when_up(node, kept))
             await asyncio.sleep(TICK_S)
         self._ticking = None
 
@@ -134,6 +135,14 @@ class Timers:
             self._spent_at = now + left
         else:  # An end that was foreseen stays.  A sudden one must not take the outputs with it.
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
+
+    async def _renew_when_up(self, node: Node, kept: _Kept) -> None:
+        """At once after a login: a job that starts then can hold its machine only up to the limit
+        that a renewal has set."""
+        await self._renew(node, kept)
+        while not (node.link.up.is_set() or node.is_forgotten):
+            await happens(node.link.up, TICK_S)
+            await self._renew(node, kept)
 
     async def _renew(self, node: Node, kept: _Kept) -> None:
         link, now = node.link, monotonic()
