@@ -10,6 +10,8 @@ HAS_CHANGES = 3
 NOT_CONVERGED = 4
 JOBS_FAILED = 5
 """A job has failed, or the run was ended before all had succeeded."""
+BUDGET_SPENT = 6
+"""The budget has stopped the run, or a start would spend the same total again."""
 READER_GONE = 141
 """The reader of stdout has closed it.  Shells report the same code for SIGPIPE."""
 

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.plain_text import aligned
+from cluster_reconciler.actors.control.costs import why_out_of_budget
 from cluster_reconciler.actors.control.jobs import jobs_of, tally, why_unsuccessful
 from cluster_reconciler.actors.control.jobs import rerun_command as rerun_command  # noqa: PLC0414
 from cluster_reconciler.actors.control.jobs import short_path as short_path  # noqa: PLC0414
@@ -81,6 +82,10 @@ def rerun_hint(command: str) -> str:
 
 def exit_code_of(status: RunStatus) -> int:
     """For a run whose jobs have ended, or that has ended."""
+    if status.refusal is not None:
+        return exit_codes.INVALID
+    if why_out_of_budget(status):
+        return exit_codes.BUDGET_SPENT
     if why_unsuccessful(status):
         return exit_codes.JOBS_FAILED
     return exit_codes.LEFT_OR_DIED if status.unfetched else exit_codes.DONE

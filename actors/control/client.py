@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.reports import (
     DownReport,
     LogLine,
     NodeView,
+    Quote,
     RunEvent,
     RunPlan,
     RunStatus,
@@ -167,6 +168,16 @@ class Run:
         """What `apply` would do with this file now."""
         return self._run.ask(protocol.Plan(os.path.abspath(file)), RunPlan)
 
+    def quote(self, counts: Mapping[str, int]) -> Quote | None:
+        """What `scale` would cost now.  None: it rents nothing that has a price."""
+        try:
+            answer = self._run.answer_to(protocol.Price(dict(counts)))
+        except RequestRefused as refused:
+            if str(refused).startswith(protocol.NOT_UNDERSTOOD):
+                return None
+            raise
+        return answer if isinstance(answer, Quote) else None
+
     # -- changing ---------------------------------------------------------------------------------
 
     def apply(
@@ -225,7 +236,8 @@ class Run:
         and gives up when a change stalls or a node has failed five times the same way.
 
         If the run has jobs, wait without a default limit until all have ended, and until the run
-        has if it ends with them.  Raises RunFailed unless all have succeeded.
+        has if it ends with them.  Raises RunFailed unless all have succeeded, and OutOfBudget if
+        the budget stops the run.
         """
         return waiting.wait(self._run, timeout)
 

@@ -10,10 +10,11 @@ import msgspec
 
 from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.archive import ended_runs, id_of, is_archived
+from cluster_reconciler.actors.control.costs import billing_text
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.jobs import is_of_jobs
-from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
+from cluster_reconciler.actors.control.reports import RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.actors.control.selection import end_hint, hint, start_hint
 from cluster_reconciler.executors.durations import format_duration
@@ -21,6 +22,8 @@ from cluster_reconciler.executors.durations import format_duration
 HELLO_S, ANSWER_S = 5.0, 75.0
 """The greeting needs only a thread.  An answer may wait for the start, and for the driver."""
 POLL_S = 0.1
+
+_REPEATABLE = protocol.Status | protocol.Plan | protocol.Price | protocol.Down
 
 T = TypeVar("T")
 
@@ -73,6 +76,12 @@ class Connection:
 
     def ask(self, request: protocol.Request, kind: type[T]) -> T:
         """Raises ControlError."""
+        answer = self.answer_to(request)
+        assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
+        return answer
+
+    def answer_to(self, request: protocol.Request) -> protocol.Answer:
+        """Raises ControlError."""
         deadline = time.monotonic() + HELLO_S
         while (answer := self._try(request)) is None:
             pid = self.folder.pid()
@@ -91,7 +100,6 @@ class Connection:
             time.sleep(POLL_S / 2)
         if isinstance(answer, protocol.Failed):
             raise (RequestRefused if answer.refused else ControlError)(answer.error)
-        assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
         return answer
 
     def _try(self, request: protocol.Request) -> protocol.Answer | None:
@@ -118,7 +126,7 @@ class Connection:
         except UnicodeError:
             raise RequestRefused("a name is no text; write it in UTF-8") from None
         except (OSError, msgspec.DecodeError):
-            if not is_sent or isinstance(request, protocol.Status | protocol.Plan | protocol.Down):
+            if not is_sent or isinstance(request, _REPEATABLE):
                 return None
             raise NoAnswer(
                 f"the reconciler of run {self.name} has not confirmed the change; "
@@ -131,6 +139,9 @@ class Connection:
     def why_alone(self) -> str:
         """The message for a run without a reconciler."""
         run = self.folder.info()
+        return "; ".join(filter(None, (self._way_back(run), billing_text(run.spend))))
+
+    def _way_back(self, run: RunInfo) -> str:
         if run.state == "damaged":
             return damaged(self.folder)
         if self.folder.is_ending():

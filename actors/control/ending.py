@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.executors.durations import duration, format_duration
 
 FETCH_S = 60.0
-"""For so long after the progress of a fetch, a drain goes on."""
+"""For so long after the progress of a fetch or the end of a machine, a drain goes on."""
 
 
 def down(
@@ -28,7 +28,6 @@ def down(
     folder, record, news = run.folder, run.folder.record(), run.news()
     default = (record.drain_seconds if record else 0) + ANSWER_S
     limit = duration("timeout", default if timeout is None else timeout)
-    deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
     if run.has_ended():
         return DownReport(run.name, True)
     if why := folder.why_too_new():
@@ -36,32 +35,55 @@ def down(
     if record and not record.file and folder.pid() is None and not abandon_outputs:
         _refuse_to_forget_outputs(run)
     folder.mark_ending()
+    return _await_end(run, protocol.Down(abandon_outputs), news, limit, grows=timeout is None)
+
+
+def _await_end(
+    run: Connection,
+    request: protocol.Down,
+    news: Cursor[RunEvent],
+    limit: timedelta,
+    *,
+    grows: bool,
+) -> DownReport:
+    """`grows`: the limit does, while outputs arrive or machines go."""
+    folder, record = run.folder, run.folder.record()
+    deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
     asked: int | None = None
+    has_failed_before = bool(record and record.left and folder.pid() is not None)
     # The open file tells this run from a later one in the same place.
     with suppress(FileNotFoundError), folder.lock.open("ab") as lock:
         while True:
             pid, record = folder.pid(), folder.record()
             if not os.path.samestat(os.fstat(lock.fileno()), folder.lock.stat()):
                 break
-            if any(x.text.startswith(FETCHING) for x in run.tell(news)) and timeout is None:
+            events = run.tell(news)
+            if grows and any(x.text.startswith(FETCHING) or x.kind == "reaped" for x in events):
                 deadline = max(deadline, time.monotonic() + FETCH_S + ANSWER_S)
             if pid is None:
                 if record and record.error and (tries or asked is not None):
-                    return DownReport(run.name, False, record.left, record.error)
+                    return _incomplete(run, record.error)
                 if record and not record.file:
                     return _forget(run)
                 if error or tries == 3:
-                    return DownReport(run.name, False, error=error or run.why_alone())
+                    return _incomplete(run, error or run.why_alone())
                 tries += 1
                 error = Launch([f"--finish={folder.path}"]).error(deadline - time.monotonic())
             elif pid != asked:
                 asked, error = pid, None
-                _ask_to_end(run, protocol.Down(abandon_outputs))
+                _ask_to_end(run, request)
+            elif record and record.left and record.keeps_trying and not has_failed_before:
+                return _incomplete(run, str(record.error))
             if time.monotonic() > deadline:
                 late = f"not all nodes have ended within {format_duration(limit)}"
-                return DownReport(run.name, False, error=f"{late}; the reconciler goes on")
+                return _incomplete(run, f"{late}; the reconciler goes on")
             time.sleep(POLL_S / 2)
     return _ended(run, news)
+
+
+def _incomplete(run: Connection, error: str) -> DownReport:
+    record, spend = run.folder.record(), run.folder.stored_spend()
+    return DownReport(run.name, False, record.left if record else (), error, spend=spend)
 
 
 def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
@@ -72,7 +94,9 @@ def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
         for event in news.read():
             run.progress(event)
         results = ended.results()
-    return DownReport(run.name, True, unfetched=results.unfetched if results else ())
+    if results is None:
+        return DownReport(run.name, True)
+    return DownReport(run.name, True, unfetched=results.unfetched, spend=results.run.spend)
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:
@@ -127,4 +151,16 @@ def complete_ending(run: Connection) -> RunStatus:
 def way_out(folder: RunFolder) -> str:
     """What to do when a drain has left machines that may have outputs."""
     again, abandon = hint(folder, "down"), hint(folder, "down --abandon-outputs")
-    return f"{again} tries again; {abandon} ends the machines without their outputs"
+    first = keeps_trying(folder) or f"{again} tries again"
+    return f"{first}; {abandon} ends the machines without their outputs"
+
+
+def keeps_trying(folder: RunFolder) -> str:
+    """What to know of a reconciler that goes on after its drain.  Empty: there is none."""
+    pid, record = folder.pid(), folder.record()
+    if not (pid and record and record.keeps_trying):
+        return ""
+    return (
+        f"the reconciler keeps trying, and ends when they are gone; {hint(folder, 'down')} waits "
+        f"for that, and after `kill {pid}` it tries with the keys of this terminal"
+    )

@@ -30,3 +30,11 @@ class NotReady(ControlError):
 
 class RunFailed(NotReady):
     """The jobs have ended, or their run has, and not all have succeeded."""
+
+
+class OutOfBudget(RunFailed):
+    """The budget has stopped the run."""
+
+
+class BudgetUsedUp(RequestRefused):
+    """The last run has spent this total, so nothing is started."""

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.costs import stored_spend
 from cluster_reconciler.actors.control.jobs import with_counts
 from cluster_reconciler.actors.control.projects import (
     declared_name,
@@ -25,7 +26,7 @@ from cluster_reconciler.actors.control.projects import (
     inode_of,
     project_of,
 )
-from cluster_reconciler.actors.control.reports import RunInfo, RunState, RunStatus
+from cluster_reconciler.actors.control.reports import RunInfo, RunState, RunStatus, SpendView
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -73,6 +74,10 @@ class Record(Struct, frozen=True):
     """The run goes on when its jobs have ended."""
     is_command: bool = False
     """`run` has made its file, so it is no project's run."""
+    keeps_trying: bool = False
+    """The reconciler that has written `left` goes on until those machines are gone."""
+    machines_last: float | None = None
+    """The seconds after which its machines destroy themselves without a reconciler."""
 
 
 class Origin(Struct, frozen=True):
@@ -209,7 +214,7 @@ class RunFolder:
                 origin.name or number, key, str(self.path), "needs upgrade" if is_newer else state,
                 pid, int(number) if number.isdecimal() else None, origin.file,
             )  # fmt: skip
-        left = None
+        left, alone = None, 0.0
         with suppress(OSError):
             alone = max(0.0, time.time() - self.lock.stat().st_mtime)
             left = max(0.0, record.unattended - alone) if pid is None else None
@@ -217,7 +222,13 @@ class RunFolder:
         return RunInfo(
             record.name or str(record.run_id), key, str(self.path), state, pid, record.run_id,
             record.file, record.background, record.started_at, record.unattended, left,
+            spend=stored_spend(self.store, record.machines_last, alone) if pid is None else None,
+            left=len(record.left),
         )  # fmt: skip
+
+    def stored_spend(self) -> SpendView | None:
+        """As the store has it now, with or without a reconciler."""
+        return self.info().spend or stored_spend(self.store, None, 0.0)
 
     def results(self) -> RunStatus | None:
         """The last status of a run with jobs or outputs, from the moment when its end begins."""
@@ -228,8 +239,9 @@ class RunFolder:
         run = self.info()
         if self.path.parent.name == ENDED_RUNS:
             key = run.id.rpartition(".")[2]
-            run = replace(run, id=key, state="ended", pid=None, unattended_left=None)
-        return replace(found, run=with_counts(replace(run, wanted=found.run.wanted), found.nodes))
+            run = replace(run, id=key, state="ended", pid=None, unattended_left=None, left=0)
+        run = replace(run, wanted=found.run.wanted, spend=run.spend or found.run.spend)
+        return replace(found, run=with_counts(run, found.nodes))
 
     def last_status(self) -> RunStatus:
         """The status as it was stored last.  No node counts as running, because nobody knows."""

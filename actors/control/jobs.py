@@ -39,7 +39,17 @@ def ends_for_lack_of_jobs(status: RunStatus) -> bool:
 
 def is_of_jobs(results: RunStatus) -> bool:
     """Whether `status` and `wait` have something to say about this run after its end."""
-    return bool(results.run.jobs) or ends_for_lack_of_jobs(results)
+    return bool(results.run.jobs) or ends_for_lack_of_jobs(results) or is_cut_short(results)
+
+
+def is_spent(status: RunStatus) -> bool:
+    """Whether the budget has stopped the run."""
+    return status.run.spend is not None and status.run.spend.is_spent
+
+
+def is_cut_short(status: RunStatus) -> bool:
+    """Whether the run ends or has ended for lack of money or of machines."""
+    return is_spent(status) or status.refusal is not None
 
 
 def with_counts(run: RunInfo, nodes: Iterable[NodeView]) -> RunInfo:

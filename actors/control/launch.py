@@ -2,53 +2,76 @@
 
 import os
 import select
+import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+
+import msgspec
+
+from cluster_reconciler.actors.control.reports import Quote
 
 PROGRAM = (sys.executable, "-P", "-m", "cluster_reconciler")
 STARTED = "started"
 """What the reconciler reports if there is no error."""
+_ASKS, _YES = b"\0", b"y"
+"""The first begins a line with a quote, to which the second agrees."""
 
 
 class Launch:
-    """A new reconciler.  It reports over a pipe whether its start has worked."""
+    """A new reconciler.  It reports over a socket what its start costs, and whether it worked."""
 
     def __init__(self, words: Sequence[str]) -> None:
         """`words` are options of `up`.  Raises OSError."""
-        self._pipe, theirs = os.pipe()
+        self._socket, theirs = socket.socketpair()
         nowhere = subprocess.DEVNULL
         try:
             self._process = subprocess.Popen(
-                [*PROGRAM, "up", "--service", f"--report-to={theirs}", *words],
+                [*PROGRAM, "up", "--service", f"--report-to={theirs.fileno()}", *words],
                 stdin=nowhere, stdout=nowhere, stderr=nowhere,
-                pass_fds=[theirs], start_new_session=True,
+                pass_fds=[theirs.fileno()], start_new_session=True,
             )  # fmt: skip
         except BaseException:
-            os.close(self._pipe)
+            self._socket.close()
             raise
         finally:
-            os.close(theirs)
+            theirs.close()
         self.pid = self._process.pid
         threading.Thread(target=self._process.wait, name="reconciler", daemon=True).start()
 
-    def error(self, seconds: float) -> str | None:
-        """Why it has not started.  None: it has, or it needs more time.  Call it once."""
-        with open(self._pipe, "rb") as pipe:
-            waiting = select.poll()
-            waiting.register(pipe, select.POLLIN)
-            if not waiting.poll(min(max(0.0, seconds), 3600) * 1000):
-                return None
-            said = pipe.read().decode(errors="replace")
+    def error(self, seconds: float, agree: Callable[[Quote], None] = lambda _: None) -> str | None:
+        """Why it has not started.  None: it has, or it needs more time.  Call it once.  If `agree`
+        raises, the reconciler ends without having rented."""
+        with self._socket, self._socket.makefile("rb") as reports:
+            while True:
+                if not self._has_news(seconds):
+                    return None
+                if not (first := reports.readline()).startswith(_ASKS):
+                    break
+                try:
+                    agree(msgspec.json.decode(first[1:], type=Quote))
+                except BaseException:
+                    with suppress(OSError):
+                        self._socket.shutdown(socket.SHUT_WR)
+                    self._has_news(10.0)  # It reports when it has given the run's folder back.
+                    raise
+                with suppress(OSError):
+                    self._socket.sendall(_YES)
+            said = (first + reports.read()).decode(errors="replace")
         if said == STARTED:
             return None
         return said or "the reconciler has ended during its start; try `up --service` to see why"
 
+    def _has_news(self, seconds: float) -> bool:
+        waiting = select.poll()
+        waiting.register(self._socket, select.POLLIN)
+        return bool(waiting.poll(min(max(0.0, seconds), 3600) * 1000))
+
 
 class StartReport:
-    """The new reconciler's end of that pipe."""
+    """The new reconciler's end of that socket."""
 
     def __init__(self, pipe: int | None) -> None:
         """None: nobody listens."""
@@ -56,9 +79,26 @@ class StartReport:
         if pipe is not None:
             os.set_inheritable(pipe, False)
 
+    def is_agreed(self, quote: Quote, is_over: Callable[[], bool]) -> bool:
+        """Ask the caller, until it answers or ends, or `is_over`."""
+        assert self._pipe is not None, "somebody listens, and the start is not over"
+        with suppress(OSError):
+            with open(self._pipe, "wb", closefd=False) as file:
+                file.write(_ASKS + msgspec.json.encode(quote) + b"\n")
+            return has_input(self._pipe, is_over) and os.read(self._pipe, 1) == _YES
+        return False
+
     def send(self, text: str) -> None:
         """`STARTED`, or an error.  Only the first call counts."""
         pipe, self._pipe = self._pipe, None
         if pipe is not None:
             with suppress(OSError), open(pipe, "wb") as file:
                 file.write(text.encode(errors="replace"))
+
+
+def has_input(descriptor: int, is_over: Callable[[], bool]) -> bool:
+    """Wait for something to read.  False: `is_over` came first."""
+    while not is_over():
+        if select.select([descriptor], [], [], 0.1)[0]:
+            return not is_over()
+    return False

@@ -15,10 +15,12 @@ from time import monotonic
 import msgspec
 from msgspec import Struct
 
-from cluster_reconciler.actors.control.reports import RunPlan, RunStatus
+from cluster_reconciler.actors.control.reports import Quote, RunPlan, RunStatus
 
 VERSION = 1
 """Goes up only for a change that the other side would misread.  New fields need none."""
+NOT_UNDERSTOOD = "the reconciler does not understand the request"
+"""How every release begins its answer to a request of a later one."""
 
 
 class Hello(Struct, frozen=True):
@@ -54,6 +56,12 @@ class Apply(_Message, frozen=True):
 
 class Scale(_Message, frozen=True):
     """Set the counts of groups."""
+
+    counts: dict[str, int]
+
+
+class Price(_Message, frozen=True):
+    """What `Scale` would cost.  The answer is a `Quote`, or `Done` if there is nothing to say."""
 
     counts: dict[str, int]
 
@@ -102,8 +110,8 @@ class Failed(_Message, frozen=True):
     refused: bool = True
 
 
-Request = Status | Plan | Apply | Scale | Restart | Rerun | Stop | Start | Down
-Answer = RunStatus | RunPlan | Done | Failed
+Request = Status | Plan | Apply | Scale | Price | Restart | Rerun | Stop | Start | Down
+Answer = RunStatus | RunPlan | Quote | Done | Failed
 
 
 @contextmanager

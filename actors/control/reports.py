@@ -14,6 +14,38 @@ RunState = Literal[
 ]  # fmt: skip
 
 
+class SpendView(Struct, frozen=True):
+    """The estimated costs of a run, in US dollars."""
+
+    total: float
+    """So far, also under earlier reconcilers."""
+    per_hour: float
+    machines: int
+    unpriced: int = 0
+    """Further rented machines, whose price is unknown."""
+    budget_per_hour: float | None = None
+    budget_total: float | None = None
+    stops_in: float | None = None
+    """When the budget stops the run, if the rate stays as it is."""
+    ends_in: float | None = None
+    """Without a reconciler: when the machines destroy themselves at the latest.  None: never."""
+    is_spent: bool = False
+    """The budget has stopped the run."""
+
+
+class Quote(Struct, frozen=True, tag_field="type", tag="quote"):
+    """What a start or a change would cost, in US dollars, at the present offers."""
+
+    machines: int
+    """How many it rents, without those that replace the machine of an ended job."""
+    per_hour: float | None
+    """The highest rate of the whole run from then on.  None: a price is unknown."""
+    lines: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    repeats: str | None = None
+    """The last run has spent this very total, so the start needs an explicit yes."""
+
+
 class RunInfo(Struct, frozen=True):
     """A run of this machine."""
 
@@ -39,6 +71,10 @@ class RunInfo(Struct, frozen=True):
     """How many of its nodes are jobs."""
     succeeded: int = 0
     failed: int = 0
+    spend: SpendView | None = None
+    """None: it has no budget, and has rented nothing."""
+    left: int = 0
+    """So many machines have outlasted its drain.  A reconciler that still runs keeps trying."""
 
 
 class GroupView(Struct, frozen=True):
@@ -90,6 +126,8 @@ class NodeView(Struct, frozen=True, gc=False):
     missing_outputs: tuple[str, ...] = ()
     has_old_code: bool = False
     """`copy` has changed since the node got it."""
+    price: float | None = None
+    """Of its machine, in US dollars per hour."""
 
 
 class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
@@ -149,6 +187,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """The run ends by itself when it is `finished`."""
     unfetched: tuple[str, ...] = ()
     """The outputs that were given up at the run's end, each with its node and the cause."""
+    refusal: str | None = None
+    """Why the run ends before a node has worked: it gets no machines until somebody acts."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
@@ -172,6 +212,8 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
     """The groups whose `copy` folder was edited."""
     repeated: tuple[str, ...] = ()
     """The jobs that have succeeded, and would run again."""
+    quote: Quote | None = None
+    """None: it rents nothing that has a price, and leaves the budget as it is."""
 
 
 class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
@@ -183,6 +225,7 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
     error: str | None = None
     unfetched: tuple[str, ...] = ()
     """See `RunStatus`."""
+    spend: SpendView | None = None
 
 
 class Orphan(Struct, frozen=True):

@@ -77,7 +77,7 @@ class Server:
         try:
             request = msgspec.json.decode(line, type=Request)
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
-            return Failed(f"the reconciler does not understand the request: {error}")
+            return Failed(f"{protocol.NOT_UNDERSTOOD}: {error}")
         try:
             return self._handle(request)
         except (RequestRefused, ShapeRefused) as error:

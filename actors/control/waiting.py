@@ -7,11 +7,20 @@ from math import inf
 from pathlib import Path
 
 from cluster_reconciler.actors.control.connection import POLL_S, Connection
-from cluster_reconciler.actors.control.ending import complete_ending
-from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused, RunFailed
+from cluster_reconciler.actors.control.costs import why_out_of_budget
+from cluster_reconciler.actors.control.ending import complete_ending, way_out
+from cluster_reconciler.actors.control.errors import (
+    ControlError,
+    NoAnswer,
+    NotReady,
+    OutOfBudget,
+    RequestRefused,
+    RunFailed,
+)
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.jobs import (
     ends_for_lack_of_jobs,
+    is_cut_short,
     is_under_way,
     some,
     stopped_jobs,
@@ -33,17 +42,26 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
         if status := _wait_for_jobs(run, news, left):
             if status.run.state == "ended":
                 RunFolder(Path(status.run.folder)).mark_told()
-            if why := why_unsuccessful(status):
-                raise RunFailed(why, status)
-            return status
+            return successful(status)
         if not (status := wait_after(run, news, left)).run.jobs:
             return status
+
+
+def successful(results: RunStatus) -> RunStatus:
+    """The results of a run that has done its work.  Raises why it has not."""
+    if results.refusal is not None:
+        raise RequestRefused(f"{results.refusal}\nthe run has ended, and nothing is left")
+    if why := why_out_of_budget(results):
+        raise OutOfBudget(why, results)
+    if why := why_unsuccessful(results):
+        raise RunFailed(why, results)
+    return results
 
 
 def _wait_for_jobs(
     run: Connection, news: Cursor[RunEvent], limit: timedelta | None
 ) -> RunStatus | None:
-    """None: there are none, or no more."""
+    """Or for the end of a run that is cut short.  None: there are no jobs, or no more."""
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
     told = ""
     while True:
@@ -52,11 +70,17 @@ def _wait_for_jobs(
             status = run.status()
         except NoAnswer:
             results = run.folder.results()
-            if run.folder.pid() is not None or not (results and results.run.jobs):
+            if run.folder.pid() is not None or not (
+                results and (results.run.jobs or is_cut_short(results))
+            ):
                 raise
             return complete_ending(run)
-        if not status.run.jobs and status.run.state != "starting":
+        if not status.run.jobs and status.run.state != "starting" and not is_cut_short(status):
             return None
+        if status.run.left and (record := run.folder.record()) and record.left:
+            causes = why_out_of_budget(status), status.refusal, record.error
+            lines = *filter(None, causes), *(f"  {one}" for one in record.left)
+            raise ControlError("\n".join([*lines, way_out(run.folder)]))
         pause = max(POLL_S, 5 * (time.monotonic() - began))
         run.tell(news)
         goes_on = status.run.state == "running" and not status.ends_with_jobs
@@ -102,6 +126,8 @@ def wait_after(
             # A job has its own count of tries, and may wait for the machine of another.
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
                 why = why or failures.why_give_up(event)
+        if is_cut_short(status):
+            return successful(_wait_for_jobs(run, news, timeout) or status)
         if status.finished and status.run.state in {"stopping", "ended"}:
             return status
         if ends_for_lack_of_jobs(status):

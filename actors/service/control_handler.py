@@ -35,6 +35,8 @@ TICK_S = 0.2
 START_S = 40.0
 """How long a change waits for the start of the cluster."""
 
+_Order = protocol.Scale | protocol.Restart | protocol.Rerun | protocol.Stop | protocol.Start
+
 
 class ControlHandler:
     """Safe for threads.  The disk is used only by threads that the cluster does not wait for."""
@@ -130,6 +132,9 @@ class ControlHandler:
         due = 0.0
         while not self._closed.wait(TICK_S):
             self._journal.flush()
+            if (desired := self._desired) and desired.is_spent and not self.is_ending:
+                self.is_ending = True
+                self._down()
             if self._abandons and (desired := self._desired) and desired.cluster.is_draining:
                 with suppress(ClusterError):  # Again and again, as more commands come to an end.
                     desired.cluster.abandon_outputs()
@@ -137,7 +142,7 @@ class ControlHandler:
                 continue
             self._run.folder.beat()
             self._run.update()
-            if self._run.folder.is_ending():
+            if self._run.folder.is_ending() and not (desired and desired.is_spent):
                 self._end()
             self._store_status()
             due = began + max(1.0, min(30.0, 50 * (monotonic() - began)))
@@ -207,6 +212,11 @@ class ControlHandler:
             raise RequestRefused("the reconciler is starting or ending; try again")
         if isinstance(request, protocol.Plan | protocol.Apply):
             return self._apply(request, desired)
+        if isinstance(request, protocol.Price):
+            return desired.quote(desired.scaled(request.counts)) or protocol.Done()
+        return self._order(request, desired)
+
+    def _order(self, request: _Order, desired: DesiredShape) -> protocol.Answer:
         with desired.lock:
             desired.refuse_if_sealed()
             match request:
@@ -238,10 +248,13 @@ class ControlHandler:
                 "edit that file"
             )
         loading = load(file)
+        if isinstance(request, protocol.Plan):
+            plan = desired.plan(loading)
+            assert loading.loaded is not None, "a file with faults has no plan"
+            shape = desired.shape_for(loading.loaded, keeps_scales=False)
+            return replace(plan, quote=desired.quote(shape))
         with desired.lock:
             plan = desired.plan(loading)
-            if isinstance(request, protocol.Plan):
-                return plan
             if request.token not in {None, plan.token}:
                 raise RequestRefused(
                     "the run or the file has changed since the plan was made; repeat the command"

@@ -9,11 +9,13 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.reports import RunPlan
+from cluster_reconciler.actors.control.reports import Quote, RunPlan
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
+from cluster_reconciler.actors.service.blocks import Blocks
 from cluster_reconciler.actors.service.outcome import has_jobs
+from cluster_reconciler.actors.service.quotes import quote_change
 from cluster_reconciler.actors.shapes.comparison import (
     change_words,
     node_lines,
@@ -67,6 +69,7 @@ def edits(file: ClusterShape, running: ClusterShape) -> list[str]:
     words = {name: "changed" for name in old if old[name] != new.get(name)}
     words |= dict.fromkeys(old.keys() - new, "removed") | dict.fromkeys(new.keys() - old, "added")
     texts = [f"the program has {words[name]} group {name}" for name in sorted(words)]
+    texts += ["the program has changed the budget"] * (file.budget != running.budget)
     return texts + ["the program has changed the limits"] * (file.limits != running.limits)
 
 
@@ -84,6 +87,12 @@ class DesiredShape:
         """Whether the run ends when its jobs have."""
         self.is_sealed = False
         """Set under `lock` when the results are taken, so that no later change is lost unseen."""
+        self.blocks = Blocks()
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether the budget has begun the cluster's drain."""
+        return self.cluster._driver.before_stop is not None
 
     def refuse_if_sealed(self) -> None:
         """Call it under `lock`.  Raises RequestRefused."""
@@ -151,11 +160,19 @@ class DesiredShape:
     def scale(self, counts: Mapping[str, int]) -> None:
         """Raises RequestRefused, and what the cluster raises."""
         with self.lock:
-            try:
-                shape = scaled(self.cluster.shape, counts)
-            except ShapeError as error:
-                raise RequestRefused(error.reason) from None
-            self.cluster.update_desired(shape)
+            self.cluster.update_desired(self.scaled(counts))
+
+    def scaled(self, counts: Mapping[str, int]) -> ClusterShape:
+        """What the cluster would get.  Raises RequestRefused."""
+        try:
+            return scaled(self.cluster.shape, counts)
+        except ShapeError as error:
+            raise RequestRefused(error.reason) from None
+
+    def quote(self, shape: ClusterShape) -> Quote | None:
+        """What this shape would cost.  It asks the providers, so do not hold `lock`.  Raises
+        RequestRefused."""
+        return quote_change(self.cluster, self.started, shape.canonical())
 
     def plan(self, loading: Loading) -> RunPlan:
         """What `apply` would do.  Raises RequestRefused."""

@@ -9,13 +9,15 @@ from graphlib import TopologicalSorter
 
 from cluster_reconciler.actors.control.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.client import Run
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.costs import spent_text
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Record, RunFolder, is_command
 from cluster_reconciler.actors.control.jobs import jobs_of
 from cluster_reconciler.actors.control.projects import full_name
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.spent_totals import mark_if_spent
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued
@@ -26,8 +28,8 @@ from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 def complete_ending(
     loaded: LoadedShape, named: str | None, say: Callable[[str], None], *, reruns: bool
 ) -> RunStatus | None:
-    """If the reconciler was killed after the run's jobs had ended, end the run and return their
-    results, for which the caller then calls `mark_told`.
+    """If the reconciler was killed after the run's jobs had ended or its budget was spent, end the
+    run and return its results, for which the caller then calls `mark_told`.
 
     `reruns`: the failed jobs are to run again, so any ending is completed, and nothing is returned.
     `named`: see `refuse_other_run`.  Raises ControlError.
@@ -35,6 +37,9 @@ def complete_ending(
     with suppress(ProviderError):  # Without a state directory no run is stored.
         folder = run_identity.folder_of(loaded)
         results, record = folder.results(), folder.record()
+        is_spent = False
+        if record is not None and not run_identity.is_foreign(loaded, record):
+            is_spent = mark_if_spent(folder)
         if reruns and folder.pid() is not None and not folder.is_ending():
             run_identity.refuse_other_run(loaded, folder, named)
             again = hint(folder, "restart --failed")
@@ -42,9 +47,9 @@ def complete_ending(
         if record is None and not reruns and (last := _last_run(loaded, folder)):
             untold = last.results() if last.is_untold() else None
             return untold if untold and untold.finished and not folder.store.exists() else None
-        if results is None or record is None or run_identity.is_foreign(loaded, record):
+        if record is None or run_identity.is_foreign(loaded, record):
             return None
-        if not reruns and not results.finished:
+        if not is_spent and (results is None or not (reruns or results.finished)):
             return None
         run_identity.refuse_other_run(loaded, folder, named)
         say("the last run has not come to its end yet; that is completed first")
@@ -64,11 +69,17 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, Run
     before, now = len(results.nodes), sum(group.count for group in loaded.shape.groups)
     if is_command(loaded.file) and before != now:
         raise RequestRefused(f"--failed: the earlier run had -n {before}; give the same options")
+    spend, total = results.run.spend, loaded.shape.budget and loaded.shape.budget.total
+    if spend and total and total <= max(spend.total, spend.is_spent * (spend.budget_total or 0)):
+        raise BudgetUsedUp(
+            f"--failed goes on counting from the last run, with {spent_text(spend)}; "
+            "raise budget.total"
+        )
     return last, results
 
 
 def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:
-    """Let a new run begin with the results and logs of the last.  Raises RequestRefused."""
+    """Let a new run begin with the results, spend and logs of the last.  Raises RequestRefused."""
     done = _done(results, shape)
     jobs = {
         node.node: EarlierJob(
@@ -89,8 +100,9 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
                     f"--failed: {group.group_id} needs the outputs of {one.node}, but "
                     f"{one.outputs} is gone; put it back, or run all jobs without --failed"
                 )
+    spent = results.run.spend.total if results.run.spend else 0.0
     try:
-        RunStore(folder.store).write(continued(shape, jobs, datetime.now(UTC)))
+        RunStore(folder.store).write(continued(shape, jobs, datetime.now(UTC), spent))
     except OSError as error:
         cause = f"{folder.store} cannot be written: {error.strerror}"
         raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None

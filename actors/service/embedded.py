@@ -132,11 +132,13 @@ def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredR
 
 def _serve(start: Callable[[RunService], DesiredShape]) -> Cluster:
     """Start a cluster with a service that ends when the cluster is closed."""
-    started: Future[Cluster] = Future()
+    started: Future[DesiredShape] = Future()
 
     def close() -> None:
         try:
-            started.result().close()
+            if (desired := started.result()).is_spent:
+                service.seal(desired)
+            desired.cluster.close()
         except ClusterError as error:
             logger.error("{}", error)
 
@@ -160,7 +162,7 @@ def _serve(start: Callable[[RunService], DesiredShape]) -> Cluster:
     except BaseException:
         cluster.close(drain=False)  # The run stays stored, as after a kill.
         raise
-    started.set_result(cluster)
+    started.set_result(desired)
     return cluster
 
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.reports import Quote
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, scales, settings_of
 from cluster_reconciler.actors.shapes.comparison import node_lines
@@ -53,6 +54,7 @@ class ShapeLine(Struct, frozen=True, tag_field="type", tag="shape"):
     """Changed settings that are used at once."""
     needs_restart: tuple[str, ...] = ()
     """Changed settings that are used after a restart."""
+    quote: Quote | None = None
 
 
 class Listener(Protocol):
@@ -128,6 +130,11 @@ class FileWatcher:
         self._listener.say(self._said(report.summary, *lines, *at_once, *scaled))
         if cautions := desired.cautions(new.shape, desired.repeated(report)):
             self._listener.warn(self._said(*cautions))
+        quote = desired.quote(desired.shape_for(new, keeps_scales=True))
+        if quote is not None:
+            self._listener.say(self._said(*quote.lines))
+        if quote is not None and quote.warnings:
+            self._listener.warn(self._said(*quote.warnings))
         if later:
             self._listener.warn(self._said("`up` must be started again for", *later))
         if why := self._withdrawn(plan):
@@ -136,7 +143,7 @@ class FileWatcher:
         if desired.use(new, keeps_scales=True):
             applied()
         self.used = self._content
-        changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later}
+        changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later, "quote": quote}
         return self._line(accepted=True, warnings=loading.cautions, **changed)
 
     def _withdrawn(self, plan: PlanSummary) -> str:

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.providers import (
     engine_variables,
     use_engine,
+    variables_of,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
@@ -88,7 +89,7 @@ class _Search(NoNotices):
         threads, seen = [], []
         run_ids = {loaded.shape.run_id for loaded, _ in sources}
         for loaded, variables in sources:
-            use_engine(variables)
+            use_engine(variables, {*variables, *variables_of(loaded)})
             for name, entry in loaded.providers.items():
                 if (name, entry, variables) in seen:
                     continue

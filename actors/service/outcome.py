@@ -1,17 +1,20 @@
 """The results of a run's jobs.  A drain forgets them, so they are taken and stored before it."""
 
+import os
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.costs import view_of
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.jobs import jobs_of
+from cluster_reconciler.actors.control.jobs import is_spent, jobs_of
 from cluster_reconciler.actors.control.reports import NodeView, RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind, cause_of
 from cluster_reconciler.actors.driver.life_events import lost_outputs
-from cluster_reconciler.actors.store.file import RunStore, StoreRefused
+from cluster_reconciler.actors.service.spent_totals import stored_in
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.messages import ClusterShape, Fetched, LogicalNodeId, NotFetched
@@ -64,14 +67,13 @@ def at_the_end(status: RunStatus, lives: Mapping[LogicalNodeId, Life]) -> RunSta
 def stored_results(folder: RunFolder) -> RunStatus | None:
     """For a run whose reconciler was killed.  The store may know more than the last status."""
     found, status = folder.results(), folder.last_status()
-    if not jobs_of(status) and not any(group.outputs_to for group in status.groups):
+    stored = stored_in(folder)
+    spend = view_of(stored.spend(datetime.now(UTC))) if stored else None
+    if not (jobs_of(status) or any(group.outputs_to for group in status.groups) or spend):
         return None
-    try:
-        stored = RunStore(folder.store).read()
-    except StoreRefused:
-        stored = None
+    status = replace(status, run=replace(status.run, spend=spend))
     if stored is None or stored.draining or not stored.shape.groups:
-        return found or at_the_end(status, {})
+        return _with_fetched_folders(status if found else at_the_end(status, {}))
     lives = {one.node: one.life for one in (*stored.resting, *stored.attempts) if one.life}
     resting = {one.node for one in stored.resting if one.life and one.life.result}
     nodes = (
@@ -79,6 +81,22 @@ def stored_results(folder: RunFolder) -> RunStatus | None:
         for node in status.nodes
     )
     return at_the_end(replace(status, nodes=tuple(nodes)), lives)
+
+
+def _with_fetched_folders(status: RunStatus) -> RunStatus:
+    """A drain that was killed may have fetched outputs and destroyed their machine.  Then only the
+    folder tells, which is younger than the attempt."""
+    places = {group.group: group.outputs_to for group in status.groups}
+
+    def fetched(node: NodeView) -> NodeView:
+        if (place := places.get(node.group)) and node.started_at and node.state == "stopped":
+            with suppress(OSError):
+                folder = f"{place}/{folder_name(node.node)}"
+                if os.stat(folder).st_ctime > node.started_at.timestamp():
+                    return replace(node, outputs=folder)
+        return node
+
+    return replace(status, nodes=tuple(map(fetched, status.nodes)))
 
 
 def _late_results(
@@ -150,7 +168,8 @@ class Outcome:
     def begin(self, status: RunStatus | None) -> None:
         """These are the results as far as they are known."""
         self.status, self.listens = status, True
-        self._began = self._began or datetime.now(UTC)
+        is_late = status is not None and is_spent(status)  # That drain has begun by itself.
+        self._began = self._began or (status.at if status and is_late else datetime.now(UTC))
         self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()
 
     def is_noise(self, event: ClusterEvent) -> bool:
@@ -159,6 +178,7 @@ class Outcome:
 
     def hear(self, event: ClusterEvent) -> None:
         """Any event of the cluster."""
+        self.listens |= event.kind is EventKind.BUDGET_SPENT
         if not self.listens or event.node is None:
             return
         if event.kind is EventKind.FETCHED:
@@ -184,6 +204,8 @@ class Outcome:
             seen = last.get(LogicalNodeId(node.node))
             if node.state == "finishing" and seen is not None and seen.life is not None:
                 node = _with_life(replace(node, attempt=seen.attempt), seen.life)
+            elif node.state == "stopped" and seen and seen.life and seen.life.fetched_to:
+                node = replace(node, outputs=seen.life.fetched_to)
             if node.result == "succeeded" and node.node in self._lost:
                 node = replace(node, result="failed", error=self._lost[node.node])
             is_owed = node.node in left and places.get(node.group) and not node.outputs

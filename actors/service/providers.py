@@ -17,16 +17,23 @@ def engine_variables() -> dict[str, str]:
     return {name: os.environ[name] for name in _variables() if name in os.environ}
 
 
-def use_engine(variables: dict[str, str], names: Iterable[str] | None = None) -> None:
+def use_engine(variables: dict[str, str], names: Iterable[str]) -> None:
     """Another terminal may name another engine, where none of the run's machines is.
 
-    `names`: the variables to set or remove.  Default: those of all kinds.
+    `names`: the variables to set or remove.
     """
-    for name in _variables() if names is None else names:
+    for name in names:
         if name in variables:
             os.environ[name] = variables[name]
         else:
             os.environ.pop(name, None)
+
+
+def variables_of(loaded: LoadedShape) -> list[str]:
+    """Those that a run has stored.  An older run's plug-in may read those of a cloud."""
+    used = {entry.kind for entry in loaded.providers.values()}
+    kinds = (kind for name, kind in built_in().items() if name in used or not kind.rents)
+    return [name for kind in kinds for name in kind.variables]
 
 
 def _variables() -> list[str]:

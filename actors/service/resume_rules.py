@@ -70,6 +70,8 @@ def with_earlier_providers(
     if stored is not None:
         used = {stored.specs[each.spec].provider for each in stored.attempts}
         holding = {stored.specs[each.spec].provider for each in stored.attempts if each.lease}
+    if holding and stored is not None and start.owner != earlier.owner:
+        raise _hidden("owner has changed")
     places, needed = places_of(start), {}
     for name in sorted(used & earlier.providers.keys()):
         old, new = earlier.providers[name], start.providers.get(name)

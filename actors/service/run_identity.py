@@ -76,8 +76,8 @@ def earlier_names(loaded: LoadedShape) -> list[str]:
     path = Path(full_name(loaded.file))
     runs = ((folder, folder.info()) for folder in run_folders() if path in folder.origin().files)
     return [
-        f"this file is also up as run {run.name}, whose nodes stay: another `name` or "
-        f"`run_id` makes another run; {hint(folder, 'down', anywhere=True)} ends the earlier one"
+        f"this file is also up as run {run.name}, whose nodes stay: another `name`, `run_id` "
+        f"or `owner` makes another run; {hint(folder, 'down', anywhere=True)} ends the earlier one"
         for folder, run in runs
         if run.run_id != loaded.shape.run_id
     ]

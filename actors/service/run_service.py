@@ -3,17 +3,23 @@
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.costs import view_of
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.jobs import is_cut_short
 from cluster_reconciler.actors.control.reports import RunInfo, RunStatus
 from cluster_reconciler.actors.control.selection import hint, start_hint
 from cluster_reconciler.actors.driver.event_kinds import EventKind
+from cluster_reconciler.actors.driver.money import spend_of
+from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.service import spent_totals
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.earlier_results import carry_over, last_results
@@ -23,16 +29,20 @@ from cluster_reconciler.actors.service.outcome import (
     has_results,
     stored_results,
 )
+from cluster_reconciler.actors.service.quotes import machines_last
 from cluster_reconciler.actors.service.run_identity import (
     earlier_names,
     folder_of,
     refuse_other_run,
 )
-from cluster_reconciler.actors.service.status_view import run_status
+from cluster_reconciler.actors.service.status_view import run_status, view_of_run
 from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.decider import Life
+from cluster_reconciler.decider.account import Account
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 
 
 class ServiceSettings(Struct, frozen=True, kw_only=True):
@@ -74,14 +84,20 @@ class RunService:
         self._settings, self._warn, self._down = settings, warn, down
         self._run: StoredRun | None = None
         self._handler: ControlHandler | None = None
-        self._has_started = self._finishes = False
+        self._has_started = self._finishes = self._is_sealed = False
+        self._desired: DesiredShape | None = None
+        self.repeats: str | None = None
+        """Set by `start` before the cluster starts: why that needs the user's explicit yes."""
+        self.machines_last: float | None = None
+        """See `Record`."""
         self.outcome = Outcome()
         """The caller gives it the cluster's events."""
 
     @property
     def is_ending(self) -> bool:
-        """Whether `down` was asked for."""
+        """Whether `down` was asked for, or the budget has stopped the run."""
         is_asked = self._handler is not None and self._handler.is_ending
+        is_asked = is_asked or (self._desired is not None and self._desired.is_spent)
         return is_asked or (self._run is not None and self._run.folder.is_ending())
 
     def start(self, loaded: LoadedShape | None, start_cluster: Start) -> DesiredShape:
@@ -114,6 +130,8 @@ class RunService:
         self._has_started = True
         if not self._finishes:
             run.folder.forget_results()
+            if run.record is not None:
+                spent_totals.forget(run.record)
         if cluster.found:
             self._say(str(cluster.found))
         for one in cluster.leftovers:
@@ -132,7 +150,11 @@ class RunService:
         file, start = run.to_start(
             loaded, settings.unattended, self._say, background=settings.background
         )
+        if run.record is not None and not run.folder.store.exists() and earlier is None:
+            self.repeats = spent_totals.why_repeated(run.record, start.shape)
         if settings.must_serve:
+            if self.repeats:
+                raise BudgetUsedUp(f"{self.repeats}; change budget.total to start it")
             run.update(program=str(run.folder.store))
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
@@ -194,13 +216,27 @@ class RunService:
         desired.ends_with_jobs = settings.ends_with_jobs and not is_kept
         if settings.only_failed and not self._finishes:
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
-        if (run := self._run) is not None and self._handler is not None:
+        self._desired = desired
+        self.machines_last = record.machines_last if record else None
+        if not self._finishes:
+            desired.changed = partial(self._note_change, desired)
+            desired.changed()
+        if self._handler is not None:
             with suppress(RuntimeError):  # There is no thread, which the caller finds out next.
-                if not self._finishes:
-                    cluster = desired.cluster
-                    desired.changed = lambda: run.note_file(desired.file, cluster.drain_timeout())
-                    desired.changed()
                 self._handler.begin(desired)
+
+    def _note_change(self, desired: DesiredShape) -> None:
+        cluster = desired.cluster
+        if cluster.shape.groups:  # The budget may have drained it already.
+            lasts = machines_last(cluster.shape, cluster._providers)
+            self.machines_last = None if lasts is None else lasts.total_seconds()
+        if self._run is not None:
+            self._run.note_file(desired.file, cluster.drain_timeout(), self.machines_last)
+
+    def warn(self, text: str) -> None:
+        """Print it, and add it to the run's events."""
+        self._warn(printable(text))
+        self.note_warning(text)
 
     def refuse_changes(self) -> None:
         """The drain begins."""
@@ -209,41 +245,65 @@ class RunService:
 
     def status(self, desired: DesiredShape) -> RunStatus:
         """As `status` shows it.  Raises what the cluster raises."""
+        return run_status(self._info(desired), desired, details=False)
+
+    def _info(self, desired: DesiredShape) -> RunInfo:
         run, name = self._run, desired.file.name or str(desired.file.shape.run_id)
         info = run.folder.info() if run else RunInfo(name, name, "", "running", None)
-        return run_status(replace(info, state="running"), desired, details=False)
+        return replace(info, state="running")
 
     def seal(self, desired: DesiredShape) -> None:
         """Refuse changes, and store the results, which the drain is about to forget."""
         cluster = desired.cluster
-        if not self._finishes and has_results(cluster.shape):
-            with desired.lock:
-                desired.is_sealed = True
-            self.outcome.listens = True
-            status, nodes = self.status(desired), cluster._assembly.state().nodes
-            self._keep_results(at_the_end(status, {k: n.life for k, n in nodes.items() if n.life}))
-            self.refuse_changes()
-            if status.finished and self._run is not None:
-                self._run.folder.mark_ending()
-                if self._settings.ends_with_jobs and not self._settings.background:
-                    self._run.folder.mark_untold()
+        with desired.lock:
+            has_account = cluster._assembly.state().account != Account()
+            is_told = has_results(cluster.shape) or has_account or desired.blocks.refusal
+            if self._finishes or self._is_sealed or not (is_told or desired.is_spent):
+                return
+            self._is_sealed = desired.is_sealed = self.outcome.listens = True
+            shape, seen, lives = cluster._driver.before_stop or _moment_of(cluster)
+            status = view_of_run(self._info(desired), desired, shape, seen)
+            self._keep_results(at_the_end(status, lives))
+        self.refuse_changes()
+        if self._run is not None and (status.finished or is_cut_short(status)):
+            self._run.folder.mark_ending()
+            if status.finished and self._settings.ends_with_jobs and not self._settings.background:
+                self._run.folder.mark_untold()
 
     def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
         """The results after a drain that has left the machines of these nodes."""
-        if self.outcome.status is not None:
-            present = cluster._assembly.state().nodes  # First, because a node may yet be removed.
-            self.outcome.settle(left, present | cluster._driver.last_seen)
-        self._keep_results(self.outcome.status)
+        if self._desired is not None and self._desired.is_spent:
+            self.seal(self._desired)  # A program may have closed the cluster at once.
+        if self.outcome.status is None:
+            return None
+        state, driver = cluster._assembly.state(), cluster._driver
+        # The present nodes are read first, because a node may yet be removed.
+        self.outcome.settle(left, state.nodes | driver.last_seen)
+        results = self.outcome.status
+        spend = view_of(spend_of(state, driver.desired.shape, driver.now))
+        if spend is not None and (before := results.run.spend) is not None:
+            spend = replace(
+                spend, budget_per_hour=before.budget_per_hour, budget_total=before.budget_total,
+                stops_in=None, is_spent=before.is_spent,
+            )  # fmt: skip
+        self._keep_results(replace(results, run=replace(results.run, spend=spend)))
         return self.outcome.status
 
     def _keep_results(self, results: RunStatus | None) -> None:
         self.outcome.begin(results)
         if results is not None and self._run is not None:
             try:
+                if (spend := results.run.spend) and spend.is_spent and self._run.record:
+                    spent_totals.remember(self._run.record, spend)
                 self._run.folder.write_results(results)
             except OSError as error:
                 where = f"{self._run.folder.path}: {error.strerror}"
                 self._say(f"the results cannot be stored in {where}; a later `up` runs all jobs")
+
+    def keep_trying(self, left: Sequence[object], error: str) -> None:
+        """Tell other processes that the drain is late, and goes on."""
+        if self._run is not None:
+            self._run.update(left=tuple(map(str, left)), error=error, keeps_trying=True)
 
     def leave(self, why: str | None) -> None:
         """Say that the nodes stay."""
@@ -259,3 +319,14 @@ class RunService:
             self._run.end(left, error)
         elif self._run is not None:
             self._run.abandon()
+
+
+def _moment_of(cluster: Cluster) -> tuple[ClusterShape, ClusterStatus, dict[LogicalNodeId, Life]]:
+    """As `Driver.before_stop`, which holds if the budget stops the run meanwhile."""
+    shape, status, nodes = (
+        cluster.shape,
+        cluster.status(details=False),
+        cluster._assembly.state().nodes,
+    )
+    lives = {name: node.life for name, node in nodes.items() if node.life}
+    return cluster._driver.before_stop or (shape, status, lives)

@@ -1,6 +1,6 @@
 """Starts the cluster of a loaded shape file, with its providers and its swarm listener."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from typing import TypeVar
 
@@ -8,18 +8,24 @@ from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.swarm.listener import SwarmListener
+from cluster_reconciler.executors.provider import Provider
 
 C = TypeVar("C", bound=Cluster)
 
 
-def start_cluster(loaded: LoadedShape, start: Callable[..., C]) -> C:
-    """`start` is `Cluster.start` with the arguments that a file does not have.  Raises what it
-    raises, ProviderError and SwarmListenError."""
+def start_cluster(
+    loaded: LoadedShape,
+    start: Callable[..., C],
+    check: Callable[[Sequence[Provider]], None] = lambda _: None,
+) -> C:
+    """`start` is `Cluster.start` with the arguments that a file does not have.  `check` gets the
+    providers before it.  Raises what these raise, ProviderError and SwarmListenError."""
     swarm = loaded.swarm
     with ExitStack() as opened:  # If the start fails, the providers are still open.
         providers = [
             opened.enter_context(closing(loaded.make_provider(name))) for name in loaded.providers
         ]
+        check(providers)
         # Loading the file has already warned about a remote address.
         listener = SwarmListener(
             swarm.listen, swarm.heartbeat, swarm.grace, allow_remote=True, advertise=swarm.advertise

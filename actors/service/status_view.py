@@ -4,19 +4,29 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.costs import view_of
 from cluster_reconciler.actors.control.jobs import with_counts
 from cluster_reconciler.actors.control.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, ClusterStatus, NodeStatus
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, counts_of, edits, scales
-from cluster_reconciler.messages import Lifecycle
+from cluster_reconciler.messages import ClusterShape, Lifecycle
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
 def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
     """Raises what the cluster raises."""
+    status = desired.cluster.status(details=details)
+    return view_of_run(run, desired, desired.cluster.shape, status)
+
+
+def view_of_run(
+    run: RunInfo, desired: DesiredShape, shape: ClusterShape, status: ClusterStatus
+) -> RunStatus:
+    """For the moment at which the cluster had this shape and this status."""
     cluster, file = desired.cluster, desired.file.shape
-    status, shape = cluster.status(details=details), cluster.shape
+    run = replace(run, spend=view_of(status.spend))
+    stalls = *map(str, status.stalled), desired.blocks.why_stalled(status)
     file = file if desired.file.file else shape
     nodes = tuple(map(_view, status.nodes))
     running = Counter(node.group for node in nodes if node.state == "running")
@@ -52,12 +62,13 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
         nodes=nodes,
         differences=tuple(differences),
         warnings=status.warnings,
-        stalled="\n".join(map(str, status.stalled)) or None,
+        stalled="\n".join(filter(None, stalls)) or None,
         found=str(cluster.found) if cluster.found else None,
         started=run.state == "running" and _has_started(status),
         finished=status.finished,
         failure=status.failure,
         ends_with_jobs=desired.ends_with_jobs,
+        refusal=desired.blocks.refusal,
     )
 
 
@@ -112,5 +123,5 @@ def _view(node: NodeStatus) -> NodeView:
         is_job=node.is_job, result=node.result,
         duration=None if node.duration is None else node.duration.total_seconds(),
         outputs=node.outputs,
-        missing_outputs=node.missing_outputs, has_old_code=node.has_old_code,
+        missing_outputs=node.missing_outputs, has_old_code=node.has_old_code, price=node.price,
     )  # fmt: skip

@@ -1,6 +1,9 @@
 """The reconciler's hold on the folder of its run: the lock, and the record for later processes."""
 
+import os
+import signal
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -12,7 +15,8 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.archive import archive
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.connection import damaged
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.ending import way_out
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder, is_command
 from cluster_reconciler.actors.control.projects import (
     changes_hands,
@@ -22,18 +26,26 @@ from cluster_reconciler.actors.control.projects import (
 )
 from cluster_reconciler.actors.control.selection import current_directory, hint
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.providers import engine_variables, places_of, use_engine
+from cluster_reconciler.actors.service.providers import (
+    engine_variables,
+    places_of,
+    use_engine,
+    variables_of,
+)
 from cluster_reconciler.actors.service.resume_rules import (
     refuse_without_secrets,
     resumed,
     with_earlier_providers,
 )
+from cluster_reconciler.actors.service.spent_totals import mark_if_spent, stored_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.kinds import kind_of
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
+RETRY_PATIENCE_S = 10.0
+"""How long a start waits for a reconciler whose drain has failed already."""
 
 
 class RunKept(RequestRefused):
@@ -64,8 +76,8 @@ class StoredRun:
         """What to start in order to end the run.  Raises RequestRefused."""
         if self.record is None or (loaded := run_identity.as_started(self.record)) is None:
             raise RequestRefused(damaged(self.folder))
-        use_engine(self.record.environment)
-        self.update(error=None, left=())
+        use_engine(self.record.environment, {*self.record.environment, *variables_of(loaded)})
+        self.update(error=None, left=(), keeps_trying=False)
         shape, unattended = replace(loaded.shape, groups=()), timedelta(0, self.record.unattended)
         # The old address may be in use, and no node needs it.
         return replace(loaded, shape=shape, unattended=unattended, swarm=type(loaded.swarm)())
@@ -77,9 +89,7 @@ class StoredRun:
         """The file that holds, and what to start.  Raises RequestRefused."""
         typed = typed_name(given.file)
         start = file = given = run_identity.settled(given)
-        record, stored = self._earlier, None
-        with suppress(StoreRefused):  # The cluster reports it.
-            stored = RunStore(self.folder.store).read()
+        record, stored = self._earlier, stored_in(self.folder)
         if record is None and not self._is_new:
             say(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
         if record and record.owner and changes_hands(Path(record.owner), Path(given.file)):
@@ -114,7 +124,7 @@ class StoredRun:
         if record is not None and record.typed and full_name(record.typed) == given.file:
             self.record = replace(self.record, typed=record.typed)
         if record is not None and stored is not None and not stored.draining:
-            self.record = replace(self.record, keep=record.keep)
+            self.record = replace(self.record, keep=record.keep, machines_last=record.machines_last)
         self.record = replace(self.record, is_command=is_command(given.file))
         if record is not None:
             # Until the store has the new shape, its counts must be compared with the old file's.
@@ -140,10 +150,10 @@ class StoredRun:
         )  # fmt: skip
         self.update()
 
-    def note_file(self, file: LoadedShape, drain: timedelta) -> None:
+    def note_file(self, file: LoadedShape, drain: timedelta, machines_last: float | None) -> None:
         """The cluster has accepted this file."""
         if not file.file:
-            self.update(drain_seconds=drain.total_seconds())
+            self.update(drain_seconds=drain.total_seconds(), machines_last=machines_last)
             return
         file = run_identity.settled(file)
         if file.file == self._given.file:
@@ -151,7 +161,7 @@ class StoredRun:
         files = {each.file: run_identity.plain(each) for each in (self._given, file)}
         self.update(
             file=file.file, files=files, drain_seconds=drain.total_seconds(),
-            **self._new_owner(Path(file.file)),
+            machines_last=machines_last, **self._new_owner(Path(file.file)),
         )  # fmt: skip
 
     def _new_owner(self, file: Path) -> dict[str, object]:
@@ -178,7 +188,7 @@ class StoredRun:
         if left is not None and not left:
             archive(self.folder)
         elif left:
-            self.update(left=tuple(map(str, left)), error=error)
+            self.update(left=tuple(map(str, left)), error=error, keeps_trying=False)
         self.folder.release()
 
     def abandon(self) -> None:
@@ -192,18 +202,39 @@ class StoredRun:
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """A job must not be stopped for a missing reconciler before its own time is up."""
-    lifecycles = (group.boot.lifecycle for group in loaded.shape.groups)
+    """A job must not be stopped for a missing reconciler before its own time is up.  One on a
+    cloud gets that time anyway, and its machine would then bill idly for as long again."""
+    own = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
+    lifecycles = (group.boot.lifecycle for group in loaded.shape.groups if group.provider in own)
     limits = (one.time_limit for one in lifecycles if one and one.is_job and one.time_limit)
     return max([BACKGROUND_UNATTENDED, *limits])
 
 
 def finish_down(folder: RunFolder, say: Callable[[str], None]) -> None:
-    """Let a `down` that was begun come to its end, so that none of its nodes is kept."""
+    """Let a `down` that was begun come to its end, so that none of its nodes is kept.  Raises
+    ControlError if the budget has stopped a run whose machines cannot be removed."""
+    is_spent = mark_if_spent(folder)
     if folder.is_ending():
         say("`down` was begun for this run; it is finished first, then the run starts anew")
-        report = Run(folder).down()
+        report = Run(folder).down(RETRY_PATIENCE_S if _retrying(folder) else None)
+        if is_spent and not report.drained:
+            raise ControlError(f"{report.error}\n{way_out(folder)}")
+        if not report.drained and (pid := _retrying(folder)):
+            _stop_retrying(folder, pid)
         if not report.drained and folder.pid() is None:
             # The file may have the correction that is needed to reach the machines.
             say(printable(f"{report.error}; this start takes over what is left"))
             (folder.path / "down").unlink(missing_ok=True)
+
+
+def _retrying(folder: RunFolder) -> int | None:
+    """The pid of a reconciler that only keeps trying to remove machines."""
+    return folder.pid() if (record := folder.record()) and record.keeps_trying else None
+
+
+def _stop_retrying(folder: RunFolder, pid: int) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + RETRY_PATIENCE_S
+    while folder.pid() == pid and time.monotonic() < deadline:
+        time.sleep(0.05)

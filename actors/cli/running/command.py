@@ -16,7 +16,10 @@ from cluster_reconciler.actors.cli.plain_text import harmless
 from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.cli.running.reporting import reported, tell_end, tell_result
 from cluster_reconciler.actors.cli.running.target import chosen, may_have_moved
+from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
 from cluster_reconciler.actors.control.client import Run
+from cluster_reconciler.actors.control.costs import cost_line, is_priced, spent_text
+from cluster_reconciler.actors.control.ending import keeps_trying
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
 from cluster_reconciler.actors.system.text import printable
@@ -36,6 +39,8 @@ def ps(options: Options, output: Output) -> int:
 
     runs = list_runs()
     output.data(as_json(RunList(runs)) if options.json else tables.runs_table(runs))
+    for note in () if options.json else tables.run_notes(runs):
+        output.say(note)
     return DONE
 
 
@@ -50,7 +55,9 @@ def status(options: Options, output: Output) -> int:
         of_node = partial(tables.node_lines, verbose=options.verbose > 0)
         text = "\n".join(of_node(found) if is_node else tables.status_lines(found))
         nodes = [replace(n, until=None, started_at=None, last_failure_at=None) for n in found.nodes]
-        news = found.run.state, nodes, found.differences, len(found.warnings), found.output
+        # The spend is news once for each dollar, and not twice a second.
+        spend = (s := found.run.spend) and replace(s, total=s.total // 1, stops_in=0, ends_in=0)
+        news = found.run.state, nodes, found.differences, len(found.warnings), found.output, spend
         if redraws:
             width, height = shutil.get_terminal_size()
             lines = [part for line in text.split("\n") for part in wrap(line, width) or [""]]
@@ -113,9 +120,9 @@ def apply(options: Options, output: Output) -> int:
     head = f"run {printable(run.name)}: {plan.summary if plan.changed else 'no changes'}"
     keeps = options.keep and run.status(details=False).ends_with_jobs
     kept = ["~ --keep: from now on the run goes on when its jobs have ended"] * keeps
-    text = "\n".join(
-        [head + " to the nodes" * (keeps and not plan.changed), *plan.lines, *kept, *later]
-    )
+    head += " to the nodes" * (keeps and not plan.changed)
+    price = quote_lines(plan.quote) if plan.quote else []
+    text = "\n".join([head, *plan.lines, *kept, *later, *price])
     output.data(as_json(plan) if options.json else text)
     if options.dry_run:
         return DONE
@@ -142,6 +149,8 @@ def scale(options: Options, output: Output) -> int:
         if group in counts:
             raise RequestRefused(f"group {group} is named twice; give it one count")
         counts[group] = int(count)
+    if quote := run.quote(counts):
+        agree(quote, options, output)
     return _change(run, partial(run.scale, counts), options, output)
 
 
@@ -184,6 +193,12 @@ def wait(options: Options, output: Output) -> int:
     return (tell_end if found.run.jobs else tell_result)(found, options, output)
 
 
+def _tell_rate(run: Run, output: Output) -> None:
+    """From the store, so that a reconciler which does not answer delays nothing."""
+    if (spend := run._run.folder.stored_spend()) and spend.machines:
+        output.say(cost_line(spend))
+
+
 @reported
 def down(options: Options, output: Output) -> int:
     """End the run.  Returns 1 if machines may be left, or outputs are lost that were not given up.
@@ -200,18 +215,25 @@ def down(options: Options, output: Output) -> int:
         output.say("\n".join(map(printable, said)))
         report = DownReport(options.run or "".join(options.names[:1]), drained=True)
     else:
+        if not options.quiet:
+            _tell_rate(run, output)
         report = run.down(options.timeout, abandon_outputs=options.abandon_outputs)
         for text in report.unfetched:
             output.say(printable(text))
         if not report.drained:
             lines = *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
             output.say("\n".join(map(printable, lines)))
-            again = "" if run.has_ended() else f"; {run.hint('down')} tries again"
+            retries = keeps_trying(run._run.folder) or f"{run.hint('down')} tries again"
+            again = "" if run.has_ended() else f"; {retries}"
             if any("outputs" in lease for lease in report.left):
                 again += f", {run.hint('down --abandon-outputs')} gives their outputs up"
             output.say(printable(f"machines may be left{again}"))
+            if report.spend and is_priced(report.spend):
+                output.say(cost_line(report.spend))
         elif not options.json and not options.quiet:
-            output.data(f"run {printable(report.name)} has ended: nothing is left")
+            spend = report.spend
+            spent = f"; {spent_text(spend)}" if spend and is_priced(spend) else ""
+            output.data(f"run {printable(report.name)} has ended: nothing is left{spent}")
     if options.json:
         output.data(as_json(report))
     is_lost = report.unfetched and not options.abandon_outputs

@@ -8,10 +8,13 @@ from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running import tables
+from cluster_reconciler.actors.control.costs import way_on
 from cluster_reconciler.actors.control.errors import (
+    BudgetUsedUp,
     ControlError,
     NotReady,
     NotUp,
+    OutOfBudget,
     RequestRefused,
     RunFailed,
 )
@@ -24,12 +27,14 @@ from cluster_reconciler.actors.system.text import printable
 Verb = Callable[[Options, Output], int]
 
 _NEWS = {"failed", "retry", "warning", "ready", "reaped", "progress"}
-_NEWS |= {"succeeded", "given_up", "fetched", "finished"}
+_NEWS |= {"succeeded", "given_up", "fetched", "finished", "budget_spent"}
 _CODES = {
     NotUp: exit_codes.INVALID,
     RequestRefused: exit_codes.INVALID,
     NotReady: exit_codes.NOT_CONVERGED,
     RunFailed: exit_codes.JOBS_FAILED,
+    OutOfBudget: exit_codes.BUDGET_SPENT,
+    BudgetUsedUp: exit_codes.BUDGET_SPENT,
 }
 NAMED_MAX = 20
 
@@ -47,10 +52,14 @@ def reported(verb: Verb) -> Verb:
             code = _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
             status = error.status if isinstance(error, NotReady) else None
             if isinstance(error, RunFailed) and not options.json:
-                output.data(results.result_text(error.status))
+                _tell_results(error.status, output)
             output.say("\n".join(map(printable, str(error).split("\n"))))
             if options.json:
                 output.data(as_json(ErrorReport(str(error), code, status)))
+            elif isinstance(error, OutOfBudget):
+                run = error.status.run
+                again = results.rerun_command(run.file, *["-d"] * run.background)
+                output.say(printable(way_on(again if run.jobs and run.file else None)))
             elif isinstance(error, RunFailed):
                 _tell_rerun(error.status, output)
             elif status is not None:
@@ -58,6 +67,11 @@ def reported(verb: Verb) -> Verb:
             return code
 
     return run
+
+
+def _tell_results(status: RunStatus, output: Output) -> None:
+    lines = *[results.result_text(status)] * bool(status.run.jobs), *tables.cost_lines(status.run)
+    output.data("\n".join(lines))
 
 
 def _tell_rerun(status: RunStatus, output: Output) -> None:
@@ -103,7 +117,7 @@ def tell_result(status: RunStatus, options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
-        output.data(tables.headline(status))
+        output.data("\n".join([tables.headline(status), *tables.cost_lines(status.run)]))
     return exit_codes.DONE
 
 
@@ -114,5 +128,5 @@ def tell_end(status: RunStatus, options: Options, output: Output) -> int:
     if options.json:
         output.data(as_json(status))
     elif not options.quiet:
-        output.data(results.result_text(status))
+        _tell_results(status, output)
     return results.exit_code_of(status)

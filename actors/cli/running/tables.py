@@ -7,15 +7,28 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.plain_text import aligned, harmless
 from cluster_reconciler.actors.cli.results import duration_text, result_lines, short_path
+from cluster_reconciler.actors.control.costs import (
+    billing_text,
+    cost_line,
+    is_priced,
+    why_out_of_budget,
+)
 from cluster_reconciler.actors.control.jobs import (
     NOTHING_TO_RUN,
     ends_for_lack_of_jobs,
     jobs_of,
     tally,
 )
-from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunInfo, RunStatus
-from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.control.reports import (
+    NodeView,
+    RunEvent,
+    RunInfo,
+    RunStatus,
+    SpendView,
+)
+from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages.money import dollars
 
 _PROGRAM = "(Python program)"
 _PLACES = ("directory", "container")
@@ -25,18 +38,47 @@ _PLACES = ("directory", "container")
 def runs_table(runs: Sequence[RunInfo]) -> str:
     """The output of `ps`."""
     names, now = [run.name for run in runs], datetime.now(UTC)
+    money = 2 * any(run.spend and is_priced(run.spend) for run in runs)
     rows = [
         (
             run.name if names.count(run.name) == 1 else run.id, run.state,
-            _nodes_of(run), run.pid, _age(run.started_at, now),
+            _nodes_of(run), *_money(run.spend)[:money], run.pid, _age(run.started_at, now),
             _unattended(run), run.file or _PROGRAM,
         )
         for run in runs
     ]  # fmt: skip
-    return table(("NAME", "STATE", "NODES", "PID", "AGE", "UNATTENDED", "FILE"), rows)
+    columns = "NAME", "STATE", "NODES", *("PER HOUR", "SPENT")[:money], "PID", "AGE", "UNATTENDED"
+    return table((*columns, "FILE"), rows)
+
+
+def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
+    """What `ps` says about machines that bill for nothing."""
+    for run in runs:
+        if run.pid is None and (bills := billing_text(run.spend)):
+            yield printable(f"run {run.name} has no reconciler: {bills}")
+        elif run.pid is not None and run.left:
+            yield printable(f"run {run.name}: {_keeps_trying(run)}")
+
+
+def _keeps_trying(run: RunInfo) -> str:
+    return f"{counted(run.left, 'machine')} not removed yet; the reconciler keeps trying"
+
+
+def _money(spend: SpendView | None) -> tuple[str | None, str | None]:
+    if spend is None or not is_priced(spend):
+        return None, None
+    limit = "" if spend.budget_total is None else f" of {dollars(spend.budget_total)}"
+    return dollars(spend.per_hour) + "+?" * bool(spend.unpriced), dollars(spend.total) + limit
+
+
+def cost_lines(run: RunInfo) -> list[str]:
+    """Empty if it has no prices."""
+    return [cost_line(run.spend)] if run.spend and is_priced(run.spend) else []
 
 
 def _nodes_of(run: RunInfo) -> str:
+    if run.left and run.pid is not None:
+        return f"{run.left} left, retrying"
     if not run.jobs:
         return f"{_known(run.running)}/{_known(run.wanted)}"
     failed = f", {run.failed} failed" * bool(run.failed)
@@ -67,6 +109,14 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     """The run, its groups and its nodes."""
     run = status.run
     yield headline(status)
+    yield from cost_lines(run)
+    if run.state != "running":
+        causes = (
+            status.refusal,
+            why_out_of_budget(status),
+            run.left and run.pid and _keeps_trying(run),
+        )
+        yield from (printable(cause) for cause in causes if cause)
     if status.failure:
         yield printable(f"first failure: {status.failure}")
     yield from (printable(text) for text in status.unfetched)
@@ -128,6 +178,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
         "provider": node.provider, "host": node.host,
+        "price": None if node.price is None else f"{dollars(node.price)} per hour",
         "address": node.address, "ports": ", ".join(node.ports),
     }  # fmt: skip
     details = {"machine": node.machine, **node.details}

@@ -6,6 +6,7 @@ from cluster_reconciler.actors.cli import results, words
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.up.reports import UpReport
 from cluster_reconciler.actors.cli.up.screen import UpScreen
+from cluster_reconciler.actors.control.costs import way_on, why_out_of_budget
 from cluster_reconciler.actors.control.jobs import jobs_of, why_unsuccessful
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.status import ClusterStatus
@@ -52,13 +53,18 @@ class Account:
         jobs = tuple(jobs_of(status))
         self.note(
             finished=status.finished, failure=status.failure, results=jobs,
-            unfetched=status.unfetched,
+            unfetched=status.unfetched, spend=status.run.spend,
         )  # fmt: skip
-        if jobs:
+        if jobs and status.refusal is None:
             self.screen.results(status)
         for text in status.unfetched:
             self.failed(printable(text))
-        if why := why_unsuccessful(status):
+        if status.refusal is not None:
+            pass  # It was told before the drain.
+        elif why := why_out_of_budget(status):
+            self.failed(printable(why))
+            self.screen.warn(printable(way_on(self._rerun if jobs else None)))
+        elif why := why_unsuccessful(status):
             self.failed(printable(why))
             self.screen.warn(printable(results.rerun_hint(self._rerun)))
         return code or results.exit_code_of(status)

@@ -8,7 +8,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
@@ -29,14 +29,20 @@ from cluster_reconciler.actors.cli.log import (
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.account import Account
+from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
 from cluster_reconciler.actors.cli.up.detached import once_timeout
 from cluster_reconciler.actors.cli.up.drain import Drain
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job
-from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.giving_up import Failures
-from cluster_reconciler.actors.control.jobs import CANNOT_FETCH, NOTHING_TO_RUN, why_unsuccessful
+from cluster_reconciler.actors.control.jobs import (
+    CANNOT_FETCH,
+    NOTHING_TO_RUN,
+    is_spent,
+    why_unsuccessful,
+)
 from cluster_reconciler.actors.control.launch import STARTED, StartReport
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
@@ -44,14 +50,18 @@ from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
+from cluster_reconciler.actors.service.blocks import Blocks
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.earlier_results import complete_ending, mark_told
 from cluster_reconciler.actors.service.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.outcome import has_jobs, has_nothing_to_run
+from cluster_reconciler.actors.service.quotes import quote_start
 from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
+from cluster_reconciler.actors.service.spent_totals import stored_in
 from cluster_reconciler.actors.service.start_cluster import start_cluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 
@@ -107,6 +117,8 @@ class UpSession:
         self._watcher = FileWatcher(options.file, self._screen)
         self._converging: Future[ClusterStatus] | None = None
         """The wait for the present shape."""
+        self._has_worked = False
+        """Whether the stored run has jobs that have ended."""
         self._gives_up = options.once and options.timeout is None
         self._limit = options.timeout
         self._failures = Failures()
@@ -115,27 +127,7 @@ class UpSession:
 
     def run(self) -> int:
         """Run the cluster, drain it, and return the exit code."""
-        code = exit_codes.DONE
-        try:
-            self._start()
-            while True:
-                with suppress(Empty):  # Python may notice a signal only after the wait.
-                    self._news.get(timeout=0.25)()
-                if self._job_limit.has_just_passed():
-                    self._time_is_up()
-        except SystemExit as stopped:
-            code = int(stopped.code or 0)
-        except errors.NotConverged as error:
-            code = exit_codes.NOT_CONVERGED
-            self._account.observe(error.status)
-            self._account.failed(
-                f"not all nodes are running in time: {words.summary(error.status)}"
-            )
-        except Exception as error:  # noqa: BLE001  # the machines must be drained after any error
-            # A failed start leaves no machines, unlike an earlier end that cannot be completed.
-            is_clean = self._cluster is None and type(error) is not ControlError
-            code = exit_codes.INVALID if is_clean else exit_codes.LEFT_OR_DIED
-            self._account.crashed(error)
+        code = self._follow()
         self._drains = self._drains or self._service.is_ending
         if self._cluster is not None:
             code = self._close(self._cluster, code)
@@ -155,6 +147,33 @@ class UpSession:
                 self._output.last_step = partial(mark_told, self._results)
         # A report that was not read is not a success.
         return code if is_read or code != exit_codes.DONE else exit_codes.READER_GONE
+
+    def _follow(self) -> int:
+        """Start the cluster, and return the exit code so far when it is to end."""
+        try:
+            self._start()
+            while True:
+                with suppress(Empty):  # Python may notice a signal only after the wait.
+                    self._news.get(timeout=0.25)()
+                if self._job_limit.has_just_passed():
+                    self._time_is_up()
+                self._end_if_cut_short()
+        except SystemExit as stopped:
+            return int(stopped.code or 0)
+        except errors.BudgetSpent:
+            return exit_codes.DONE  # The results give the code.
+        except errors.NotConverged as error:
+            self._account.observe(error.status)
+            summary = words.summary(error.status)
+            self._account.failed(f"not all nodes are running in time: {summary}")
+            return exit_codes.NOT_CONVERGED
+        except Exception as error:  # noqa: BLE001  # the machines must be drained after any error
+            self._account.crashed(error)
+            if isinstance(error, BudgetUsedUp):
+                return exit_codes.BUDGET_SPENT
+            # A failed start leaves no machines, unlike an earlier end that cannot be completed.
+            is_clean = self._cluster is None and type(error) is not ControlError
+            return exit_codes.INVALID if is_clean else exit_codes.LEFT_OR_DIED
 
     def _start(self) -> None:
         """Load the file, and start its cluster and the threads that wait for news of it."""
@@ -179,12 +198,15 @@ class UpSession:
             desired = DesiredShape(self._start_cluster(*given), loaded)
         self._drain = Drain(desired, self._service, self._account, self._threads)
         cluster, self._cluster, self._desired = desired.cluster, desired.cluster, desired
+        # A service manager would answer an end with a new start, which rents again.
+        is_managed = options.service and options.report_to is None
+        desired.blocks.goes_on = is_managed or bool(cluster.found) or self._has_worked
         self._service.begin(desired)
         self._start_report.send(STARTED)
         # They are not printed here, because the log has reported them.
         leftovers = tuple(map(errors.named_leftover, cluster.leftovers))
         self._account.note(leftovers=leftovers)
-        self._events = self._begin(Future.result, self._tell_events, cluster)
+        self._events = self._begin(Future.result, self._tell_events, cluster, desired.blocks)
         screen.follow(partial(cluster.status, details=False))
         self._await_convergence(cluster)
         if options.watch:
@@ -198,7 +220,8 @@ class UpSession:
             raise RequestRefused(f'--failed: {options.file} has no job (restart = "on-failure")')
         self._results = complete_ending(loaded, options.run, say, reruns=options.failed)
         if self._results is not None:
-            say("its jobs had ended, so nothing runs now; the next start runs them anew")
+            if not is_spent(self._results):
+                say("its jobs had ended, so nothing runs now; the next start runs them anew")
             sys.exit(exit_codes.DONE)
 
     def _start_in(self, loaded: LoadedShape, folder: RunFolder | None) -> Cluster:
@@ -208,7 +231,49 @@ class UpSession:
             note_provider_warnings(self._service.note_warning)
         OPEN_FILES.raise_limit()
         start = partial(Cluster.start, trace=options.trace, drain_timeout=options.drain_timeout)
-        return start_cluster(loaded, partial(start, store=folder.store if folder else None))
+        start = partial(start, store=folder.store if folder else None)
+        return start_cluster(loaded, start, partial(self._agree, loaded, folder))
+
+    def _agree(
+        self, loaded: LoadedShape, folder: RunFolder | None, providers: Sequence[Provider]
+    ) -> None:
+        """Show the price, and ask.  Raises RequestRefused."""
+        options, service = self._options, self._service
+        stored = stored_in(folder) if folder else None
+        self._has_worked = bool(stored and stored.resting) and not options.failed
+        quote = quote_start(
+            loaded, providers, stored, reruns=options.failed, background=options.service
+        )
+        if quote is None:
+            return
+        quote = replace(quote, repeats=service.repeats)
+        self._account.note(quote=quote)
+        if not options.once:
+            self._screen.line(quote)
+        self._screen.flush()
+
+        def is_over() -> bool:
+            return self._signal is not None or service.is_ending
+
+        try:
+            if options.report_to is None:
+                agree(quote, options, self._output, is_over)
+            elif not self._start_report.is_agreed(quote, is_over):
+                raise RequestRefused(DECLINED)
+        finally:
+            if self._signal is not None:
+                sys.exit(exit_codes.after_signal(self._signal))
+
+    def _end_if_cut_short(self) -> None:
+        desired = self._desired
+        assert desired is not None, "the loop begins after the start"
+        desired.blocks.look(desired.cluster, self._service.warn, self._service.hint)
+        if desired.blocks.refusal is not None:
+            self._drains = True
+            self._account.failed(desired.blocks.refusal)
+            sys.exit(exit_codes.INVALID)
+        if desired.is_spent:
+            sys.exit(exit_codes.DONE)  # The results give the code.
 
     def _load(self) -> LoadedShape:
         options, screen = self._options, self._screen
@@ -234,7 +299,7 @@ class UpSession:
         assert self._drain is not None, "it is made with the cluster"
         self._watcher.ended.set()
         if self._drains:
-            code = self._drain.run(code)
+            code = self._drain.run(code, lambda: self._signal is not None)
         else:
             self._service.leave(self._signal.name if self._signal else self._account.report.error)
         cluster.close(drain=False)
@@ -339,13 +404,14 @@ class UpSession:
         end = self._service.hint("down") if self._options.service else "Ctrl-C"
         self._screen.say(f"converged: {words.summary(status)}; {end} stops them")
 
-    def _tell_events(self, cluster: Cluster) -> None:
+    def _tell_events(self, cluster: Cluster, blocks: Blocks) -> None:
         """Print the events, on a thread of their own.  At their end, raise the reason."""
         has_failed = self._options.verb == "run"  # It shows the output anyway.
         for event in cluster.events(past=True):
             if not self._service.outcome.is_noise(event):
                 self._screen.event(event)
             self._hear_of_jobs(event)
+            blocks.hear(event, cluster._driver.desired.shape.generation)
             if event.kind is EventKind.CONVERGED and not has_jobs(cluster.shape):
                 is_drain = event.generation == cluster.shape.generation and cluster.is_draining
                 if not is_drain:  # A script would take that for its nodes being ready.
@@ -411,7 +477,7 @@ class UpSession:
             self._signal = number
             self._news.put(partial(sys.exit, exit_codes.after_signal(number)))
             second = f"a second {name} ends at once and may leave machines"
-            if self._drains:
+            if self._drains and (self._cluster or self._account.report.quote is None):
                 fetching = " and fetching the outputs" * bool(self._drain and self._drain.fetches())
                 self._screen.warn(f"{name}: stopping{fetching}; {second}")
         elif count == 2:

@@ -1,6 +1,7 @@
 """`up -d`: starts a reconciler in the background, and waits for its nodes."""
 
 import sys
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -13,16 +14,22 @@ from cluster_reconciler.actors.cli.running.reporting import (
     tell_end,
     tell_result,
 )
+from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.connection import ANSWER_S
-from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused, RunFailed
+from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.jobs import why_unsuccessful
+from cluster_reconciler.actors.control.jobs import is_spent
 from cluster_reconciler.actors.control.launch import Launch
-from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.control.reports import Quote, RunStatus
 from cluster_reconciler.actors.control.selection import hint
+from cluster_reconciler.actors.control.waiting import successful
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.earlier_results import complete_ending, mark_told
+from cluster_reconciler.actors.service.earlier_results import (
+    complete_ending,
+    last_results,
+    mark_told,
+)
 from cluster_reconciler.actors.service.stored_run import finish_down
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
@@ -57,19 +64,11 @@ def up(options: Options, output: Output) -> int:
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     if ended := complete_ending(loaded, options.run, output.say, reruns=options.failed):
-        output.say("its jobs had ended, so nothing runs now; the next start runs them anew")
+        if not is_spent(ended):
+            output.say("its jobs had ended, so nothing runs now; the next start runs them anew")
         output.last_step = partial(mark_told, ended)
-        if why := why_unsuccessful(ended):
-            raise RunFailed(why, ended)
-        return tell_end(ended, options, output)
-    try:
-        run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), options.run)
-        finish_down(run_identity.folder_of(loaded), output.say)
-        folder = run_identity.folder_of(loaded)
-    except ProviderError as error:
-        raise RequestRefused(str(error)) from None
-    for text in run_identity.earlier_names(loaded):
-        output.say(printable(f"warning: {text}"))
+        return tell_end(successful(ended), options, output)
+    folder = _folder_for(loaded, options, output)
     was_up = folder.pid() is not None
     try:
         try:
@@ -81,11 +80,27 @@ def up(options: Options, output: Output) -> int:
             status = _started(folder, loaded, options, output)
         code = tell_result(status, options, output)
     except KeyboardInterrupt:
-        output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
+        if folder.pid() is not None:  # At the question it has ended the start.
+            output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if not options.quiet and (status.run.jobs or status.run.state != "ended"):
         output.say(_for_jobs(folder, status) if status.run.jobs else _next_steps(folder))
     return code
+
+
+def _folder_for(loaded: LoadedShape, options: Options, output: Output) -> RunFolder:
+    """Where the run may start.  Raises ControlError."""
+    try:
+        run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), options.run)
+        finish_down(run_identity.folder_of(loaded), output.say)
+        folder = run_identity.folder_of(loaded)
+    except ProviderError as error:
+        raise RequestRefused(str(error)) from None
+    for text in run_identity.earlier_names(loaded):
+        output.say(printable(f"warning: {text}"))
+    if options.failed and not folder.store.exists():
+        last_results(loaded, folder)  # The reconciler's refusal would lose its exit code.
+    return folder
 
 
 def _for_jobs(folder: RunFolder, status: RunStatus) -> str:
@@ -102,14 +117,20 @@ def _next_steps(folder: RunFolder) -> str:
 
 def _started(folder: RunFolder, loaded: LoadedShape, options: Options, output: Output) -> RunStatus:
     news, began = Run(folder).news(), monotonic()
-    if folder.pid() is not None or not _launched(folder, options):
+
+    def ask(quote: Quote) -> None:
+        nonlocal began
+        agree(quote, options, output)
+        began = monotonic()
+
+    if folder.pid() is not None or not _launched(folder, options, ask):
         _tell_living(folder, loaded, options, output)
     limit = options.timeout and options.timeout - timedelta(seconds=monotonic() - began)
     run = Run(folder, progress(options, output))
     return run.wait_after(news, limit, once_timeout(loaded.shape))
 
 
-def _launched(folder: RunFolder, options: Options) -> bool:
+def _launched(folder: RunFolder, options: Options, ask: Callable[[Quote], None]) -> bool:
     """False: another terminal was faster.  Raises RequestRefused."""
     drain = None if options.drain_timeout is DRAIN_TIMEOUT else options.drain_timeout
     times = {"unattended": options.unattended, "drain-timeout": drain}
@@ -122,7 +143,7 @@ def _launched(folder: RunFolder, options: Options) -> bool:
         launch = Launch([*words, "--", options.file])
     except OSError as failure:
         raise RequestRefused(f"the reconciler cannot be started: {failure}") from None
-    if (error := launch.error(ANSWER_S)) and folder.pid() in {None, launch.pid}:
+    if (error := launch.error(ANSWER_S, ask)) and folder.pid() in {None, launch.pid}:
         raise RequestRefused(error)
     return not error
 

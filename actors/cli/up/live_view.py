@@ -15,6 +15,7 @@ from rich.text import Text
 
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.words import node_lines, summary
+from cluster_reconciler.actors.control.costs import cost_line, is_priced, view_of
 from cluster_reconciler.actors.driver.status import ClusterStatus
 
 
@@ -55,6 +56,8 @@ class LiveView:
     def _table(self, status: ClusterStatus, at: float) -> list[Text]:
         now = status.at + timedelta(seconds=time.monotonic() - at)
         lines = [(summary(status), "bold"), *((text, "red") for text in status.warnings[:2])]
+        if (spend := view_of(status.spend)) and is_priced(spend):
+            lines.insert(1, (cost_line(spend), ""))
         room = max(4, self.console.height * 3 // 4 - len(lines))
         return [Text(*line) for line in (*lines, *node_lines(status.nodes, now, room))]
 

@@ -5,7 +5,7 @@ Programs rely on it: fields may be added, but not renamed or removed.  Times are
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.control.reports import NodeView
+from cluster_reconciler.actors.control.reports import NodeView, Quote, SpendView
 from cluster_reconciler.actors.driver.events import ClusterEvent
 from cluster_reconciler.actors.driver.status import NodeStatus, StatusCounts
 from cluster_reconciler.actors.runtime.errors import LeftLease
@@ -39,6 +39,10 @@ class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
     """The jobs after the drain, as `status` shows them."""
     unfetched: tuple[str, ...] = ()
     """The outputs that were given up during the drain, each with its node and the cause."""
+    quote: Quote | None = None
+    """What was shown before the start."""
+    spend: SpendView | None = None
+    """After the drain."""
 
 
 class EventLine(Struct, frozen=True, tag_field="type", tag="event"):

@@ -7,6 +7,7 @@ events go to stdout, and a terminal shows a live table of the nodes below them.
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from cluster_reconciler.actors.cli.up.live_view import LiveView
 from cluster_reconciler.actors.cli.up.node_output import NodeOutput
 from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.words import counted, event_line, node_lines, one_line
+from cluster_reconciler.actors.control.costs import cost_line, is_priced
 from cluster_reconciler.actors.control.jobs import FetchProgress, why_unsuccessful
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
@@ -27,7 +29,7 @@ from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.system.writer import Writer, missing
 
 TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
-TROUBLE |= {EventKind.GIVEN_UP}
+TROUBLE |= {EventKind.GIVEN_UP, EventKind.BUDGET_SPENT}
 """Events that are printed even with --quiet."""
 NEWS = {*TROUBLE, EventKind.READY, EventKind.REAPED, EventKind.PROGRESS}
 NEWS |= {EventKind.SUCCEEDED, EventKind.FETCHED, EventKind.FINISHED}
@@ -61,7 +63,13 @@ class UpScreen:
         self._progress = FetchProgress()
         self._view: LiveView | None = None
         self._data = Writer(self._write_data, lost, _missing_event if options.json else missing)
-        self._prose = Writer(lambda text, _: output.say(text, end="", fit=False), lost)
+        self._new_prose = partial(Writer, lambda text, _: output.say(text, end="", fit=False), lost)
+        self._prose = self._new_prose()
+
+    def flush(self) -> None:
+        """Wait for the messages so far, so that a question comes after them.  Before `follow`."""
+        before, self._prose = self._prose, self._new_prose()
+        before.end(1.0)
 
     def follow(self, status: Callable[[], ClusterStatus]) -> None:
         """Start the live view if stdout is a terminal.  Call this once, on the main thread."""
@@ -143,6 +151,8 @@ class UpScreen:
             self.warn("\n".join([head, *lines, hint]))
         elif report.drained and not report.results:
             self.say("drained: nothing is left")
+        if report.spend is not None and is_priced(report.spend):
+            self.say(cost_line(report.spend))
         last, patience = [as_json(report)] if self._options.json else [], self.patience_s
         if not self._data.end(patience / 5, *last):
             self.warn(f"stdout's reader does not read; what is left is lost in {patience:g} s")

@@ -1,0 +1,55 @@
+"""Shows a price, and asks whether to pay it."""
+
+import os
+import sys
+from collections.abc import Callable
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
+from cluster_reconciler.actors.control.launch import has_input
+from cluster_reconciler.actors.control.reports import Quote
+
+DECLINED = "nothing was rented, and nothing has changed"
+
+
+def quote_lines(quote: Quote) -> list[str]:
+    """With its warnings."""
+    return [*quote.lines, *(f"warning: {text}" for text in quote.warnings)]
+
+
+def agree(
+    quote: Quote, options: Options, output: Output, is_over: Callable[[], bool] = lambda: False
+) -> None:
+    """Raises RequestRefused unless it is to be paid.  `is_over` ends the question."""
+    is_managed = getattr(options, "service", False)
+    asks = not (options.yes or is_managed) and bool(quote.machines or quote.repeats)
+    asks = asks and _has_terminal()
+    if quote.repeats and not asks and (is_managed or not options.yes):
+        by_hand = "start it once with `up -d --yes`" if is_managed else "add --yes"
+        raise BudgetUsedUp(f"{quote.repeats}; change budget.total, or {by_hand}")
+    lines = quote_lines(quote)[0 if asks or not options.quiet else len(quote.lines) :]
+    for line in (*lines, *[f"warning: {quote.repeats}"] * bool(quote.repeats)):
+        output.say(line)
+    if asks:
+        output.say(f"rent {'it' if quote.machines == 1 else 'them'}? [y/N] ", end="", fit=False)
+        if not _says_yes(is_over):
+            raise RequestRefused(DECLINED)
+
+
+def _has_terminal() -> bool:
+    """A question that nobody sees, or that stops a job of the shell's background, would hang."""
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:
+        return True  # It is not our controlling terminal, so no shell reads from it.
+
+
+def _says_yes(is_over: Callable[[], bool]) -> bool:
+    try:
+        has_line = has_input(sys.stdin.fileno(), is_over)
+        return has_line and os.read(sys.stdin.fileno(), 1024).strip().lower() in {b"y", b"yes"}
+    except OSError:  # The terminal was closed.
+        return False

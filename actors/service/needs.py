@@ -1,0 +1,79 @@
+"""Which nodes of a shape have a machine already, and how many machines are still to be rented."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.decider import ClusterState, JobResult
+from cluster_reconciler.decider.state import is_live
+from cluster_reconciler.messages import ClusterShape, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.shape import expand_node_group
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+
+
+class Known(Struct, frozen=True, gc=False):
+    """A node that has a machine, or a result."""
+
+    spec: LogicalNodeSpec
+    price: float | None
+    is_done: bool
+
+
+class Need(Struct, frozen=True):
+    """What one group has, and lacks."""
+
+    group: RunNodeGroupSpec
+    kept: tuple[float | None, ...]
+    """The prices of the machines that stay."""
+    waiting: tuple[str, ...]
+    """The nodes that will get a machine, at once or in their turn."""
+
+    @property
+    def machines(self) -> int:
+        """How many more it has at the same time."""
+        room = (self.group.parallel or self.group.count) - len(self.kept)
+        return max(0, min(len(self.waiting), room))
+
+    @property
+    def kept_price(self) -> float:
+        """Per hour."""
+        return sum(filter(None, self.kept))
+
+
+def known_in_store(stored: Stored, *, reruns: bool) -> Iterator[Known]:
+    """`reruns`: the jobs that have failed run again."""
+    for one in (*stored.attempts, *stored.resting) if not stored.draining else ():
+        result = one.life.result if one.life else None
+        is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
+        if is_done or (not one.ending and (one.lease or one.bill)):
+            yield Known(stored.spec_of(one), one.bill.price if one.bill else None, is_done)
+
+
+def known_in_state(state: ClusterState) -> Iterator[Known]:
+    """Of a cluster that runs."""
+    for node in state.nodes.values():
+        is_done = node.life is not None and node.life.result is not None
+        if is_done or (is_live(node) and (node.record.lease or node.bill)):
+            yield Known(node.record.desired, node.bill.price if node.bill else None, is_done)
+
+
+def needs_of(
+    shape: ClusterShape, groups: Iterable[RunNodeGroupSpec], known: Sequence[Known]
+) -> Iterator[Need]:
+    """For these groups of the shape."""
+    by_node, stopped = {one.spec.logical_node_id: one for one in known}, {*shape.stopped}
+    for group in groups:
+        kept, waiting = list[float | None](), list[str]()
+        for spec in expand_node_group(group):
+            one = by_node.get(spec.logical_node_id)
+            change = change_between(one.spec, spec) if one else SpecChange.NEW_MACHINE
+            if spec.logical_node_id in stopped:
+                continue
+            if one and one.is_done and change in {SpecChange.NONE, SpecChange.IN_PLACE}:
+                continue
+            if one and not one.is_done and change is not SpecChange.NEW_MACHINE:
+                kept.append(one.price)
+            else:
+                waiting.append(spec.logical_node_id)
+        yield Need(group, tuple(kept), tuple(waiting))

@@ -1,0 +1,308 @@
+"""Prices, budgets and refusals at the command line, with a plug-in that sells this machine."""
+
+import json
+import os
+import pty
+import select
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import Cluster, connect
+from cluster_reconciler.actors.control.errors import OutOfBudget
+from cluster_reconciler.actors.control.folder import run_folders
+from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
+from cluster_reconciler.actors.service import blocks
+from tests.cli.process_kit import Command, until
+
+slow = pytest.mark.slow
+
+SERVICE = 'command = "echo up; exec sleep 300"\nready.output = "up"'
+JOB = 'command = "sleep 300"\nrestart = "never"'
+GANG = f"{JOB}\ntogether = true"
+CHECKPOINTS = """restart = "never"
+outputs = ["step"]
+command = '''if [ -e step ]; then echo resumed >> step; else echo first > step; sleep 300; fi'''
+[groups.quick]
+provider = "shop"
+restart = "never"
+command = "echo ran >> FOLDER/quick"
+"""
+"""A job that ends only if it gets its outputs back, beside one that ends at once."""
+DOLLAR_A_SECOND = 3600
+
+
+class Customer:
+    def __init__(self, user):
+        self.user, self.folder, self.started = user, user.folder / "shop", []
+        self.folder.mkdir()
+        shutil.copy(Path(__file__).with_name("shop.py"), user.folder / "shop_kind.py")
+        self.knobs()
+
+    def knobs(self, **values):
+        (self.folder / "new").write_text(json.dumps(values))
+        (self.folder / "new").replace(self.folder / "knobs")
+
+    def write(self, group=SERVICE, *, count=2, budget="", timed=False):
+        own = "" if timed else f'state_dir = "{self.folder}/nodes"'
+        (self.user.folder / "cluster.toml").write_text(
+            f'name = "job"\n{budget and f"budget = {{ {budget} }}"}\n'
+            'retry = { initial_delay = "200ms", max_delay = "500ms" }\n'
+            f'[providers.shop]\nkind = "shop_kind:{"timed" if timed else "Shop"}"\n'
+            f'folder = "{self.folder}"\n{own}\n[groups.w]\nprovider = "shop"\ncount = {count}\n'
+            + group.replace("FOLDER", str(self.folder))
+        )
+
+    @property
+    def machines(self):
+        return len([*self.folder.glob("*.machine")])
+
+    @property
+    def orders(self):
+        return len([*self.folder.glob("*.order")])
+
+    def command(self, line, **streams):
+        state = os.environ["XDG_STATE_HOME"]
+        self.started.append(
+            Command(self.user.folder, *line.split(), XDG_STATE_HOME=state, **streams)
+        )
+        return self.started[-1]
+
+    def asked(self, line, answer):
+        """The exit code, and what a terminal shows up to the question."""
+        ours, theirs = pty.openpty()
+        try:
+            command, shown = self.command(line, stdin=theirs, err=theirs), b""
+            while b"[y/N]" not in shown:
+                assert select.select([ours], [], [], 30)[0], shown
+                shown += os.read(ours, 4096)
+            if isinstance(answer, str):
+                os.write(ours, f"{answer}\n".encode())
+            else:
+                command.send(answer)
+            return command.wait(), " ".join(shown.decode().split())
+        finally:
+            os.close(ours)
+            os.close(theirs)
+
+
+@pytest.fixture
+def shop(user):
+    made = Customer(user)
+    made.write()
+    yield made
+    for command in made.started:
+        command.process.kill()
+        command.process.wait()
+
+
+@slow
+def test_a_run_shows_its_price_and_its_spend_from_the_question_to_the_end(user, shop):
+    # given a budget, and machines that destroy themselves
+    shop.write(budget="per_hour = 2, total = 25", timed=True)
+
+    # when the user agrees to the price
+    code, shown = shop.asked("up -d", "y")
+
+    # then it was all said before
+    assert (code, shop.machines) == (0, 2)
+    assert "rents 2 machines; the run costs $1.00 per hour" in shown
+    assert "$25.00 in total; that lasts about 25h" in shown
+    assert "within 2h; that costs at most $2.00, and outputs that were not fetched" in shown
+    assert "cost: $1.00 per hour (at most $2.00) for 2 machines; about $" in user("status")
+    assert "$0.50 per hour" in user("status w-0")
+    assert "of $25.00" in user("ps")
+
+    # when a larger count is declined, and then given without a terminal
+    code, shown = shop.asked("scale w=3", "n")
+    assert (code, shop.orders) == (2, 2)
+    assert "rents 1 machine; the run costs $1.50 per hour" in shown
+    assert "$1.50 per hour" in user("scale w=3")
+    assert "rents" not in user("scale w=2")
+
+    # when the budget is changed, and the reconciler dies
+    shop.write(budget="per_hour = 1, total = 1.5", timed=True)
+    assert "$1.50 in total" in user("apply --yes")
+    user.kill()
+
+    # then the store tells the bill
+    assert "bill $1.00 per hour until they destroy themselves, in 1h" in user("ps")
+    before = user.json("status", 1)["run"]["spend"]
+    assert (before["machines"], before["budget_total"]) == (2, 1.5)
+
+    # and a takeover needs no offers, rents nothing, and keeps spend and budget
+    shop.knobs(no_offers="the search is broken")
+    assert "or when the budget is spent; that costs at most $1.50" in user("up -d")
+    after = user.json("status")["run"]["spend"]
+    assert (shop.orders, after["budget_total"]) == (3, 1.5)
+    assert after["total"] > before["total"] > 0
+    assert user.json("down")["spend"]["total"] > after["total"]
+    assert shop.machines == 0
+
+
+@slow
+@pytest.mark.parametrize(
+    ("line", "answer", "expected"), [("up", "", 2), ("up -d", "no", 2), ("up", signal.SIGINT, 130)]
+)
+def test_without_a_yes_nothing_is_rented_or_stored(shop, line, answer, expected):
+    code, shown = shop.asked(line, answer)
+
+    assert (code, shop.orders, run_folders()) == (expected, 0, [])
+    assert "budget: none" in shown
+    assert ("never end by themselves" in shown) == ("-d" in line)
+
+
+@pytest.mark.parametrize(
+    ("group", "budget", "knobs", "cause"),
+    [
+        (SERVICE, "", {"no_offers": "the key is wrong"}, "w gets no machine: the key is wrong"),
+        (SERVICE, "per_hour = 0.4", {}, "one machine of w costs $0.50 per hour, more than"),
+        (GANG, "per_hour = 0.9", {}, "the gang w costs $1.00 per hour, more than"),
+        (JOB, "total = 9", {"price": None}, "does not tell what the machines of w cost"),
+    ],
+    ids=["key", "machine", "gang", "no price"],
+)
+def test_what_cannot_start_is_refused_before_renting(user, shop, group, budget, knobs, cause):
+    shop.write(group, budget=budget)
+    shop.knobs(**knobs)
+
+    assert cause in user("up", 2)
+    assert (shop.orders, run_folders()) == (0, [])
+
+
+@slow
+def test_the_price_minds_parallel_after_and_per_hour(shop):
+    later = f'[groups.later]\nprovider = "shop"\ncount = 4\nafter = ["w"]\n{JOB}'
+    shop.write(f"{JOB}\nparallel = 3\n{later}", count=10, budget="per_hour = 1.75")
+
+    _, shown = shop.asked("up", "n")
+
+    assert "w: 3 new machines for $1.50 per hour, for 10 jobs in turn: 1x Abacus" in shown
+    assert "later: 4 new machines for $2.00 per hour, after w" in shown
+    assert "would cost $2.00 per hour, but budget.per_hour is $1.75, so some jobs wait" in shown
+
+
+@slow
+@pytest.mark.parametrize("is_killed", [False, True], ids=["in a terminal", "killed in its drain"])
+def test_jobs_that_the_budget_stops_go_on_from_their_outputs(user, shop, is_killed):
+    # given a total that pays for some seconds
+    shop.knobs(price=DOLLAR_A_SECOND)
+    step = user.folder / "outputs/w-0/step"
+    shop.write(CHECKPOINTS, count=1, budget='total = 10, margin = "3s"')
+
+    # when it is spent
+    if is_killed:
+        user("up -d")
+        until(lambda: (shop.folder / "quick").exists() and shop.machines == 1)
+        shop.knobs(price=DOLLAR_A_SECOND, is_down=True)
+        until(step.exists)
+        user.kill()
+        shop.knobs(price=DOLLAR_A_SECOND)
+    said = user("up --service" if is_killed else "up", 6)
+
+    # then the run has ended, and says how to go on
+    assert "the budget has stopped the run: about $" in said
+    assert "1 job had not finished: w-0" in said
+    assert "raise budget.total; `up --failed` then" in said
+    assert "1 of 2 jobs succeeded, 1 stopped" in user("wait", 6)
+    assert (shop.machines, step.read_text()) == (0, "first\n")
+
+    # and no start spends the same total unasked
+    for line in "up --service", "up --service --yes", "up", "up --failed", "up -d --failed":
+        assert "budget.total" in user(line, 6)
+    assert shop.orders == 2
+
+    # and with a higher one only the stopped job goes on
+    spent = user.json("status")["run"]["spend"]["total"]
+    shop.write(CHECKPOINTS, count=1, budget="total = 1000")
+    assert user.json("up --failed")["spend"]["total"] > spent
+    assert (step.read_text(), (shop.folder / "quick").read_text()) == ("first\nresumed\n", "ran\n")
+
+
+@slow
+def test_a_served_cluster_ends_with_its_budget_and_starts_again_only_when_asked(user, shop):
+    shop.write(JOB, count=1, budget="total = 2")
+    shop.knobs(price=DOLLAR_A_SECOND)
+
+    with Cluster.from_file("cluster.toml", serve=True) as cluster:
+        with pytest.raises(OutOfBudget, match=r"of \$2.00 spent"):
+            connect().wait(30)
+        with pytest.raises(BudgetSpent):
+            cluster.wait_finished(30)
+
+    assert (shop.machines, run_folders()) == (0, [])
+    with pytest.raises(StartFailed, match="would spend that again"):
+        Cluster.from_file("cluster.toml", serve=True)
+    shop.write(count=1, budget="total = 2")
+    assert "would spend that again" in user("up -d", 6)
+    user.json("up -d --yes --timeout 1ms", 4)
+    until(lambda: shop.orders == 2 and not run_folders())
+    assert "raise budget.total and start it again" in user("wait", 6)
+
+
+@slow
+@pytest.mark.parametrize(("line", "group", "quota"), [("up", SERVICE, 0), ("up -d", GANG, 1)])
+def test_a_first_start_without_quota_ends_and_leaves_nothing(user, shop, line, group, quota):
+    shop.write(group)
+    shop.knobs(quota=quota)
+
+    assert "no machine: the quota is used up; ask for more" in user(line, 2)
+    assert (shop.orders, shop.machines, run_folders()) == (quota, 0, [])
+
+
+@slow
+def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
+    shop.knobs(quota=1)
+
+    said = user("up -d", 4)
+
+    assert "no machine: the quota is used up" in said
+    assert "1 of 2 nodes are running" in said
+    shop.knobs()
+    until(lambda: connect().status(details=False).converged)
+    user("down")
+
+
+@slow
+def test_a_gang_that_stays_blocked_is_stopped_in_a_run_that_goes_on(user, shop, monkeypatch):
+    shop.write(f"{GANG}\n[groups.local]\n{SERVICE}")
+    shop.knobs(quota=1)
+    monkeypatch.setattr(blocks, "GANG_PATIENCE_S", 0.0)
+
+    said = user("up --timeout 5s", 4)
+
+    assert "the gang w has lacked a machine" in said
+    assert "`start w -r job` starts it" in said
+
+
+@slow
+def test_a_background_run_outlasts_a_service_that_is_down(user, shop):
+    # given a service that refuses every destroy
+    user("up -d --drain-timeout 1s")
+    shop.knobs(is_down=True)
+
+    # when the drain's time is up, then the reconciler goes on
+    assert "the reconciler keeps trying" in user("down", 1)
+    assert "2 left, retrying" in user("ps")
+
+    # and a second `down` waits for it
+    assert "not all nodes have ended within 1s" in user("down --timeout 1s", 1)
+    shop.knobs()
+    assert "nothing is left; about $" in user("down")
+    assert (shop.machines, run_folders()) == (0, [])
+
+
+@slow
+def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
+    shop.write(timed=True)
+    shop.knobs(is_down=True)
+
+    said = user("up --once --drain-timeout 1s", 1)
+
+    assert "bill $1.00 per hour until they destroy themselves, in 2h at the latest" in said
+    assert "`down -r job` removes them" in said
+    shop.knobs()
+    user("down")
+    assert shop.machines == 0
