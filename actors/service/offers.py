@@ -33,6 +33,8 @@ class ListedOffer(Offer, frozen=True):
 
     machines: int = 0
     """How many of the group's machines would come from it."""
+    rank: int = 0
+    """Its place in the order of renting, from 0 on."""
 
 
 class GroupOffers(Struct, frozen=True):
@@ -167,8 +169,11 @@ def _row(
 ) -> GroupOffers:
     machines, own = costs.at_once(group), offers.get(group.group_id, ())
     taken = {offer.id: number for offer, number in costs.chosen(own, machines)}
-    cheapest = sorted(own, key=lambda one: inf if one.price is None else one.price)[:limit]
-    listed = tuple(ListedOffer(**asdict(one), machines=taken.get(one.id, 0)) for one in cheapest)
+    ranked = (
+        ListedOffer(**asdict(one), machines=taken.get(one.id, 0), rank=rank)
+        for rank, one in enumerate(own)
+    )
+    listed = tuple(sorted(ranked, key=lambda one: inf if one.price is None else one.price)[:limit])
     per_hour = costs.per_hour_of([(group, machines)], offers)
     return GroupOffers(
         group.group_id, group.provider, machines, prices, listed, len(own), per_hour, error

@@ -66,7 +66,7 @@ class ShapeFile(Struct, frozen=True):
     owner: Annotated[
         str,
         Key(
-            "Marks rented machines as yours, so that they are found without the state directory.",
+            "Marks the machines as yours, so that they are found without the state directory.",
             expected=_expected_owner,
         ),
     ] = ""

@@ -1,23 +1,13 @@
 """What the kinds share that rent their machines."""
 
 import math
-import re
 from typing import Annotated
 
 from cluster_reconciler.executors.kinds import folders, login
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, as_text, declared
+from cluster_reconciler.executors.providers.common.gpu import parse_gpu as parse_gpu  # noqa: PLC0414
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.money import MAX_PRICE, expected_dollars
-
-_GPU = re.compile(r"(?:(?P<name>[^:A-Za-z]*[A-Za-z][^:]*|\d{4,})(?::|$))?(?P<count>[1-9]\d{0,2})?")
-
-
-def parse_gpu(text: str) -> tuple[str | None, int] | None:
-    """The model and the number of GPUs in "A100:2", "A100" or "2".  None: it is none of these."""
-    found = _GPU.fullmatch(text := text.strip())
-    if found is None or not text or text.endswith(":"):
-        return None
-    return found["name"] and found["name"].strip(), int(found["count"] or 1)
 
 
 def _expected_gpu(value: str | int) -> str | None:

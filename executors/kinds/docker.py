@@ -119,7 +119,7 @@ class _Docker(Kind):
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.docker import DockerProvider
 
-        return DockerProvider(**request.common(), **request.settings)
+        return DockerProvider(owner=request.owner, **request.common(), **request.settings)
 
     def check(self, findings: Findings, usage: Usage) -> None:
         for path, group in usage.groups.items():

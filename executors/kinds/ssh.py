@@ -46,7 +46,7 @@ class _Ssh(Kind):
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.remote import SshProvider
 
-        return SshProvider(**request.common(), **request.settings)
+        return SshProvider(owner=request.owner, **request.common(), **request.settings)
 
     def check(self, findings: Findings, usage: Usage) -> None:
         room = len(usage.settings.get("hosts", ())) * usage.settings.get("slots", 1)

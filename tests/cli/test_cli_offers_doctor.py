@@ -96,7 +96,7 @@ def test_the_price_follows_the_order_of_renting_and_the_list_begins_with_the_che
 
     [group] = offers_for(load_shape("cluster.toml")).groups
 
-    assert [(one.id, one.machines) for one in group.offers] == [("small", 0), ("large", 3)]
+    assert [(o.id, o.rank, o.machines) for o in group.offers] == [("small", 1, 0), ("large", 0, 3)]
     assert group.per_hour == 6
 
 

@@ -105,6 +105,7 @@ class DockerProvider:
         run_name: str = "",
         lost_after: timedelta | float = timedelta(minutes=2),
         unattended: timedelta | float = 0,
+        owner: str = "",
     ) -> None:
         """Connects to nothing yet.  Raises ValueError for a wrong value, or ProviderError."""
         values = {"image": image, "gpus": gpus, "memory": memory, "network": network, "user": user}
@@ -116,7 +117,7 @@ class DockerProvider:
         require("docker")
         self._kind, self._address, self._run_name = ProviderKind(kind), address, run_name
         self._settings = values, tuple(mounts), tuple(ports)
-        self._ownership = Ownership(kind)
+        self._ownership = Ownership(kind, owner)
         self._engine = Engine(locate(host), self._heard)
         self._engine_host = cache(self._engine.location.host)
         self._guard, self._stops = Guard(self._engine), Stops(self._engine)
