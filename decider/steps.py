@@ -207,7 +207,11 @@ def price_max(node: ManagedNode, now: datetime) -> float:
 
 def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
     """Rent a machine; while deleting, only look for one."""
-    return dispatch(node, CreateLease(node.record.desired, is_deleting(node), price_max(node, now)))
+    price = price_max(node, now)
+    decision = dispatch(node, CreateLease(node.record.desired, is_deleting(node), price))
+    if price and node.bill is None and node.quote is not None:
+        return NodeDecision(decision.action, node.quote.until)  # The budget may hold it back.
+    return decision
 
 
 def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:

@@ -43,9 +43,10 @@ def check_per_hour(
     assert not asked or sum(map(micros, prices)) <= micros(budget.per_hour), (
         f"{min(asked)}: rents at {sum(prices):g} per hour in all, the budget is {budget.per_hour:g}"
     )
-    return {*asked, *(n for n in plan.held_back if n in nodes and _would_buy(nodes[n], now))}
+    return {*asked, *(n for n in plan.held_back if n in nodes and would_buy(nodes[n], now))}
 
 
-def _would_buy(node: ManagedNode, now: datetime) -> bool:
+def would_buy(node: ManagedNode, now: datetime) -> bool:
+    """Whether its next create would rent at its quote."""
     is_new = node.bill is None and node.retry.ambiguous_operation is None and is_live(node)
     return is_new and node.quote is not None and now < node.quote.until

@@ -10,7 +10,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.invariants.addresses import check_addresses
-from cluster_reconciler.decider.invariants.budget import check_per_hour
+from cluster_reconciler.decider.invariants.budget import check_per_hour, would_buy
 from cluster_reconciler.decider.invariants.limits import awaits_repair, check_limits, only_looks
 from cluster_reconciler.decider.invariants.lives import check_lives, nodes_with_lives
 from cluster_reconciler.decider.invariants.node import facts_of
@@ -377,6 +377,9 @@ def _check_requeue(
     ]
     waiting = (lives & observed.nodes.keys()) - {action.node for action in plan.actions}
     waits += [(pending.deadline, n) for n in waiting if (pending := observed.nodes[n].pending)]
+    asking = {*plan.held_back, *(one.node for one in plan.actions if isinstance(one, Dispatch))}
+    buyers = (observed.nodes[n] for n in asking - lives if would_buy(observed.nodes[n], now))
+    waits += [(node.quote.until, node.record.logical_node_id) for node in buyers if node.quote]
     if lives and plan.requeue_at is not None:  # Their backoffs and trials may end earlier.
         waits.append((plan.requeue_at, min(lives)))
     expected, who = min(waits + trials, default=(None, "no node waits"))

@@ -152,9 +152,7 @@ def test_a_waiting_node_notices_that_the_price_has_fallen():
     world = Rented(group("g", 2), budget=Budget(per_hour=1.5))
     world.provider.prices = (0.5,)
 
-    world.run(MINUTE)
-    world.cluster.trigger()
-    world.run(1)
+    world.run(61)
 
     assert world.provider.per_hour == 1.5
 
