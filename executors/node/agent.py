@@ -23,6 +23,7 @@ from cluster_reconciler.executors.node.files import (
     note_fetched,
     note_start,
     note_unfetched,
+    strays,
     tar_of,
     unpack,
     unpacked,
@@ -223,6 +224,11 @@ class Agent:
         """Note that the outputs are safe, for whoever removes the place."""
         note_fetched(self._places.folder(request["name"]), request["paths"])
         return {}
+
+    def on_strays(self, request: Message) -> None:
+        """See `files.strays`."""
+        folder, work = self._places.folder(request["name"]), self._places.work(request["name"])
+        self._in_child(request, lambda: {"files": strays(folder, work)})
 
     def on_send(self, request: Message) -> NoReturn:
         """Write a line that describes the outputs, then their tar stream from `skip` on."""

@@ -24,7 +24,7 @@ from cluster_reconciler.executors.node.life import read_life
 
 PIECE_BYTES = 256 * 1024
 BLOCK = 512
-NAMED_MAX = 5
+NAMED_MAX, STRAYS_MAX = 5, 1000
 BEGUN, OUTPUTS_FILE = "begun", "outputs.json"
 
 
@@ -215,13 +215,27 @@ def has_unfetched(folder: str, work: str) -> bool:
     record = _declared(folder)
     paths, is_owed = record["paths"], not record["fetched"]
     try:
-        missing = [one for one in paths if next(_expand(work, "", parts_of(one)), None) is None]
+        missing = _unmatched(work, paths)
         if is_owed and len(missing) < len(paths):
             return True
         is_suspect = may_be_mistyped(missing) and _has_succeeded(folder)
     except OSError:
         return is_owed
     return is_suspect and bool(left_behind(folder, work))
+
+
+def strays(folder: str, work: str) -> list[tuple[str, int]]:
+    """The paths and sizes of the files that a mistyped output may have been meant to name."""
+    missing, found = _unmatched(work, _declared(folder)["paths"]), []
+    is_suspect = may_be_mistyped(missing) and _has_succeeded(folder)
+    for path in left_behind(folder, work, STRAYS_MAX) if is_suspect else ():
+        with suppress(OSError):
+            found.append((path, os.lstat(os.path.join(work, path)).st_size))
+    return found
+
+
+def _unmatched(work: str, paths: Sequence[str]) -> list[str]:
+    return [one for one in paths if next(_expand(work, "", parts_of(one)), None) is None]
 
 
 def _has_succeeded(folder: str) -> bool:
@@ -235,8 +249,8 @@ def may_be_mistyped(missing: Sequence[str]) -> bool:
     return any(not set(one) & set("*?[") for one in missing)
 
 
-def left_behind(folder: str, work: str) -> list[str]:
-    """Up to `NAMED_MAX` files that the command has made and no declared output covers.  It never
+def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
+    """Up to `most` files that the command has made and no declared output covers.  It never
     raises, and looks at no more than 100 000 files."""
     found: list[str] = []
     with suppress(OSError):
@@ -248,7 +262,7 @@ def left_behind(folder: str, work: str) -> list[str]:
             is_new = path not in brought and entry.stat().st_mtime >= begun
             if is_new and not any(covers(one, path) for one in patterns):
                 found.append(path)
-                if len(found) == NAMED_MAX:
+                if len(found) == most:
                     break
     return found
 
