@@ -16,6 +16,7 @@ BUILT_IN = {
     "ssh": "cluster_reconciler.executors.kinds.ssh",
     "docker": "cluster_reconciler.executors.kinds.docker",
     "vast": "cluster_reconciler.executors.kinds.vast",
+    "ec2": "cluster_reconciler.executors.kinds.ec2",
 }
 
 DEFAULT = ProviderKind("process")
@@ -24,9 +25,9 @@ EXAMPLE = "ssh"
 """The kind that messages suggest."""
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import cloud, docker, process, vast
+    from cluster_reconciler.executors.kinds import docker, ec2, process, vast
 
-    class KindKeys(docker.GroupKeys, process.GroupKeys, cloud.GroupKeys, vast.GroupKeys):
+    class KindKeys(docker.GroupKeys, process.GroupKeys, vast.GroupKeys, ec2.GroupKeys):
         """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
 
 
@@ -55,5 +56,6 @@ def remote_group_keys() -> dict[str, Key]:
 
 def for_kind(key: str) -> str | None:
     """Say which built-in kinds have this key, if any."""
-    owners = " or ".join(name for name, kind in built_in().items() if key in kind.provider_keys())
+    names = [name for name, kind in built_in().items() if key in kind.provider_keys()]
+    owners = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
     return f"this key is for kind {owners}" if owners else None

@@ -1,0 +1,123 @@
+"""The kind `ec2`: nodes run on instances that are rented at Amazon EC2."""
+
+import re
+from typing import Annotated
+
+from cluster_reconciler.executors.kinds import cloud, login
+from cluster_reconciler.executors.kinds.key import (
+    Findings,
+    Key,
+    Path,
+    Texts,
+    as_text,
+    declared,
+    entries,
+)
+from cluster_reconciler.executors.kinds.kind import Request, Usage
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.text import quoted
+
+_FORMS = {
+    "region": (r"[a-z]{2,}(-[a-z]+)+-\d+", 'a region, such as "us-east-1"'),
+    "instance_type": (r"[a-z][a-z0-9-]*\.[a-z0-9-]+", 'an instance type, such as "g5.xlarge"'),
+    "image": (r"ami-[0-9a-f]+|/[\w./-]+", 'the id of an AMI ("ami-...") or an SSM parameter'),
+    "user": (r"[A-Za-z_][\w.-]*", 'the name of a user, such as "ubuntu"'),
+    "subnet": (r"subnet-[0-9a-f]+", 'the id of a subnet ("subnet-...")'),
+    "security_groups": (r"sg-[0-9a-f]+", 'the id of a security group ("sg-...")'),
+    "instance_profile": (r"[\w+=,.@:/-]+", "the name or the ARN of an instance profile"),
+    "public_ip": ("true|false", '"true" or "false"'),
+}
+
+
+def _check(findings: Findings, place: Path, value: object) -> None:
+    form, expected = _FORMS[str(place[-1])]
+    texts = (
+        entries(findings, place, value) if isinstance(value, tuple) else [(place, as_text(value))]
+    )
+    for path, text in texts:
+        if value != "" and not re.fullmatch(form, text):  # "" undoes the provider's default.
+            findings.fault(path, expected, quoted(text))
+
+
+def _option(name: str, text: str, default: str = "") -> Key:
+    return Key(text, to=f"shape.options.{name}", check=_check, default=default)
+
+
+class GroupKeys(cloud.GroupKeys, total=False):
+    """The keys that this kind adds to a group."""
+
+    instance_type: Annotated[
+        Texts | str | None,
+        _option("instance_type", 'Such as "g5.xlarge", or several in the order of preference.'),
+    ]
+    image: Annotated[
+        str | None,
+        Key("An AMI, or an SSM parameter that names one.", to="shape.image", check=_check),
+    ]
+    disk: Annotated[
+        int | None, Key("The size of the root disk in GB.", bounds=(1, 65_536), to="shape.disk_gb")
+    ]
+    user: Annotated[str | None, _option("user", "Who logs in.  Default: the image's own user.")]
+    subnet: Annotated[
+        Texts | str | None,
+        _option("subnet", "One subnet, or several of one VPC.  Default: those of the default VPC."),
+    ]
+    security_groups: Annotated[
+        Texts | str | None,
+        _option("security_groups", "Security groups, in place of the one that is made."),
+    ]
+    instance_profile: Annotated[
+        str | None, _option("instance_profile", "Gives the machines the rights of an IAM role.")
+    ]
+    public_ip: Annotated[
+        bool | None, _option("public_ip", "false: log in at the private address.", default="true")
+    ]
+
+
+class _Settings:
+    region: Annotated[
+        str | None,
+        Key(
+            "The region of the machines.",
+            required=("a region", '"us-east-1"'),
+            check=_check,
+            locates=True,
+        ),
+    ]
+    profile: Annotated[
+        str | None,
+        Key("A profile of ~/.aws/config.  Default: the usual credentials.", locates=True),
+    ]
+
+
+class _Ec2(cloud.CloudKind):
+    settings = declared(_Settings) | login.SETTINGS
+    group_keys = declared(GroupKeys)
+    also_reads = ("shape.gpu_name", "shape.min_gpu_ram_mb", "shape.provider_labels")
+    extras = {"ec2": "boto3", "ssh": "asyncssh"}
+    variables = (
+        "AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE",
+        "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_EC2",
+    )  # fmt: skip
+
+    def make(self, request: Request) -> Provider:
+        from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
+
+        machines = Ec2Machines(request.settings["region"], profile=request.settings.get("profile"))
+        return login.provider_of(machines, request)
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        name = "instance_type"
+        for path, group in usage.groups.items():
+            given = group.short.get(name, group.shape.options.get(name, usage.settings.get(name)))
+            if not (given or findings.was_tried(name, path, usage.place)):
+                hint = f'write one here or in its provider, such as {name} = "m7i.large"'
+                findings.fault(path, f"an {name}", "none", hint=hint)
+
+    def unread(self, part: str) -> str:
+        if part == "boot.ssh_user":
+            return "an ec2 provider does not read this; write user instead"
+        return "an ec2 provider does not read this: the instance type decides it"
+
+
+KIND = _Ec2()

@@ -1,0 +1,169 @@
+"""Calls AWS, and says what an error means and what to do about it."""
+
+import re
+import threading
+from contextlib import suppress
+from typing import Any
+
+import boto3  # type: ignore[import-untyped]
+from botocore import exceptions  # type: ignore[import-untyped]
+from botocore.config import Config  # type: ignore[import-untyped]
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages import Disposition
+
+Json = dict[str, Any]
+
+CONNECT_S, READ_S, THROTTLED_S, NEEDS_USER_S = 5, 30, 2, 30
+_PRICING_REGION = "us-east-1"
+"""Only three regions have the price list.  Each has the prices of all."""
+
+_THROTTLED = {
+    "RequestLimitExceeded", "EC2ThrottledException", "Throttling", "ThrottlingException",
+    "TooManyRequestsException", "RequestResourceCountExceeded",
+}  # fmt: skip
+_WRONG_CREDENTIALS = {
+    "AuthFailure", "InvalidClientTokenId", "UnrecognizedClientException", "SignatureDoesNotMatch",
+    "InvalidSignatureException", "ExpiredToken", "ExpiredTokenException", "RequestExpired",
+}  # fmt: skip
+DENIED = {"UnauthorizedOperation", "AccessDenied", "AccessDeniedException"}
+_GET_CREDENTIALS = (
+    "run `aws configure` or `aws sso login`, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or "
+    "name a profile"
+)
+
+
+class Refused(ProviderError):
+    """AWS has answered with an error."""
+
+    code = ""
+    said = ""
+    """Its own words."""
+
+
+def needs_user(cause: str, advice: str) -> ProviderError:
+    """An error that only a person can mend."""
+    return ProviderError(f"{cause}; {advice}", retry_after=NEEDS_USER_S, needs_user=True)
+
+
+def filters(**values: str | list[str]) -> list[Json]:
+    """The `Filters` of a request.  An underscore in a name stands for a dash."""
+    return [
+        {"Name": name.replace("_", "-"), "Values": [value] if isinstance(value, str) else value}
+        for name, value in values.items()
+    ]
+
+
+class Api:
+    """One region of one account.  Safe for threads.  Its calls raise only ProviderError."""
+
+    def __init__(self, region: str, profile: str | None) -> None:
+        self.region, self._profile = region, profile
+        self._lock = threading.Lock()
+        self._session: Any = None
+        self._clients: dict[str, Any] = {}
+        # Now, because `gc` sets other variables for its next provider.  A call repeats the error.
+        with suppress(exceptions.BotoCoreError, exceptions.ClientError, ValueError):
+            self._client("ec2")
+
+    def call(self, action: str, **request: object) -> Json:
+        """`action` is written as in a policy, such as "ec2:RunInstances".  It is tried once,
+        because a second try can hide that the first has had an effect."""
+        service, _, operation = action.partition(":")
+        method = re.sub("(?<=.)(?=[A-Z])", "_", operation).lower()
+        try:
+            client = self._client("service-quotas" if service == "servicequotas" else service)
+        except (exceptions.BotoCoreError, exceptions.ClientError, ValueError) as error:
+            raise self._without_credentials(error) from None
+        try:
+            answer: Json = getattr(client, method)(**request)
+        except exceptions.ClientError as error:
+            if error.operation_name != operation:  # It comes from the renewal of a role.
+                raise self._without_credentials(error) from None
+            raise self._refusal(action, error.response) from None
+        except exceptions.ConnectionError as error:
+            # Only a failure of TLS can come after the request has left.
+            is_sent = isinstance(error, exceptions.SSLError)
+            reason = f"AWS cannot be reached ({error}); check the network and the region"
+            raise ProviderError(reason, _disposition(is_sent)) from None
+        except exceptions.ParamValidationError as error:
+            raise needs_user(f"{action}: {_one_line(error)}", "check the group's keys") from None
+        except Exception as error:  # noqa: BLE001 - botocore's parser raises errors of any type
+            if re.search("Credential|Token|Login|SSO", type(error).__name__):
+                raise self._without_credentials(error) from None
+            reason = f"{action} got no answer ({_one_line(error)})"
+            raise ProviderError(reason, Disposition.AMBIGUOUS) from None
+        return answer
+
+    def pages(self, action: str, key: str, **request: object) -> list[Any]:
+        """The entries of `key` on all pages of the answer."""
+        found: list[Any] = []
+        while True:
+            page = self.call(action, **request)
+            if key not in page:  # An empty list would say that the machines are gone.
+                raise ProviderError(f"the answer to {action} has no {key}; check the endpoint")
+            found += page[key]
+            if not page.get("NextToken"):
+                return found
+            request["NextToken"] = page["NextToken"]
+
+    def close(self) -> None:
+        """Close the connections.  The next call reads the credentials anew."""
+        with self._lock:
+            clients, self._clients, self._session = self._clients, {}, None
+        for client in clients.values():
+            client.close()
+
+    def _client(self, service: str) -> Any:  # noqa: ANN401 - boto3 has no types
+        with self._lock:
+            if service not in self._clients:
+                self._session = self._session or boto3.Session(
+                    profile_name=self._profile, region_name=self.region
+                )
+                config = Config(
+                    connect_timeout=CONNECT_S, read_timeout=READ_S, max_pool_connections=32,
+                    retries={"mode": "standard", "total_max_attempts": 1},
+                )  # fmt: skip
+                region = _PRICING_REGION if service == "pricing" else self.region
+                self._clients[service] = self._session.client(service, region, config=config)
+            return self._clients[service]
+
+    def _without_credentials(self, error: Exception) -> ProviderError:
+        self.close()
+        if isinstance(error, exceptions.NoCredentialsError):
+            return needs_user("there are no AWS credentials", _GET_CREDENTIALS)
+        cause = f"the AWS credentials or settings cannot be used ({_one_line(error)})"
+        return needs_user(cause, _GET_CREDENTIALS)
+
+    def _refusal(self, action: str, response: Json) -> ProviderError:
+        code, status = response["Error"].get("Code", ""), response["ResponseMetadata"]
+        # What follows is of no use to a reader, and may repeat the request with its session token.
+        said = re.split(r"\n|Encoded authorization", response["Error"].get("Message") or "")[0]
+        said = said.strip(" .")
+        if code in _THROTTLED:
+            return Throttled(f"AWS limits the rate of {action}", retry_after=THROTTLED_S)
+        advice = ""
+        if code in _WRONG_CREDENTIALS:
+            self.close()
+            cause = f"AWS refuses the credentials ({code}: {said})"
+            advice = f"renew them, and check the clock and that {self.region} is enabled"
+        elif code in DENIED:
+            cause = f"AWS does not allow {action} ({said})"
+            advice = "give these credentials the IAM policy of docs/ec2.md"
+        else:
+            cause = f"AWS refuses {action} ({code}: {said})"
+        if advice:
+            refused = Refused(f"{cause}; {advice}", retry_after=NEEDS_USER_S, needs_user=True)
+        else:
+            refused = Refused(cause, _disposition(not 400 <= status["HTTPStatusCode"] < 500))
+        refused.code, refused.said = code, said
+        return refused
+
+
+def _disposition(may_have_acted: bool) -> Disposition:
+    return Disposition.AMBIGUOUS if may_have_acted else Disposition.DEFINITE
+
+
+def _one_line(error: Exception) -> str:
+    return " ".join(str(error).split())[:300].rstrip(".")

@@ -1,0 +1,269 @@
+"""Finds the instance types, images and subnets that fit a shape, and makes offers of them."""
+
+import math
+import re
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.kinds.cloud import parse_gpu
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.ec2.api import Api, Json, Refused, filters, needs_user
+from cluster_reconciler.executors.providers.ec2.prices import PUBLIC_IP, Prices, Unknown
+from cluster_reconciler.executors.renting import Offer
+from cluster_reconciler.messages import DesiredNodeShape
+from cluster_reconciler.messages.money import MAX_PRICE, dollars
+
+FRESH_S = 600.0
+DISK_GB, FREE_GB = 30, 20
+"""The default disk has at least the first size, and the second more than its image."""
+SPOT_HEADROOM = 1.2
+"""AWS ends a spot instance whose price passes our limit, so the limit leaves room for drift."""
+
+_UBUNTU = "/aws/service/canonical/ubuntu/server/24.04/stable/current/{}/hvm/ebs-gp3/ami-id"
+_WITH_DRIVERS = "/aws/service/deeplearning/ami/{}/base-oss-nvidia-driver-gpu-ubuntu-24.04/latest/ami-id"  # fmt: skip  # noqa: E501
+_TOO_OLD = {"K520", "K80", "M60", "V100"}
+"""For NVIDIA's open driver, which that image has."""
+_USERS = {"ubuntu": "ubuntu", "debian": "admin", "rocky": "rocky", "fedora": "fedora"}
+
+
+class Gpus(Struct, frozen=True):
+    """Those of one instance type."""
+
+    maker: str = ""
+    model: str = ""
+    count: int = 0
+    """0 with a model: it has a part of one."""
+    memory_mb: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.count or 'a part of 1'}x {self.model}" if self.model else "no GPU"
+
+
+class Choice(Struct, frozen=True):
+    """An instance type with the image and the disks that it would get, and where it can run."""
+
+    instance_type: str
+    about: Json
+    """The type, as EC2 describes it."""
+    image: Json
+    disks: dict[str, int]
+    """The size of each device in GB."""
+    user: str
+    subnets: dict[str, Json]
+    """By zone."""
+
+    @property
+    def cpus(self) -> int:
+        """As quotas count them."""
+        return int(self.about["VCpuInfo"]["DefaultVCpus"])
+
+
+def words(shape: DesiredNodeShape, option: str) -> list[str]:
+    """The entries of an option that may be a list."""
+    return list(dict.fromkeys(shape.options.get(option, "").split()))
+
+
+def is_spot(shape: DesiredNodeShape) -> bool:
+    """Whether the shape asks for spot instances."""
+    return shape.options.get("spot") == "true"
+
+
+def has_public_ip(shape: DesiredNodeShape) -> bool:
+    """False: the login goes to the private address."""
+    return shape.options.get("public_ip") != "false"
+
+
+class Catalog:
+    """Its methods change nothing in the account, and raise ProviderError."""
+
+    def __init__(self, api: Api) -> None:
+        self.prices, self._api = Prices(api), api
+        self._answers: dict[str, tuple[float, Any]] = {}
+
+    def choices(self, shape: DesiredNodeShape) -> list[Choice]:
+        """The listed types that fit, in their order.  There is at least one."""
+        if not (names := words(shape, "instance_type")):
+            raise needs_user("the group has no instance_type", 'add one, such as "m7i.large"')
+        subnets, found, unfit = self.subnets(shape), [], []
+        for name in names:
+            zones = sorted(self._zones(name) & subnets.keys())
+            about = self.about(name) if zones else {}
+            if not zones:
+                places = ", ".join(sorted(subnets))
+                unfit.append(f"EC2 has no instance_type {name} in {places}")
+            elif objection := _against(about, shape):
+                unfit.append(objection)
+            else:
+                image, where = self._image(about, shape), {zone: subnets[zone] for zone in zones}
+                if image["Architecture"] in about["ProcessorInfo"]["SupportedArchitectures"]:
+                    user = shape.options.get("user") or _user_of(image, shape)
+                    found.append(Choice(name, about, image, _disks(image, shape), user, where))
+                else:
+                    unfit.append(f"image excludes {name}: it is for {image['Architecture']}")
+        if not found:
+            raise needs_user(", and ".join(unfit), "change that key, or list other types")
+        return found
+
+    def offers(self, shape: DesiredNodeShape) -> list[Offer]:
+        """Each fitting type in each of its zones.  There is at least one."""
+        limit = float(shape.options.get(MAX_PRICE) or math.inf)
+        every = [
+            self._offer(choice, zone, shape, limit)
+            for choice in self.choices(shape)
+            for zone in choice.subnets
+        ]
+        if fitting := [offer for offer in every if (offer.price or math.inf) <= limit]:
+            return fitting
+        excludes = f"max_price = {limit:g} excludes every listed type"
+        best = min(every, key=lambda offer: offer.price or math.inf)
+        if best.price is None:
+            cause = f"{excludes}, because {best.details['no price']}"
+            raise needs_user(cause, "mend that, or remove max_price")
+        cause = f"{excludes}: the cheapest, {best.id}, costs {dollars(best.price)} per hour"
+        raise needs_user(cause, "raise max_price, or list a cheaper type")
+
+    def extras(self, choice: Choice, shape: DesiredNodeShape) -> float:
+        """The price of its disks and its address.  Raises Unknown too."""
+        return self.prices.disk(sum(choice.disks.values())) + PUBLIC_IP * has_public_ip(shape)
+
+    def subnets(self, shape: DesiredNodeShape) -> dict[str, Json]:
+        """By zone.  Of several in one zone, the one that had most free addresses."""
+        own = words(shape, "subnet")
+        wanted = filters(subnet_id=own) if own else filters(default_for_az="true")
+
+        def ask() -> list[Json]:
+            found = self._api.pages("ec2:DescribeSubnets", "Subnets", Filters=wanted)
+            if missing := sorted({*own} - {subnet["SubnetId"] for subnet in found}):
+                cause = f"{self._api.region} has no {missing[0]}"
+                raise needs_user(cause, "check subnet and region")
+            if not found:
+                make = f"aws ec2 create-default-vpc --region {self._api.region}"
+                cause = f"{self._api.region} has no default VPC with a subnet"
+                raise needs_user(cause, f"name a subnet, or run `{make}`")
+            if len({subnet["VpcId"] for subnet in found}) > 1:
+                raise needs_user("the subnets are in different VPCs", "list those of one VPC")
+            return sorted(found, key=lambda subnet: subnet["AvailableIpAddressCount"])
+
+        return {one["AvailabilityZone"]: one for one in self._kept(f"subnets {own}", ask)}
+
+    def _offer(self, choice: Choice, zone: str, shape: DesiredNodeShape, limit: float) -> Offer:
+        name, gpus, price = choice.instance_type, _gpus(choice.about), None
+        details = {"disk": f"{sum(choice.disks.values())} GB"}
+        try:
+            if choice.image.get("PlatformDetails", "Linux/UNIX") != "Linux/UNIX":
+                raise Unknown(f"the image has a licence for {choice.image['PlatformDetails']}")
+            if choice.image.get("ProductCodes"):
+                raise Unknown("the image is from the Marketplace, and may have a fee")
+            if zone[:-1] != self._api.region:
+                raise Unknown(f"the local zone {zone} has prices of its own")
+            extras = self.extras(choice, shape)
+            if is_spot(shape):
+                now = self.prices.spot(name, zone)
+                details["price now"] = dollars(now + extras)
+                price = max(now + extras, min(round(now * SPOT_HEADROOM + extras, 6), limit))
+            else:
+                price = round(self.prices.on_demand(name) + extras, 6)
+        except Unknown as why:
+            details["no price"] = str(why)
+        memory = f"{choice.about['MemoryInfo']['SizeInMiB'] / 1024:g} GB"
+        machine = f"{name}: {f'{gpus}, ' if gpus.model else ''}{choice.cpus} CPUs, {memory}"
+        return Offer(
+            f"{name}@{zone}", price, machine, zone, is_spot=is_spot(shape), is_single=False,
+            details=details,
+        )  # fmt: skip
+
+    def _zones(self, name: str) -> set[str]:
+        def ask() -> list[Json]:
+            return self._api.pages(
+                "ec2:DescribeInstanceTypeOfferings", "InstanceTypeOfferings",
+                LocationType="availability-zone", Filters=filters(instance_type=name),
+            )  # fmt: skip
+
+        return {offering["Location"] for offering in self._kept(f"zones {name}", ask)}
+
+    def about(self, name: str) -> Json:
+        """An instance type, as EC2 describes it."""
+
+        def ask() -> list[Json]:
+            action = "ec2:DescribeInstanceTypes"
+            return self._api.pages(action, "InstanceTypes", InstanceTypes=[name])
+
+        return self._kept(f"type {name}", ask)[0]
+
+    def _image(self, about: Json, shape: DesiredNodeShape) -> Json:
+        is_arm = "arm64" in about["ProcessorInfo"]["SupportedArchitectures"]
+        if _gpus(about).model:
+            name = shape.image or _WITH_DRIVERS.format("arm64" if is_arm else "x86_64")
+        else:
+            name = shape.image or _UBUNTU.format("arm64" if is_arm else "amd64")
+
+        def ask() -> list[Json]:
+            try:
+                image = name
+                if name.startswith("/"):
+                    image = self._api.call("ssm:GetParameter", Name=name)["Parameter"]["Value"]
+                found = self._api.pages("ec2:DescribeImages", "Images", ImageIds=[image])
+            except Refused as error:
+                if not error.code.startswith(("InvalidAMIID", "ParameterNotFound")):
+                    raise
+                found = []
+            if not found:
+                cause = f"{self._api.region} has no image {name}"
+                raise needs_user(cause, "set image to an AMI of this region")
+            if found[0].get("Platform") or found[0]["RootDeviceType"] != "ebs":
+                raise needs_user(f"{name} is no Linux on an EBS disk", "choose another image")
+            if (state := found[0]["State"]) != "available":
+                raise ProviderError(f"the image {name} is {state}", retry_after=30)
+            return found
+
+        return self._kept(f"image {name}", ask)[0]
+
+    def _kept(self, key: str, ask: Callable[[], list[Json]]) -> list[Json]:
+        until, answer = self._answers.get(key, (0.0, []))
+        if monotonic() >= until:
+            answer = ask()
+            self._answers[key] = monotonic() + FRESH_S, answer
+        return list(answer)
+
+
+def _gpus(about: Json) -> Gpus:
+    for one in about.get("GpuInfo", {}).get("Gpus", ()):
+        return Gpus(one["Manufacturer"], one["Name"], one["Count"], one["MemoryInfo"]["SizeInMiB"])
+    return Gpus()
+
+
+def _against(about: Json, shape: DesiredNodeShape) -> str | None:
+    """The wish that excludes this type."""
+    name, gpus = about["InstanceType"], _gpus(about)
+    if wish := shape.options.get("gpu") or shape.gpu_name:
+        model, count = parse_gpu(wish) or (wish, 1)
+        if gpus.count < count or (model and _plain(model) != _plain(gpus.model)):
+            return f'gpu = "{wish}" excludes {name}, which has {gpus}'
+    if gpus.memory_mb < (shape.min_gpu_ram_mb or 0):
+        return f"min_gpu_ram_mb excludes {name}, which has {gpus.memory_mb} MB"
+    if ("spot" if is_spot(shape) else "on-demand") not in about["SupportedUsageClasses"]:
+        return f"spot = {str(is_spot(shape)).lower()} excludes {name}, which is not sold that way"
+    has_driver = gpus.maker == "NVIDIA" and gpus.count and gpus.model not in _TOO_OLD
+    if gpus.model and not (has_driver or shape.image):
+        return f"image must be set for {name}, because the default has no driver for {gpus}"
+    return None
+
+
+def _plain(model: str) -> str:
+    return re.sub(r"nvidia|tesla|[\W_]", "", model.lower())
+
+
+def _user_of(image: Json, shape: DesiredNodeShape) -> str:
+    """A wrong guess does no harm: cloud-init then makes that user."""
+    text = f"{image.get('Name')} {image.get('Description')}".lower() if shape.image else "ubuntu"
+    return next((user for word, user in _USERS.items() if word in text), "ec2-user")
+
+
+def _disks(image: Json, shape: DesiredNodeShape) -> dict[str, int]:
+    mappings = image["BlockDeviceMappings"]
+    disks = {one["DeviceName"]: one["Ebs"]["VolumeSize"] for one in mappings if "Ebs" in one}
+    least = disks.get(root := image["RootDeviceName"], 0)
+    return disks | {root: max(least, shape.disk_gb or max(DISK_GB, least + FREE_GB))}

@@ -1,0 +1,198 @@
+"""Checks an account for `doctor`.  Every request that could change something is a dry run."""
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from cluster_reconciler.executors.machines import Order
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.ec2 import launch, security_group
+from cluster_reconciler.executors.providers.ec2.api import DENIED, Api, Json, Refused, filters
+from cluster_reconciler.executors.providers.ec2.catalog import (
+    Catalog,
+    Choice,
+    has_public_ip,
+    is_spot,
+    words,
+)
+from cluster_reconciler.executors.renting import Finding, Offer
+from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
+from cluster_reconciler.messages.money import dollars
+
+_QUOTAS = {
+    r"(g|gr|vt)\d": ("L-DB2E81BA", "L-3819A6DF"),
+    r"p\d": ("L-417A185B", "L-7212CCBC"),
+    r"([acdhimrtz]|im|is)\d": ("L-1216C47A", "L-34B43A08"),
+}
+"""By the beginning of a type's name: the codes of its quotas for on-demand and for spot."""
+_NO_INSTANCE = "i-1234567890abcdef0"
+_POLICY = "give these credentials the IAM policy of docs/ec2.md"
+
+
+def _quota_code(instance_type: str, *, is_spot: bool) -> str | None:
+    found = (codes[is_spot] for form, codes in _QUOTAS.items() if re.match(form, instance_type))
+    return next(found, None)
+
+
+def raise_quota(instance_type: str, region: str, *, is_spot: bool) -> str:
+    """What to do about a quota that is too low."""
+    if (code := _quota_code(instance_type, is_spot=is_spot)) is None:
+        return "ask for more vCPUs in the Service Quotas console"
+    command = "aws service-quotas request-service-quota-increase --service-code ec2"
+    return f"ask for more: `{command} --quota-code {code} --region {region} --desired-value VCPUS`"
+
+
+def diagnose(api: Api, catalog: Catalog, groups: Sequence[RunNodeGroupSpec]) -> list[Finding]:
+    """What several groups have in common is said once."""
+    try:
+        caller = api.call("sts:GetCallerIdentity")
+    except ProviderError as error:
+        return [_failed("credentials", error)]
+    found = [Finding("credentials", "ok", f"{caller['Arn']} in {api.region}")]
+    found += _rights_for_instances(api)
+    for group in groups:
+        topic = "network"
+        try:
+            subnets = [*catalog.subnets(group.shape).values()]
+            found += _network(api, group.shape, subnets)
+            topic = "offers"
+            offers, choices = catalog.offers(group.shape), catalog.choices(group.shape)
+            offered = {offer.id.partition("@")[0] for offer in offers}
+            choices = [choice for choice in choices if choice.instance_type in offered]
+            found += _offers(group, offers, choices)
+            topic = "rights"
+            found += _rights_to_rent(api, group.shape, offers[0], choices[0])
+            topic = "quota"
+            found.append(_quota(api, group, choices))
+        except ProviderError as error:
+            found.append(_failed(topic, error))
+    return list(dict.fromkeys(found))
+
+
+def _failed(topic: str, error: ProviderError) -> Finding:
+    cause, _, advice = str(error).rpartition("; ")
+    return Finding(topic, "error", cause or advice, advice if cause else "try again later")
+
+
+def _is_allowed(api: Api, action: str, **request: object) -> bool | None:
+    """None: EC2 has refused the invented instance before it has looked at the rights."""
+    try:
+        api.call(action, DryRun=True, **request)
+    except Refused as error:
+        if error.code.startswith("InvalidInstanceID"):
+            return None
+        if error.code != "DryRunOperation" and error.code not in DENIED:
+            raise
+        return error.code == "DryRunOperation"
+    return True
+
+
+def _right(api: Api, action: str, **request: object) -> Finding:
+    is_allowed = _is_allowed(api, action, **request)
+    if is_allowed is None:
+        return Finding("rights", "ok", f"{action} cannot be checked without an instance")
+    if is_allowed:
+        return Finding("rights", "ok", action)
+    if _NO_INSTANCE in str(request):
+        text = f"{action} is not allowed, unless the policy limits it to tagged instances"
+        return Finding("rights", "warning", text, _POLICY)
+    return Finding("rights", "error", f"{action} is not allowed", _POLICY)
+
+
+def _rights_for_instances(api: Api) -> Iterator[Finding]:
+    try:
+        yield _right(api, "ec2:DescribeInstances")
+        yield _right(api, "ec2:GetConsoleOutput", InstanceId=_NO_INSTANCE)
+        yield _right(api, "ec2:TerminateInstances", InstanceIds=[_NO_INSTANCE])
+    except ProviderError as error:
+        yield _failed("rights", error)
+
+
+def _network(api: Api, shape: DesiredNodeShape, subnets: list[Json]) -> Iterator[Finding]:
+    vpc, zones = subnets[0]["VpcId"], ", ".join(sorted(one["AvailabilityZone"] for one in subnets))
+    name = vpc if words(shape, "subnet") else f"the default VPC {vpc}"
+    yield Finding("network", "ok", f"{name}, in {zones}")
+    if has_public_ip(shape):
+        tables = api.pages("ec2:DescribeRouteTables", "RouteTables", Filters=filters(vpc_id=vpc))
+        for subnet in (one["SubnetId"] for one in subnets):
+            if not _has_gateway(tables, subnet):
+                text = f"{subnet} has no route to an internet gateway, so no login reaches it"
+                advice = "name a public subnet, or set public_ip = false and run inside the VPC"
+                yield Finding("network", "warning", text, advice)
+    if words(shape, "security_groups"):
+        return
+    group = security_group.find(api, vpc)
+    for rule in group["IpPermissions"] if group else ():
+        ranges = [*rule.get("IpRanges", ()), *rule.get("Ipv6Ranges", ())]
+        if ranges and (rule.get("FromPort"), rule.get("ToPort")) != (22, 22):
+            text = f"the security group {security_group.NAME} opens more than SSH"
+            yield Finding("network", "warning", text, "remove that rule unless you need it")
+    if group is None:
+        yield _right(
+            api, "ec2:CreateSecurityGroup",
+            GroupName=security_group.NAME, Description=security_group.DESCRIPTION, VpcId=vpc,
+        )  # fmt: skip
+        if default := security_group.find(api, vpc, "default"):
+            rules = {"GroupId": default["GroupId"], "IpPermissions": [security_group.SSH]}
+            yield _right(api, "ec2:AuthorizeSecurityGroupIngress", **rules)
+
+
+def _has_gateway(tables: list[Json], subnet: str) -> bool:
+    links = [(link, table) for table in tables for link in table.get("Associations", ())]
+    own = [table for link, table in links if link.get("SubnetId") == subnet]
+    main = [table for link, table in links if link.get("Main")]
+    routes = [route for table in own or main for route in table["Routes"]]
+    return any(route.get("GatewayId", "").startswith("igw-") for route in routes)
+
+
+def _offers(
+    group: RunNodeGroupSpec, offers: list[Offer], choices: list[Choice]
+) -> Iterator[Finding]:
+    for choice in choices:
+        image = f"{choice.image['ImageId']} ({choice.image.get('Name')})"
+        yield Finding("image", "ok", f"{image}, as {choice.user}")
+    if prices := [offer.price for offer in offers if offer.price is not None]:
+        text = f"{group.group_id}: {len(prices)} offers from {dollars(min(prices))} per hour"
+        yield Finding("price", "ok", text)
+    for why in {offer.details["no price"] for offer in offers if offer.price is None}:
+        advice = _POLICY if "not allowed" in why else "choose another, or run without a budget"
+        yield Finding("price", "warning", f"a price is unknown: {why}", advice)
+
+
+def _rights_to_rent(
+    api: Api, shape: DesiredNodeShape, offer: Offer, choice: Choice
+) -> Iterator[Finding]:
+    groups = words(shape, "security_groups")
+    if not groups and (ours := security_group.find(api, choice.subnets[offer.place]["VpcId"])):
+        groups = [ours["GroupId"]]
+    order = Order("dry-run", {}, shape, offer)
+    request = launch.request_for(order, choice, groups=groups, login_key="", extras=0)
+    try:
+        api.call("ec2:RunInstances", DryRun=True, **request)
+    except Refused as error:
+        if error.code != "DryRunOperation":
+            raise launch.meaning_of(error, offer.id) from None
+    yield Finding("rights", "ok", "ec2:RunInstances, with its tags")
+
+
+def _quota(api: Api, group: RunNodeGroupSpec, choices: list[Choice]) -> Finding:
+    """Instances that run already count against a quota too; they are not looked at."""
+    spot, room, told = is_spot(group.shape), Counter[str](), {}
+    for choice in choices:
+        name = choice.instance_type
+        try:
+            if (code := _quota_code(name, is_spot=spot)) is None:
+                raise ProviderError("its code is not known")
+            quota = api.call("servicequotas:GetServiceQuota", ServiceCode="ec2", QuotaCode=code)
+        except ProviderError as error:
+            text = f"the quota for {name} cannot be read: {str(error).partition('; ')[0]}"
+            return Finding("quota", "warning", text, "look it up in the Service Quotas console")
+        cpus = int(quota["Quota"]["Value"])
+        room[code] = max(room[code], cpus // choice.cpus)
+        told[code] = f'"{quota["Quota"]["QuotaName"]}" is {cpus} vCPUs'
+    needed = min(group.count, group.parallel or group.count)
+    text = f"{' and '.join(told.values())}: room for {room.total()} machines of {group.group_id}"
+    if room.total() >= needed:
+        return Finding("quota", "ok", text)
+    advice = raise_quota(choices[0].instance_type, api.region, is_spot=spot)
+    return Finding("quota", "error", f"{text}, which needs {needed}", advice)

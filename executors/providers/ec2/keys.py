@@ -1,0 +1,97 @@
+"""What a later process needs for a login, kept in the user's state directory."""
+
+import os
+import re
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec import Struct
+
+from cluster_reconciler.executors.providers.ec2.api import needs_user
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+_BLOCK = re.compile("-BEGIN SSH HOST KEY KEYS-(.*?)-END SSH HOST KEY KEYS-", re.DOTALL)
+# With their exact lengths, because the kernel may write into the middle of a line.
+_HOST_KEYS = (
+    r"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5[\w+/]{48}(?=\s)",
+    r"ecdsa-sha2-nistp256 AAAAE2VjZHNh[\w+/]{127}=(?=\s)",
+)
+
+
+class Note(Struct, frozen=True):
+    """About an instance that we have rented and not yet destroyed."""
+
+    account: str = ""
+    host_key: str = ""
+    """The console keeps only its last 64 kB, so the key cannot always be read again."""
+
+
+def host_key_in(console: str) -> str:
+    """The key that cloud-init has printed at the first boot.  Empty: there is none yet."""
+    block = _BLOCK.search(console)
+    found = (re.search(form, block[1]) for form in _HOST_KEYS) if block else ()
+    return next((key[0] for key in found if key), "")
+
+
+class Keys:
+    """One login key serves all machines of this user."""
+
+    def __init__(self) -> None:
+        self._folder = default_state_dir() / "ec2"
+        self.login_file = self._folder / "login-key"
+        self._notes: dict[str, Note] = {}
+
+    def public_login_key(self) -> str:
+        """The key is made at its first use.  Raises ProviderError."""
+        text, form = serialization.Encoding, serialization.PrivateFormat.OpenSSH
+        try:
+            if not self.login_file.exists():
+                new = Ed25519PrivateKey.generate()
+                self._write(
+                    self.login_file, new.private_bytes(text.PEM, form, serialization.NoEncryption())
+                )
+            key = serialization.load_ssh_private_key(self.login_file.read_bytes(), None)
+        except OSError as error:
+            raise needs_user(str(error), "set XDG_STATE_HOME to another folder") from None
+        except (ValueError, TypeError):
+            cause = f"the login key {self.login_file} is damaged"
+            raise needs_user(cause, "delete it, and a new one is made") from None
+        public = key.public_key().public_bytes(text.OpenSSH, serialization.PublicFormat.OpenSSH)
+        return public.decode()
+
+    def note(self, instance: str) -> Note | None:
+        """None: this user has none."""
+        if instance not in self._notes:
+            with suppress(OSError, msgspec.DecodeError):
+                return msgspec.json.decode(self._file(instance).read_bytes(), type=Note)
+        return self._notes.get(instance)
+
+    def keep(self, instance: str, note: Note) -> None:
+        """A full disk must not make us lose a machine, so the note is in memory too."""
+        self._notes[instance] = note
+        with suppress(OSError):
+            self._file(instance).unlink(missing_ok=True)
+            self._write(self._file(instance), msgspec.json.encode(note))
+
+    def forget(self, instance: str) -> None:
+        """The instance is gone."""
+        self._notes.pop(instance, None)
+        with suppress(OSError):
+            self._file(instance).unlink()
+
+    def _file(self, instance: str) -> Path:
+        return self._folder / f"{os.path.basename(instance)}.json"
+
+    def _write(self, path: Path, content: bytes) -> None:
+        """The file is whole and private.  Of two processes that make it, the first wins."""
+        self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        with tempfile.NamedTemporaryFile(dir=self._folder) as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+            with suppress(FileExistsError):
+                os.link(file.name, path)

@@ -1,0 +1,99 @@
+"""The request for one instance, and what its refusal means."""
+
+import json
+
+from cluster_reconciler.executors.machines import OfferGone, Order
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.ec2.api import Json, Refused, needs_user
+from cluster_reconciler.executors.providers.ec2.catalog import Choice, has_public_ip, is_spot
+from cluster_reconciler.messages import Disposition
+
+USER, PRICE, EXTRAS = (f"cluster-reconciler-{word}" for word in ("user", "price", "extras"))
+"""Tags for a later process: who logs in, the offer's price, and the part for disk and address."""
+
+NO_QUOTA = {"VcpuLimitExceeded", "InstanceLimitExceeded", "MaxSpotInstanceCountExceeded"}
+_NO_CAPACITY = {
+    "InsufficientInstanceCapacity", "InsufficientCapacity", "InsufficientHostCapacity",
+    "InsufficientVolumeCapacity", "InsufficientFreeAddressesInSubnet", "UnfulfillableCapacity",
+    "SpotMaxPriceTooLow", "Unsupported",
+}  # fmt: skip
+_BURNT_TOKEN = {"IdempotentParameterMismatch", "IdempotentInstanceTerminated"}
+_ADVICE = {
+    "PendingVerification": "wait for the mail from AWS that opens this region to the account",
+    "OptInRequired": "subscribe to the image, or finish signing up for the account",
+    "Blocked": "ask AWS Support to unblock the account",
+    "AuthFailure.ServiceLinkedRoleCreationNotPermitted": (
+        "allow iam:CreateServiceLinkedRole, as the policy of docs/ec2.md does"
+    ),
+}
+
+
+def request_for(
+    order: Order, choice: Choice, *, groups: list[str], login_key: str, extras: float
+) -> Json:
+    """The arguments of RunInstances, apart from its token."""
+    shape, price = order.shape, order.offer.price
+    tags = {"Name": order.name, **shape.provider_labels, **order.tags, USER: choice.user}
+    tags |= {} if price is None else {PRICE: repr(price), EXTRAS: repr(extras)}
+    listed = [{"Key": key, "Value": value} for key, value in tags.items()]
+    interface = {
+        "DeviceIndex": 0,
+        "SubnetId": choice.subnets[order.offer.place]["SubnetId"],
+        "AssociatePublicIpAddress": has_public_ip(shape),
+        "DeleteOnTermination": True,
+    }
+    disk = {"VolumeType": "gp3", "DeleteOnTermination": True}
+    request: Json = {
+        "ImageId": choice.image["ImageId"],
+        "InstanceType": choice.instance_type,
+        "MinCount": 1,
+        "MaxCount": 1,
+        "NetworkInterfaces": [interface | ({"Groups": groups} if groups else {})],
+        "BlockDeviceMappings": [
+            {"DeviceName": device, "Ebs": {"VolumeSize": size, **disk}}
+            for device, size in choice.disks.items()
+        ],
+        "TagSpecifications": [
+            {"ResourceType": of, "Tags": listed} for of in ("instance", "volume")
+        ],
+        "MetadataOptions": {"HttpTokens": "required", "HttpEndpoint": "enabled"},
+        "InstanceInitiatedShutdownBehavior": "terminate",
+        "UserData": _user_data(order, choice.user, login_key),
+    }
+    if choice.about.get("BurstablePerformanceSupported"):
+        # With "unlimited", a busy machine costs up to ten times its price.
+        request["CreditSpecification"] = {"CpuCredits": "standard"}
+    if profile := shape.options.get("instance_profile"):
+        request["IamInstanceProfile"] = {"Arn" if profile.startswith("arn:") else "Name": profile}
+    if is_spot(shape):
+        spot = {"SpotInstanceType": "one-time", "InstanceInterruptionBehavior": "terminate"}
+        spot |= {} if price is None else {"MaxPrice": f"{max(price - extras, 0.0011):.6f}"}
+        request["InstanceMarketOptions"] = {"MarketType": "spot", "SpotOptions": spot}
+    return request
+
+
+def _user_data(order: Order, user: str, login_key: str) -> str:
+    """Every process of the machine can read it, so it has no secret."""
+    config: Json = {
+        "user": {"name": user},
+        "disable_root": user != "root",
+        "ssh_authorized_keys": [login_key],
+        "ssh": {"emit_keys_to_console": True},
+    }
+    if order.script:  # Unlike `runcmd`, it runs at every boot, and before anything that may hang.
+        config["bootcmd"] = [["/bin/sh", "-c", order.script]]
+    if not order.shape.image:
+        # Ubuntu cannot make a venv without it.  The host key is printed after the installation.
+        config["packages"] = ["python3-venv"]
+    return f"#cloud-config\n{json.dumps(config, ensure_ascii=False)}\n"
+
+
+def meaning_of(error: Refused, offer: str) -> ProviderError:
+    """For an error of RunInstances."""
+    if error.code in _NO_CAPACITY:
+        return OfferGone(f"EC2 cannot start {offer} now ({error.code}: {error.said})")
+    if error.code in _BURNT_TOKEN:
+        return ProviderError(str(error), Disposition.ATTEMPT_ENDING)
+    if error.error.needs_user or error.error.disposition is Disposition.AMBIGUOUS:
+        return error
+    return needs_user(str(error), _ADVICE.get(error.code, "check the group's keys"))

@@ -1,0 +1,344 @@
+"""EC2 as a `Machines` that sells."""
+
+import secrets
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from time import monotonic
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.machines import (
+    Machine,
+    OfferGone,
+    Order,
+    Pace,
+    SshAddress,
+    Traits,
+)
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.ec2 import launch, security_group
+from cluster_reconciler.executors.providers.ec2.api import (
+    DENIED,
+    Api,
+    Json,
+    Refused,
+    filters,
+    needs_user,
+)
+from cluster_reconciler.executors.providers.ec2.catalog import Catalog, Choice, is_spot, words
+from cluster_reconciler.executors.providers.ec2.diagnosis import diagnose, raise_quota
+from cluster_reconciler.executors.providers.ec2.keys import Keys, Note, host_key_in
+from cluster_reconciler.executors.providers.ec2.prices import Unknown
+from cluster_reconciler.executors.renting import Finding, Offer
+from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
+
+LATE_CONSOLE = timedelta(minutes=20)
+"""A type that is not built on Nitro may take this long to show its console."""
+DOUBT_S = 300.0
+"""For so long a request without an answer is repeated as it was.  Then a listing would show it."""
+NO_QUOTA_S, QUOTA_KNOWN_S = 20.0, 150.0
+"""After a refusal: for how long the type is not tried, and for how long it gives no hope."""
+RELEASE_S = 600.0
+"""For so long an instance that is ending may still count against the quota."""
+
+_ENDED = {"shutting-down", "terminated"}
+"""Neither is billed or can be undone, and the first lasts for minutes on types with GPUs."""
+_CAUSES = {
+    "Server.SpotInstanceTermination": "it was preempted: EC2 has taken the spot instance back",
+    "Server.SpotInstanceShutdown": "it was preempted: EC2 has taken the spot instance back",
+    "Client.InstanceInitiatedShutdown": "it has shut itself down",
+    "Client.UserInitiatedShutdown": "somebody has stopped or terminated it through AWS",
+}
+
+
+class _Request(Struct, frozen=True):
+    arguments: Json
+    offer: Offer
+    made_at: float
+
+
+class Ec2Machines:
+    """The instances of one region.  See docs/ec2.md for the options of a shape."""
+
+    kind = "ec2"
+    settle_time = timedelta(seconds=60)
+    traits = Traits(
+        Pace(create=0.5, list=1.0, address=0.1, destroy=0.2, offers=1.0),
+        sells=True,
+        self_destruct="poweroff || poweroff -f",
+    )
+
+    def __init__(self, region: str, *, profile: str | None = None) -> None:
+        """Credentials are found as boto3 finds them.  Raises ProviderError."""
+        self._api, self._keys = Api(region, profile), Keys()
+        self._catalog = Catalog(self._api)
+        self._groups = security_group.SecurityGroups(self._api)
+        self._seen: dict[str, Json] = {}
+        """The latest word on each instance that we have seen alive, and not destroyed."""
+        self._rented: dict[str, float] = {}
+        self._destroyed: dict[str, float] = {}
+        self._in_doubt: dict[str, _Request] = {}
+        self._no_quota: dict[tuple[str, bool], tuple[float, str]] = {}
+
+    # -- renting ----------------------------------------------------------------------------------
+
+    def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
+        """By the order of the listed types.  Then the zone that has most of our machines comes
+        first, because traffic between zones is slower and costs money."""
+        types = words(shape, "instance_type")
+        ours = Counter(_zone(one) for one in [*self._seen.values()] if _is_alive(one))
+        return sorted(
+            self._catalog.offers(shape),
+            key=lambda one: (types.index(_type(one)), -ours[one.place], one.price or 0, one.place),
+        )
+
+    def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
+        """Rent the first offer, without a timer.  `MachinesProvider` calls `rent` instead."""
+        return self.rent(Order(name, tags, shape, self.offers(shape)[0]))
+
+    def rent(self, order: Order) -> str:
+        """A token holds only for equal arguments in one zone, so each request has its own, and a
+        request that may have made a machine is sent again as it was."""
+        earlier = self._in_doubt.get(order.name)
+        is_recent = earlier is not None and monotonic() < earlier.made_at + DOUBT_S
+        if earlier and is_recent and (earlier.offer.price or 0) <= (order.offer.price or 0):
+            try:
+                return self._send(order, earlier)
+            except OfferGone:
+                if earlier.offer.id == order.offer.id:
+                    raise
+        self._check_quota(order.shape, order.offer)
+        try:
+            arguments = self._arguments(order) | {"ClientToken": secrets.token_hex(24)}
+        except ProviderError as error:
+            if error.error.disposition is not Disposition.AMBIGUOUS:
+                raise
+            raise ProviderError(str(error)) from None  # No machine was asked for.
+        return self._send(order, _Request(arguments, order.offer, monotonic()))
+
+    def _arguments(self, order: Order) -> Json:
+        shape, zone = order.shape, order.offer.place
+        choice = self._choice(shape, order.offer)
+        try:
+            extras = 0.0 if order.offer.price is None else self._catalog.extras(choice, shape)
+        except Unknown as why:
+            raise OfferGone(str(why)) from None
+        groups = words(shape, "security_groups") or [self._groups.of(choice.subnets[zone]["VpcId"])]
+        key = self._keys.public_login_key()
+        return launch.request_for(order, choice, groups=groups, login_key=key, extras=extras)
+
+    def _choice(self, shape: DesiredNodeShape, offer: Offer) -> Choice:
+        for choice in self._catalog.choices(shape):
+            if choice.instance_type == _type(offer) and offer.place in choice.subnets:
+                return choice
+        raise OfferGone(f"EC2 no longer offers {offer.id}")
+
+    def _send(self, order: Order, request: _Request) -> str:
+        try:
+            answer = self._api.call("ec2:RunInstances", **request.arguments)
+            if not answer.get("Instances"):
+                raise ProviderError("EC2 has answered without an instance", Disposition.AMBIGUOUS)
+        except ProviderError as error:
+            meant = self._meaning(error, order, request) if isinstance(error, Refused) else error
+            if meant.error.disposition is Disposition.AMBIGUOUS:
+                self._in_doubt[order.name] = request
+            elif isinstance(meant, OfferGone):
+                self._in_doubt.pop(order.name, None)
+            raise meant from None
+        self._in_doubt.pop(order.name, None)
+        name: str = (instance := answer["Instances"][0])["InstanceId"]
+        self._rented[name] = monotonic()
+        self._seen.setdefault(name, instance)
+        self._keys.keep(name, Note(answer.get("OwnerId", "")))
+        return name
+
+    def _meaning(self, error: Refused, order: Order, request: _Request) -> ProviderError:
+        if error.code == "InvalidGroup.NotFound" and not words(order.shape, "security_groups"):
+            self._groups.forget()
+            return security_group.not_shown_yet()
+        if error.code not in launch.NO_QUOTA:
+            return launch.meaning_of(error, request.offer.id)
+        name = _type(request.offer)
+        cause = f"the account has no quota left for {name} in {self._api.region} ({error.code})"
+        self._no_quota[name, is_spot(order.shape)] = monotonic(), cause
+        return self._without_quota(order.shape, name, cause)
+
+    def _check_quota(self, shape: DesiredNodeShape, offer: Offer) -> None:
+        """A quota holds for all zones, so the others need no try."""
+        if cause := self._quota_fault(shape, offer, NO_QUOTA_S):
+            raise self._without_quota(shape, _type(offer), cause)
+
+    def _quota_fault(self, shape: DesiredNodeShape, offer: Offer, within: float) -> str:
+        at, cause = self._no_quota.get((_type(offer), is_spot(shape)), (0.0, ""))
+        return cause if monotonic() < at + within else ""
+
+    def _without_quota(self, shape: DesiredNodeShape, name: str, cause: str) -> ProviderError:
+        with suppress(ProviderError):
+            offers = self._catalog.offers(shape)
+            if not all(self._quota_fault(shape, offer, QUOTA_KNOWN_S) for offer in offers):
+                return OfferGone(cause)
+        advice = raise_quota(name, self._api.region, is_spot=is_spot(shape))
+        is_ending = any(not _is_alive(one) for one in [*self._seen.values()])
+        if is_ending or any(monotonic() < at + RELEASE_S for at in [*self._destroyed.values()]):
+            cause += ", perhaps until an old machine has ended"
+            return ProviderError(f"{cause}; if it stays so, {advice}", retry_after=NO_QUOTA_S)
+        return needs_user(cause, advice)
+
+    # -- looking ----------------------------------------------------------------------------------
+
+    def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
+        """EC2 lists ended instances for an hour.  Here they show, with their cause, only until we
+        have destroyed them, and only if they were ours."""
+        wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
+        listed = []
+        for instance in self._described(wanted):
+            name = instance["InstanceId"]
+            is_known = name in self._seen or self._keys.note(name) is not None
+            if name not in self._destroyed and (is_known or _state(instance) not in _ENDED):
+                self._seen[name] = instance
+                listed.append(self._machine(instance))
+        return listed
+
+    def _described(self, wanted: Sequence[Json]) -> Sequence[Json]:
+        found = self._api.pages(
+            "ec2:DescribeInstances", "Reservations", Filters=wanted, MaxResults=1000
+        )
+        return [one | {"OwnerId": each["OwnerId"]} for each in found for one in each["Instances"]]
+
+    def _machine(self, instance: Json) -> Machine:
+        name, tags, state = instance["InstanceId"], _tags(instance), _state(instance)
+        cause = waiting = ""
+        is_queued = False
+        if not _is_alive(instance):
+            reason = instance.get("StateReason", {})
+            cause = _CAUSES.get(reason.get("Code")) or reason.get("Message") or f"it is {state}"
+        elif state == "pending":
+            waiting = "EC2 starts the instance"
+        elif not (self._keys.note(name) or Note()).host_key:
+            waiting = "it boots, and its console does not show its host key yet"
+            is_young = datetime.now(UTC) < instance["LaunchTime"] + LATE_CONSOLE
+            is_queued = is_young and not self._has_live_console(instance)
+        price, price_now = self._prices(instance)
+        return Machine(
+            name, tags.get("Name", ""), tags, _is_alive(instance), waiting, is_queued, cause,
+            price=price, price_now=price_now, rented_at=instance["LaunchTime"],
+        )  # fmt: skip
+
+    def _prices(self, instance: Json) -> tuple[float | None, float | None]:
+        """While it runs, and at present if it does not.  A spot price follows the market."""
+        try:
+            price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))
+        except (KeyError, ValueError):
+            return None, None
+        if (state := _state(instance)) != "running":
+            return price, 0.0 if state in _ENDED else extras
+        if instance.get("InstanceLifecycle") == "spot":
+            with suppress(Unknown, ProviderError):
+                now = self._catalog.prices.spot(instance["InstanceType"], _zone(instance))
+                return min(price, now + extras), None
+        return price, None
+
+    def address(self, machine: str) -> SshAddress | None:
+        """None until the host key is known: no login goes to a host that we cannot recognise."""
+        instance = self._seen.get(machine)
+        if instance is None or _state(instance) == "pending":
+            instance = next(iter(self._described(filters(instance_id=machine))), None)
+        if instance is None or _state(instance) != "running" or machine in self._destroyed:
+            return None
+        self._seen[machine] = instance
+        if not (host_key := self._host_key(instance)):
+            return None
+        private = instance["PrivateIpAddress"]
+        return SshAddress(
+            instance.get("PublicIpAddress") or private, 22, _tags(instance).get(launch.USER),
+            str(self._keys.login_file), host_key, peer_host=private,
+        )  # fmt: skip
+
+    def _host_key(self, instance: Json) -> str:
+        name = instance["InstanceId"]
+        if (note := self._keys.note(name)) and note.host_key:
+            return note.host_key
+        try:
+            latest = {"Latest": True} if self._has_live_console(instance) else {}
+            console = self._api.call("ec2:GetConsoleOutput", InstanceId=name, **latest)
+        except Refused as error:
+            if error.code != "InvalidInstanceID.NotFound":
+                raise
+            return ""
+        if key := host_key_in(console.get("Output") or ""):
+            self._keys.keep(name, Note(instance.get("OwnerId") or (note or Note()).account, key))
+        return key
+
+    def _has_live_console(self, instance: Json) -> bool:
+        """An instance's own `Hypervisor` is always "xen", so its type is asked."""
+        with suppress(ProviderError):
+            return self._catalog.about(instance["InstanceType"]).get("Hypervisor") != "xen"
+        return False
+
+    # -- the rest ---------------------------------------------------------------------------------
+
+    def destroy(self, machine: str) -> bool:
+        """See `Machines`."""
+        try:
+            answer = self._api.call("ec2:TerminateInstances", InstanceIds=[machine])
+            if answer["TerminatingInstances"][0]["CurrentState"]["Name"] not in _ENDED:
+                return False
+        except Refused as error:
+            if error.code == "OperationNotPermitted":
+                raise needs_user(str(error), "turn its termination protection off") from None
+            # A policy that is limited to our tags denies the call for an unknown instance.
+            if not (error.code.startswith("InvalidInstanceID") or error.code in DENIED):
+                raise
+            if not self._is_gone(machine):
+                if error.code in DENIED:
+                    raise
+                return False
+        now = monotonic()
+        recent = {name: at for name, at in self._destroyed.copy().items() if now < at + RELEASE_S}
+        self._destroyed = recent | {machine: now}
+        self._seen.pop(machine, None)
+        self._rented.pop(machine, None)
+        self._keys.forget(machine)
+        return True
+
+    def _is_gone(self, machine: str) -> bool:
+        """ "Not found" is also the answer for a new instance, and for one of another account."""
+        for instance in self._described(filters(instance_id=machine)):
+            return _state(instance) in _ENDED
+        if (note := self._keys.note(machine)) and note.account:
+            account = self._api.call("sts:GetCallerIdentity")["Account"]
+            if account != note.account:
+                cause = f"{machine} belongs to the AWS account {note.account}"
+                raise needs_user(cause, f"use its credentials, not those of {account}")
+        rented = self._rented.get(machine)
+        return rented is None or monotonic() > rented + self.settle_time.total_seconds()
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        return diagnose(self._api, self._catalog, groups)
+
+    def close(self) -> None:
+        """The machines stay."""
+        self._api.close()
+
+
+def _type(offer: Offer) -> str:
+    return offer.id.partition("@")[0]
+
+
+def _tags(instance: Json) -> dict[str, str]:
+    return {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
+
+
+def _state(instance: Json) -> str:
+    return str(instance["State"]["Name"])
+
+
+def _is_alive(instance: Json) -> bool:
+    return _state(instance) in {"pending", "running"}
+
+
+def _zone(instance: Json) -> str:
+    return str(instance["Placement"]["AvailabilityZone"])

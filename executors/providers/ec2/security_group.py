@@ -1,0 +1,69 @@
+"""The security group of all our machines in a VPC: SSH from anywhere, and all from each other."""
+
+import threading
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.providers.ec2.api import Api, Json, Refused, filters
+
+NAME = "cluster-reconciler"
+DESCRIPTION = "SSH from anywhere, and all traffic between its members"
+SSH = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22, "IpRanges": [{"CidrIp": "0.0.0.0/0"}]}
+
+
+def find(api: Api, vpc: str, name: str = NAME) -> Json | None:
+    """The group as EC2 describes it."""
+    wanted = filters(vpc_id=vpc, group_name=name)
+    found = api.pages("ec2:DescribeSecurityGroups", "SecurityGroups", Filters=wanted)
+    return found[0] if found else None
+
+
+def not_shown_yet() -> Throttled:
+    """Other calls may deny for some seconds that a new group exists.  That is no failure."""
+    return Throttled(f"EC2 does not show the security group {NAME} yet", retry_after=2)
+
+
+class SecurityGroups:
+    """Safe for threads, and for other processes that do the same."""
+
+    def __init__(self, api: Api) -> None:
+        self._api, self._lock = api, threading.Lock()
+        self._complete: dict[str, str] = {}
+
+    def of(self, vpc: str) -> str:
+        """Its id.  It is made, or completed after a process that was killed while it made it."""
+        with self._lock:
+            if vpc not in self._complete:
+                try:
+                    self._complete[vpc] = self._completed(find(self._api, vpc) or self._make(vpc))
+                except Refused as error:
+                    if error.code in {"InvalidGroup.Duplicate", "InvalidGroup.NotFound"}:
+                        raise not_shown_yet() from None
+                    raise
+            return self._complete[vpc]
+
+    def forget(self) -> None:
+        """Somebody may have deleted a group."""
+        self._complete.clear()
+
+    def _make(self, vpc: str) -> Json:
+        return self._api.call(
+            "ec2:CreateSecurityGroup", GroupName=NAME, Description=DESCRIPTION, VpcId=vpc
+        )
+
+    def _completed(self, group: Json) -> str:
+        name: str = group["GroupId"]
+        rules, missing = group.get("IpPermissions", ()), []
+        # A rule for port 22 that its owner has narrowed stays as it is.
+        if not any(rule.get("FromPort") == 22 for rule in rules):
+            missing.append(SSH)
+        peers = (rule.get("UserIdGroupPairs", ()) for rule in rules if rule["IpProtocol"] == "-1")
+        if not any(pair["GroupId"] == name for pairs in peers for pair in pairs):
+            missing.append({"IpProtocol": "-1", "UserIdGroupPairs": [{"GroupId": name}]})
+        for rule in missing:  # One at a time, because one duplicate fails the whole call.
+            try:
+                action = "ec2:AuthorizeSecurityGroupIngress"
+                self._api.call(action, GroupId=name, IpPermissions=[rule])
+            except Refused as error:
+                if error.code != "InvalidPermission.Duplicate":
+                    raise
+        return name

@@ -1,0 +1,34 @@
+"""The laws of a provider hold at the fake EC2."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import MachinesProvider
+from cluster_reconciler.executors.conformance import ProviderLaws, Subject
+from cluster_reconciler.executors.machines import Pace
+from tests.clouds.ec2_kit import cloud_in, shape_of
+from tests.clouds.fake_ec2 import REGION
+from tests.clouds.rack import Rack
+
+pytestmark = pytest.mark.slow
+
+
+def hasty_provider():
+    from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
+
+    machines = Ec2Machines(REGION)
+    machines.settle_time = timedelta(seconds=0.3)
+    machines.traits = replace(machines.traits, pace=Pace())
+    return MachinesProvider(machines, unattended=60)
+
+
+class TestEc2(ProviderLaws):
+    @pytest.fixture
+    def subject(self, tmp_path, monkeypatch):
+        monkeypatch.setattr("cluster_reconciler.executors.providers.remote.addresses.GAP_S", 0.05)
+        with Rack(tmp_path / "rack") as rack, cloud_in(tmp_path, rack) as cloud:
+            cloud.lag = 0.1
+            yield Subject(hasty_provider, shape_of(join_after=0.2), 30, 0.2)
+            assert not cloud.billing()
