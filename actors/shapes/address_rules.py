@@ -15,8 +15,10 @@ from cluster_reconciler.messages.addresses import (
     circle_in,
     group_of,
     named_node,
+    named_port,
     why_unknown,
 )
+from cluster_reconciler.messages.boot import PORT_MAX
 
 
 def judge_addresses(document: Document, checked: Checked) -> None:
@@ -28,10 +30,12 @@ def judge_addresses(document: Document, checked: Checked) -> None:
         for place, value in _values(path, group).items():
             if (node := named_node(value)) is None:
                 _judge_text(document, place, value, counts)
+            elif (port := named_port(value) or 0) > PORT_MAX:
+                document.fault(place, f"a port from 1 to {PORT_MAX}", quoted(value))
             elif why := why_unknown(node, counts):
                 document.fault(
                     place, "the address of a node of this file", quoted(value),
-                    than=["count", "group_id"], nearest=_nearest(node, counts), hint=why,
+                    than=["count", "group_id"], nearest=_nearest(node, port, counts), hint=why,
                 )  # fmt: skip
             else:
                 places.setdefault(group.group_id, {}).setdefault(node, place)
@@ -51,12 +55,12 @@ def _values(path: Path, group: GroupTable) -> dict[Path, str]:
     return {(*at, name): env[name] for at, env in tables.items() for name in env if group.count}
 
 
-def _nearest(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
+def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) -> str | None:
     group = group_of(node)
     if group not in counts:
         group = NodeGroupId(nearest(group, counts) or "")
     index = min(int(node.rpartition("-")[2]), counts.get(group, 0) - 1)
-    return f"{PREFIX}{group}-{index}" if index >= 0 else None
+    return f"{PREFIX}{group}-{index}" + f":{port}" * bool(port) if index >= 0 else None
 
 
 def _judge_text(
@@ -66,11 +70,13 @@ def _judge_text(
     found = (
         PREFIX in value
         and not value.startswith(LITERAL)
-        and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})", value)
+        and re.search(rf"\b{PREFIX} ?([^\s/:,]{{1,220}})(:[1-9]\d{{0,4}}$)?", value)
     )
     if not found:
         return
     meant = PREFIX + found[1] + "-0" * (found[1] in counts)
+    if found.start() == 0:  # Inside a URL, the port is the URL's.
+        meant += found[2] or ""
     if (node := named_node(meant)) and group_of(node) in counts:
         text = f"this stays as it is; to name a node, the whole value must be {quoted(meant)}"
         document.caution(place, text)

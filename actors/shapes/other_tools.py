@@ -57,7 +57,7 @@ NAMES_IN: dict[type, dict[str, str]] = {
         "groups": "services node_groups available_node_types processes programs apps",
         "name": "cluster_name project",
     }),
-    RunNodeGroupSpec: _by_word({"group_id": "name id"}),
+    RunNodeGroupSpec: _by_word({"group_id": "name id", "disk": "disk_size"}),
     ProviderEntry: _by_word({"kind": "type"}),
     ReadyCheck: _by_word({
         "every": "interval periodSeconds period_seconds",

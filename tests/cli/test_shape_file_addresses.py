@@ -88,3 +88,18 @@ def test_real_nodes_get_the_address_of_their_provider(tmp_path, up):
     text = FILE.replace('"serve"', command).replace('"work"', command)
     (tmp_path / "f.toml").write_text(text + '[providers.process]\naddress = "here.test"\n')
     up("f.toml", "--logs").wait_for("here.test and here.test.")
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("address:db-0:65536", "expected a port from 1 to 65535"),
+        ("address:db-1:80", 'did you mean "address:db-0:80"?'),
+        ("address:db:80", 'the whole value must be "address:db-0:80"'),
+    ],
+)
+def test_an_address_with_a_port_is_checked_and_keeps_it_in_advice(value, text):
+    loading = read(f'[groups.db]\n[groups.w]\nenv.DB = "{value}"')
+
+    [found] = loading.faults + loading.cautions
+    assert text in str(found)
