@@ -185,7 +185,7 @@ def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Fin
 
 def _offers(prices: OffersReport | None, provider: str, own: Sequence[Finding]) -> list[Finding]:
     """A provider that tells of its offers by itself is not repeated, unless they have gone."""
-    found, has_told = [], any(one.topic.startswith("offers") for one in own)
+    found, has_told = [], any(one.topic.startswith(("offers", "price")) for one in own)
     for row in prices.groups if prices else ():
         if row.provider == provider and row.error:
             said, advice = f"{row.group}: {row.error}", "ask for less, or try again later"

@@ -173,11 +173,17 @@ def _row(
         ListedOffer(**asdict(one), machines=taken.get(one.id, 0), rank=rank)
         for rank, one in enumerate(own)
     )
-    listed = tuple(sorted(ranked, key=lambda one: inf if one.price is None else one.price)[:limit])
+    # The limit must not hide a dearer offer that would be rented.
+    shown = sorted(ranked, key=lambda one: (not one.machines, _price_of(one)))[:limit]
+    listed = tuple(sorted(shown, key=_price_of))
     per_hour = costs.per_hour_of([(group, machines)], offers)
     return GroupOffers(
         group.group_id, group.provider, machines, prices, listed, len(own), per_hour, error
     )
+
+
+def _price_of(offer: Offer) -> float:
+    return inf if offer.price is None else offer.price
 
 
 def _shortfalls(

@@ -98,6 +98,7 @@ def test_the_price_follows_the_order_of_renting_and_the_list_begins_with_the_che
 
     assert [(o.id, o.rank, o.machines) for o in group.offers] == [("small", 1, 0), ("large", 0, 3)]
     assert group.per_hour == 6
+    assert offers_for(load_shape("cluster.toml"), limit=1).groups[0].offers[0].id == "large"
 
 
 def test_too_few_offers_are_named():
