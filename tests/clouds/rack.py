@@ -1,7 +1,7 @@
 """Machines for a fake cloud.  Each has a real sshd, and really runs its start script.  Needs root.
 
     with Rack(folder) as rack:
-        box = rack.boot("echo hello >/root/greeting", authorized_keys=public_key)
+        box = rack.boot("echo hello >~/greeting", authorized_keys=public_key)
         SshAddress(box.ip, user="root", key_file=..., host_key=box.host_key)
 
 A box has its own network, processes and mounts.  It reaches `rack.gateway` and the other boxes, and

@@ -88,12 +88,12 @@ def test_the_first_boot(rack, date, expected):
 
 @pytest.mark.slow
 def test_the_script_holds_no_pipe_and_starts_one_timer(rack):
-    box = rack.boot(env={"SCRIPT": script()}, script='echo "$SCRIPT" >/root/start')
-    wait_until(lambda: box.run("cat /root/start", check=False), "it is written")
+    box = rack.boot(env={"SCRIPT": script()}, script='echo "$SCRIPT" >~/start')
+    wait_until(lambda: box.run("cat ~/start", check=False), "it is written")
 
-    box.run("sh -e /root/start | cat")
+    box.run("sh -e ~/start | cat")
     left(box)
-    box.run("sh -e /root/start | cat")
+    box.run("sh -e ~/start | cat")
 
     assert len(box.run(TIMERS).split()) == 1
 
@@ -139,7 +139,7 @@ def test_garbled_or_removed_orders_change_nothing(rack):
 def test_it_ends_a_machine_with_a_full_disk_and_tries_again_under_each_shell(rack):
     # The command fails, has quotes, and needs the script's environment.
     command = """[ "$KEY" = 'a b' ] && echo >>/run/tries; false"""
-    start = f"cat /dev/zero >/root/all; {script(command, most=1, least=1)}"
+    start = f"cat /dev/zero >~/all; {script(command, most=1, least=1)}"
     shells = filter(None, map(shutil.which, ("dash", "bash", "busybox")))
 
     boxes = [

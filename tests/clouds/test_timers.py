@@ -24,7 +24,7 @@ from tests.ssh.ssh_kit import first, restarts
 
 slow = pytest.mark.slow
 HOUR = 3600
-UNTIL_TOLD = "until [ -e /tmp/end ]; do sleep 0.1; done"
+UNTIL_TOLD = "until [ -e /run/end ]; do sleep 0.1; done"
 
 
 def shape(command=UNTIL_TOLD, budget=None, **keys):
@@ -54,7 +54,7 @@ def outlives_its_deadline(box, by=2):
 
 
 def runs(box):
-    return bool(box.run("grep -ls '/tmp/en[d]' /proc/[0-9]*/cmdline", check=False))
+    return bool(box.run("grep -ls '/run/en[d]' /proc/[0-9]*/cmdline", check=False))
 
 
 @pytest.fixture
@@ -119,7 +119,7 @@ def test_a_machine_with_a_full_disk_lasts_until_its_last_reconciler_is_killed(
     cluster = start(shape(), unattended=HOUR)
     cluster.wait_converged(30)
     (box,) = cloud.boxes
-    box.run("cat /dev/zero >/root/all", check=False)
+    box.run("cat /dev/zero >~/all", check=False)
     cluster.close(drain=False)
 
     words = hand_over(tmp_path / "next", cloud, shape(), tmp_path / "run.json", unattended=3)
@@ -195,7 +195,7 @@ def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(clou
 
     assert outlives_its_deadline(box)
     assert runs(box)
-    box.run("touch /tmp/end")
+    box.run("touch /run/end")
     ended_at = uptime()
     wait_until(lambda: cloud.self_destroyed == [box], "it destroys itself")
     assert uptime() - ended_at >= 2
