@@ -267,7 +267,7 @@ def _joined(
     time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
     node = InheritedNode(
         identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time,
-        entry.life, bill=entry.bill or (machine and bill_in(machine.lease)),
+        entry.life, bill=entry.bill or (bill_in(machine.lease) if machine else None),
     )  # fmt: skip
     if entry.bill and listing is not None and listing.leases is not None and machine is None:
         node = replace(node, lasts=listing.ends_after(spec))
