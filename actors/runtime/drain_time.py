@@ -92,20 +92,22 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
 
 
 class DrainDeadline:
-    """The end of a drain.  Unless the user has chosen its limit, a fetch that makes progress moves
-    it: nobody can tell in advance how long a large model takes."""
+    """The end of a drain.  Unless the user has chosen its limit, progress moves it: nobody can
+    tell in advance how long a large model takes, or how fast a service lets machines go."""
 
     def __init__(self, limit: timedelta, state: Callable[[], ClusterState] | None) -> None:
         """`state` is None if the limit is fixed."""
         self._at, self._state = monotonic() + limit.total_seconds(), state
         self._fetched, self._next_look = 0, monotonic() + LOOK_S
+        self._leases: int | None = None
 
     def left(self) -> float:
         """In seconds; below 0 once it has passed."""
         if self._state is not None and (now := monotonic()) >= self._next_look:
-            lives = (node.life for node in self._state().nodes.values() if node.life)
-            fetched = sum(life.fetched_most for life in lives)
-            if fetched != self._fetched:
+            nodes = self._state().nodes.values()
+            fetched = sum(node.life.fetched_most for node in nodes if node.life)
+            leases = sum(node.record.lease is not None for node in nodes)
+            if fetched != self._fetched or leases < (self._leases or 0):
                 self._at = max(self._at, now + SPARE_TIME.total_seconds())
-            self._fetched, self._next_look = fetched, now + LOOK_S
+            self._fetched, self._leases, self._next_look = fetched, leases, now + LOOK_S
         return self._at - monotonic()

@@ -2,6 +2,7 @@
 
 - A listing lacks a known lease: the driver is told, and asks for that lease alone before it
   believes it, unless the node is in the swarm.  If the node goes on, a warning is shown.
+  If it lacks all of them, one is told as a trial; see `Doubt`.
 - A listing has a lease that no node has: a warning names it, and it is among what may be left.
 
 One listing proves neither, because it may be older than what the cluster knows.  Only the
@@ -26,6 +27,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
     said,
 )
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
+from cluster_reconciler.executors.providers.common.doubt import Doubt
 from cluster_reconciler.messages import AttemptIdentity, ProviderKind, ProviderLeaseId, RunId
 
 MISSES_MIN = 2
@@ -34,6 +36,13 @@ MISSES_MIN = 2
 TOLD_EVERY = 4
 """The driver is told again at each fourth listing.  A listing may be wrong for hours, and each time
 the driver asks for every machine alone."""
+
+SURVIVES = 14
+"""A trial's machine that is kept for so many listings has shown that the direct look tells better
+than the listing.  The driver is then told of the others too."""
+
+DOUBT_INTERVAL = timedelta(seconds=5)
+"""Between two listings while nodes wait for the result of a trial."""
 
 NAMED_MAX = 5
 """How many leases a warning names; the others are counted."""
@@ -70,6 +79,7 @@ class MissingLeases:
         self._settle_time = settle_time
         self._known_since: dict[AttemptIdentity, datetime] = {}
         self._misses: dict[AttemptIdentity, int] = {}
+        self.doubt = Doubt()
 
     def judge(
         self,
@@ -91,13 +101,26 @@ class MissingLeases:
             i: self._misses[i] for i in sorted(self._misses) if self._misses[i] >= MISSES_MIN
         }
         alive = {i for i in missing if is_alive(i)}
+        doubt, spared = self.doubt, self.doubt.spared & known
+        lost = [i for i in missing if i not in alive]
+        if listed or not known:
+            doubt.end()
+        elif any(self._misses.get(i, 0) >= SURVIVES for i in doubt.tried):
+            doubt.spared.clear()
+        elif doubt.is_on or len(self._misses) > 1:
+            doubt.spared &= set(lost)
+            lost = [i for i in lost if doubt.gives_up(i, asked_at.timestamp())]
+        for i in spared & set(lost):  # The driver hears of it for the first time.
+            self._misses[i] = missing[i] = MISSES_MIN
         return Verdict(
             missing=tuple(
+                i for i in lost if missing[i] == MISSES_MIN or missing[i] % TOLD_EVERY == 0
+            ),
+            disputed=tuple(
                 i
                 for i, misses in missing.items()
-                if i not in alive and (misses == MISSES_MIN or misses % TOLD_EVERY == 0)
+                if i in alive or (misses > MISSES_MIN and i not in doubt.spared)
             ),
-            disputed=tuple(i for i, misses in missing.items() if i in alive or misses > MISSES_MIN),
         )
 
 
@@ -241,6 +264,7 @@ class LeaseCheck:
         nodes = some_of([identity.node for identity in verdict.disputed])
         text = f"provider {kind} does not list machines whose nodes go on: {nodes}"
         self._warn(f"dispute with {kind}", text if nodes else None)
+        self._warn(f"empty listing of {kind}", self._missing.doubt.warning(kind))
 
     def ended(self, identity: AttemptIdentity, lease_id: ProviderLeaseId) -> None:
         """The provider has confirmed the end of this lease.  For any thread."""
@@ -366,8 +390,11 @@ class LeaseCheck:
         )
 
     def _run(self) -> None:
-        while not self._stop.wait(min(self._interval.total_seconds(), threading.TIMEOUT_MAX)):
+        interval = self._interval
+        while not self._stop.wait(min(interval.total_seconds(), threading.TIMEOUT_MAX)):
             self.check_once()
+            is_waited_for = self._missing.doubt.spared
+            interval = min(self._interval, DOUBT_INTERVAL) if is_waited_for else self._interval
 
 
 def some_of(things: Sequence[object]) -> str:

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from cluster_reconciler import EventKind, MachinesProvider
+from cluster_reconciler import EventKind, MachinesProvider, SshProvider
 from cluster_reconciler.executors.machines import CommandAddress, Machine, SshAddress
 from cluster_reconciler.executors.providers.remote import addresses, links, node
 from cluster_reconciler.messages import AttemptIdentity
@@ -163,3 +163,30 @@ def test_an_exception_names_method_file_and_line(cloud, start):
         assert first(cluster, EventKind.RETRY).startswith(
             f"Cloud.address raised KeyError: 'ip' {where}"
         )
+
+
+def test_mapped_ports_reach_the_endpoint(cloud):
+    cloud.trust["ports"] = ((29500, 41000),)
+    provider, identity = MachinesProvider(cloud), AttemptIdentity(1, "w-0", 1)
+    lease = provider.create_lease(identity, workers(1).expand()["w-0"]).lease
+
+    wait_until(lambda: provider.lookup_endpoint(identity, lease).endpoint, "it answers")
+    endpoint = provider.lookup_endpoint(identity, lease).endpoint
+    provider.close()
+
+    assert endpoint.peer_ports == ((29500, 41000),)
+
+
+def test_each_ssh_host_is_diagnosed_with_advice(lab):
+    good, off = lab.host(), lab.host()
+    off.power_off()
+    provider = SshProvider([good.name, off.name], ssh_config=lab.config)
+
+    findings = provider.diagnose(workers(3).groups)
+    provider.close()
+
+    assert [(one.topic, one.level) for one in findings] == [
+        ("host h0", "ok"), ("host h1", "error"), ("places", "warning"),
+    ]  # fmt: skip
+    assert findings[1].advice == "check that it is on and runs sshd"
+    assert (provider.machine_prices, good.places()) == ("free", [])

@@ -14,22 +14,22 @@ class Doubt:
 
     def __init__(self) -> None:
         self._since = 0.0
-        self._tried: set[AttemptIdentity] = set()
+        self.tried: set[AttemptIdentity] = set()
         self.spared: set[AttemptIdentity] = set()
         """Those that were kept although no listing has them."""
 
     @property
     def is_on(self) -> bool:
         """Whether a trial is under way."""
-        return bool(self._tried)
+        return bool(self.tried)
 
     def gives_up(self, identity: AttemptIdentity, now: float) -> bool:
         """Whether an empty listing is believed about this machine.  `now` is in seconds."""
-        if not self._tried:
+        if not self.tried:
             self._since = now
-        if len(self._tried) < 2 ** min((now - self._since) // DOUBLES_S, 64):
-            self._tried.add(identity)
-        if identity in self._tried:
+        if len(self.tried) < 2 ** min((now - self._since) // DOUBLES_S, 64):
+            self.tried.add(identity)
+        if identity in self.tried:
             self.spared.discard(identity)
             return True
         self.spared.add(identity)
@@ -37,7 +37,7 @@ class Doubt:
 
     def end(self) -> None:
         """A listing has shown a machine, or none is expected any more."""
-        self._tried, self.spared = set(), set()
+        self.tried, self.spared = set(), set()
 
     def warning(self, kind: str) -> str | None:
         """For people, while machines are spared."""
@@ -45,6 +45,6 @@ class Doubt:
             return None
         return (
             f"provider {kind} lists none of this run's machines, which may be a fault of the "
-            "service; one is replaced as a trial, and the others are kept until a listing shows "
-            "a machine; check the account there"
+            "service; at most one is replaced as a trial, and the others are kept until a "
+            "listing shows a machine; check the account there"
         )

@@ -9,7 +9,7 @@
     timers.py     the deadlines at which machines destroy themselves
     node.py       one node: its start, its reports, its end
     archive.py    its code and inputs, on their way there
-    download.py   its outputs, on their way back
+    download.py   its outputs, on their way back; rescue.py adds what a mistyped one would lose
     link.py       the one connection to a machine, made again when it breaks
     channel.py    a program on a machine, and why there is none; ssh.py starts one by SSH
 

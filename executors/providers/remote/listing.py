@@ -101,6 +101,10 @@ class Listing:
         answer = answer or self.ask(run_id)
         return answer.result() if wait([answer], SOON_S).done else calls.newest
 
+    def refresh(self, run_id: RunId) -> None:
+        """Ask, and wait a short time for the answer.  Its error is ignored."""
+        wait([self.ask(run_id)], SOON_S)
+
     def newest(self, run_id: RunId) -> Listed | None:
         """The last answer, however old it is."""
         calls = self._runs.get(run_id)

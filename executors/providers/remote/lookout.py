@@ -44,6 +44,7 @@ class Lookout:
         self._lock, self._woken = threading.Lock(), threading.Event()
         self._is_looking = False
         self._doubt = Doubt()
+        self._warning: str | None = None
         self._twins: dict[str, Future[bool]] = {}
 
     def wake(self) -> None:
@@ -89,9 +90,11 @@ class Lookout:
 
     def _take(self, listed: Listed) -> None:
         rentals = [one for one in self._rentals.copy().items() if one[0].run_id == listed.run_id]
-        if listed.machines or not self._rentals:
-            with self._lock:
-                self._end_doubt()
+        with self._lock:
+            if listed.machines:
+                self._doubt.end()
+            self._doubt.spared &= self._held().keys()
+            self._warn_of_doubt()
         for identity, rental in rentals:
             if (found := listed.find(identity, rental.machine)) is not None:
                 self.note(identity, rental, found)
@@ -119,7 +122,7 @@ class Lookout:
 
     def _is_missed(self, identity: AttemptIdentity, rental: Rental, listed: Listed) -> bool:
         node = self._nodes.get(identity)
-        is_due = rental.listed is not None or listed.began >= rental.settled_at
+        is_due = rental.is_due(listed.began)
         if node and is_due and self._is_cut_off(identity) and listed.began >= node.link.down_since:
             rental.misses += 1
         else:
@@ -133,13 +136,13 @@ class Lookout:
             if listed.machines:
                 return True
             is_wrong = any(
-                self._answers(other) and rental.listed is not None
+                self._answers(other) and rental.is_due(listed.began)
                 for other, rental in self._held().items()
             )
             if is_wrong:
-                return False
-            gives_up = self._doubt.gives_up(identity, monotonic())
-            self._links.notices.warn(f"doubt of {self._kind}", self._doubt.warning(self._kind))
+                self._doubt.spared.add(identity)
+            gives_up = not is_wrong and self._doubt.gives_up(identity, monotonic())
+            self._warn_of_doubt()
             return gives_up
 
     def rented(self) -> None:
@@ -147,10 +150,10 @@ class Lookout:
         if self._doubt.is_on:
             self.wake()
 
-    def _end_doubt(self) -> None:
-        if self._doubt.spared:
-            self._links.notices.warn(f"doubt of {self._kind}", None)
-        self._doubt.end()
+    def _warn_of_doubt(self) -> None:
+        if (text := self._doubt.warning(self._kind)) != self._warning:
+            self._warning = text
+            self._links.notices.warn(f"doubt of {self._kind}", text)
 
     def _give_up(self, identity: AttemptIdentity, rental: Rental, reason: str) -> None:
         if not rental.is_ending and not self._answers(identity):

@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Sequence
-from concurrent.futures import wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -33,13 +32,14 @@ from cluster_reconciler.executors.providers.remote.diagnosis import findings_of
 from cluster_reconciler.executors.providers.remote.download import Download
 from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
-from cluster_reconciler.executors.providers.remote.listing import SOON_S, Listed
+from cluster_reconciler.executors.providers.remote.listing import Listed
 from cluster_reconciler.executors.providers.remote.logins import wait_for_login
 from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_stopped
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node, Session
 from cluster_reconciler.executors.providers.remote.orders import Orders
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.providers.remote.rental import Rental, Rentals
+from cluster_reconciler.executors.providers.remote.rescue import Rescue, rescue_after
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.renting import Finding, Offer, Prices, Spending
@@ -120,6 +120,7 @@ class MachinesProvider:
         self._links = Links(self._settings, are_booted=self._slots is not None)
         self._archives = Archives()
         self._fetches, self._lost_files = Fetches(), LostFiles()
+        self._rescues: dict[AttemptIdentity, Rescue] = {}
         self._rentals: Rentals = {}
         self._nodes: dict[AttemptIdentity, Node] = {}
         traits, known = self._machines.traits, (self._rentals, self._nodes)
@@ -270,15 +271,16 @@ class MachinesProvider:
             waits(identity, Wait(f"an answer of {self._machines.name}.list"))
             return EndpointLookup()
         found = listed.find(identity, rental.machine)
-        if found is None and (rental.listed is not None or listed.began >= rental.settled_at):
+        if found is None and rental.is_due(listed.began):
             # The first answer about an inherited lease only starts the executor's settle time.
             is_harmless = is_first and not rental.is_new and bool(self.settle_time)
             is_trusted = identity not in self._rentals or is_harmless
             if is_trusted or self._lookout.believes(identity, listed):
                 listed = self._fresh(identity.run_id)
-                if (found := listed.find(identity, rental.machine)) is None:
-                    return LeaseAbsent()
-            else:
+                found = listed.find(identity, rental.machine)
+            if found is None and (is_trusted or self._lookout.believes(identity, listed)):
+                return LeaseAbsent()
+            if found is None:
                 waits(identity, Wait("a listing that has any machine", unreachable=True))
                 return LeaseAbsent(conclusive=False)
         if found is not None and not found.alive:
@@ -301,10 +303,11 @@ class MachinesProvider:
                 self._release(identity, rental, machine)
         # "No such machine" proves nothing about one that has never been seen.
         if not rental.was_seen and monotonic() < rental.settled_at:
-            wait([self._listing.ask(identity.run_id)], SOON_S)
+            self._listing.refresh(identity.run_id)
         is_hidden = not rental.was_seen and monotonic() < rental.settled_at
         listed = self._listing.newest(identity.run_id)
-        twins = self._lookout.twins(identity, rental, listed) if rental.was_looked_up else []
+        is_ours = rental.spec is not None or rental.was_looked_up  # Else its twin may be adopted.
+        twins = self._lookout.twins(identity, rental, listed) if is_ours else []
         rental.twins = {one for one in (*rental.twins, *twins) if not self._machines.destroy(one)}
         is_gone = self._machines.destroy(machine)
         self._listing.forget(identity)
@@ -321,7 +324,8 @@ class MachinesProvider:
         try:
             if not is_unused and (node := self._node(identity, machine)) is not None:
                 self._warn_of_new_machine(node.session)
-                self._lost_files.warn(identity, self._links.run(node.remove()))
+                lost = self._links.run(node.remove())
+                self._lost_files.warn(identity, [one for one in lost if one not in rental.rescued])
         except Exception:
             if self._slots is not None:  # A rented machine must go, whatever happens on it.
                 raise
@@ -424,6 +428,7 @@ class MachinesProvider:
         )  # fmt: skip
 
     def _forget(self, identity: AttemptIdentity) -> None:
+        self._rescues.pop(identity, None)
         if (node := self._nodes.pop(identity, None)) is not None:
             self._fetches.cancel(identity)  # It waits for the link to the old address.
             self._links.run(node.forget())
@@ -443,6 +448,8 @@ class MachinesProvider:
         folder = (session.life and session.life.copy) or options.get("copy", self._copy)
         copy = _full(folder) if folder else ""
         _warn_of_loopback(session, node.link)
+        if self._rescues.pop(context.identity, None):  # It belongs to the life before.
+            self._fetches.cancel(context.identity)
         started = Session(context, node.link.name, session, spec, copy)
         self._timers.keep(node, known and replace(known, boot=session.boot))
         self._links.run(node.start(started))
@@ -482,6 +489,8 @@ class MachinesProvider:
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
         """See `FetchesOutputs`.  After a break the fetch goes on where it was."""
+        if (rescue := self._rescues.pop(identity, None)) and (node := self._nodes.get(identity)):
+            return self._rescue(identity, node, rescue)
         node = self._node_unless_gone(identity, lease)
         refusal = node and self._links.run(node.reach_outputs())
         if node is None or refusal is not None:
@@ -492,6 +501,16 @@ class MachinesProvider:
         )
         if isinstance(answer, Fetched):
             self._links.run(node.note_fetched(paths))
+            if self._slots is None and (rescue := rescue_after(answer, folder, self._links, node)):
+                return self._rescue(identity, node, rescue)
+        return answer
+
+    def _rescue(self, identity: AttemptIdentity, node: Node, rescue: Rescue) -> FetchAnswer:
+        answer = rescue.poll(self._fetches, identity, node)
+        if not isinstance(answer, Fetched):
+            self._rescues[identity] = rescue
+        elif rental := self._rentals.get(identity):
+            rental.rescued = rescue.saved
         return answer
 
     def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:

@@ -2,6 +2,7 @@
 
 import math
 import threading
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from msgspec import Struct, field
@@ -41,6 +42,7 @@ class Rental(Struct):
     has_died: bool = False
     rate: float | None = None
     """What `Spending` has been told."""
+    rescued: Sequence[str] = ()
     is_ending: bool = False
     """Its node is removed, and only the machine is left to destroy."""
     twins: set[str] = set()
@@ -54,6 +56,10 @@ class Rental(Struct):
         if self.listed is not None and self.listed.price is not None:
             return self.listed.price
         return self.offer.price if self.offer else None
+
+    def is_due(self, began: float) -> bool:
+        """Whether a listing that began at this time should have it."""
+        return self.listed is not None or began >= self.settled_at
 
     def metadata(self) -> dict[str, str]:
         """For its lease.  Without a better time, the estimate begins at the first sight."""
