@@ -7,6 +7,7 @@ from cluster_reconciler.executors.kinds import cloud, login
 from cluster_reconciler.executors.kinds.key import (
     Findings,
     Key,
+    NumbersToo,
     Path,
     Texts,
     above_zero,
@@ -90,7 +91,7 @@ class _ContainerKeys:
         Key('The image, such as "pytorch/pytorch".', to="shape.image", check=_check_image),
     ]
     ports: Annotated[
-        Texts | None,
+        Texts | NumbersToo | None,
         Key("The TCP ports that others may reach.", to="shape.options.ports", check=_check_ports),
     ]
 
@@ -134,7 +135,7 @@ class _Vast(cloud.CloudKind):
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.vast import VastProvider
 
-        return VastProvider(secrets=request.secrets, **request.common(), **request.settings)
+        return VastProvider(**{**request.settings, **login.provider_arguments(request)})
 
     def check(self, findings: Findings, usage: Usage) -> None:
         for path, group in usage.groups.items():
@@ -146,7 +147,7 @@ class _Vast(cloud.CloudKind):
             group.group_id: as_text(self._value(group, usage.settings, "ports") or "").split()
             for group in usage.groups.values()
         }
-        for path, group in getattr(usage, "all_groups", usage.groups).items():
+        for path, group in usage.all_groups.items():
             place = (*path, "env") if "env" in group.short else (*path, "boot", "env")
             for name, value in (group.short.get("env") or group.boot.env).items():
                 if (node := named_node(value or "")) and group_of(node) in ports:
@@ -186,7 +187,7 @@ def _check_reference(findings: Findings, place: Path, value: str, mapped: list[s
         advice = f'write "{value}:PORT", and add PORT to the ports of group {group_of(node)}'
         findings.caution(place, f"at Vast.ai the ports of {node} have other numbers; {advice}")
     elif str(port) not in mapped:
-        advice = f'add "{port}" to the ports of group {group_of(node)}'
+        advice = f"add {port} to the ports of group {group_of(node)}"
         findings.caution(place, f"port {port} of {node} cannot be reached at Vast.ai; {advice}")
 
 

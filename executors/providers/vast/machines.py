@@ -167,6 +167,8 @@ class VastMachines:
 
     def destroy(self, machine: str) -> bool:
         """See `Machines`."""
+        if not machine.isdecimal():  # With an empty id, the path is that of all instances.
+            return True
         path, penalty = f"/api/v0/instances/{machine}/", 2 * self.traits.pace.destroy
         try:
             return self._api.ask("DELETE", path, body={}, penalty=penalty).get("success") is True

@@ -6,11 +6,8 @@ ONSTART_MAX = 4048
 _FOLDER = "/root/.cluster-reconciler"
 _WAIT_S = 20
 
-_ONSTART = """mkdir -p {folder} /root/.ssh
-cat >{folder}/timer <<'END_OF_TIMER'
-{script}
-END_OF_TIMER
-sh {folder}/timer </dev/null
+_ONSTART = """{script}
+mkdir -p {folder} /root/.ssh
 touch /root/.no_auto_tmux
 (umask 077; sh -c 'unset CONTAINER_API_KEY JUPYTER_TOKEN HOME PWD OLDPWD SHLVL _; export -p' \
 >{folder}/new) && mv {folder}/new {folder}/env
@@ -36,7 +33,7 @@ _DELETE = (
 
 
 def onstart(script: str, public_key: str) -> str:
-    """Starts the timer, and then saves the image's environment and lets the key in."""
+    """The timer comes first, because it starts even if the disk is full."""
     return _ONSTART.format(folder=_FOLDER, script=script, key=shlex.quote(public_key))
 
 

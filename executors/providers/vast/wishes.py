@@ -7,8 +7,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.kinds.cloud import parse_gpu
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.gpu import parse_gpu
 from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE
 
