@@ -64,17 +64,15 @@ class Ec2Project(Project):
 
 @contextmanager
 def project_at_ec2(folder):
-    """After a failure it shows the end of the log."""
+    """At the end it prints the log and the ledger, which pytest shows after a failure."""
     (folder / "project").mkdir(parents=True)
     with Rack(folder / "rack") as rack, cloud_in(folder, rack) as cloud:
         project = Ec2Project(folder / "project", cloud)
         project.log.touch()
         try:
             yield project
-        except Exception:
-            print(*project.said().splitlines()[-60:], cloud.obey("ledger"), sep="\n")
-            raise
         finally:
+            print(*project.said().splitlines()[-40:], cloud.obey("ledger"), sep="\n")
             if project.process is not None:
                 project.process.kill()
                 project.process.wait()

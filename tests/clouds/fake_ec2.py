@@ -37,7 +37,7 @@ from xml.sax.saxutils import escape
 import yaml
 
 from tests.clouds.rack import Rack
-from tests.ssh.hosts import lacks
+from tests.ssh.hosts import lacks, make_bridge
 
 REGION, KEY_ID, SECRET = "us-east-1", "FAKEKEYFOREC2TESTS", "fake-secret-for-ec2-tests"
 OTHER_KEY_ID = "FAKEKEYOFANOTHERACCOUNT"
@@ -102,7 +102,7 @@ class Instance:
         assert text.startswith("#cloud-config\n") and len(text.encode()) <= 16384
         self.user_data = yaml.safe_load(text)
         self.state, self.reason, self.box, self.console = "pending", "", None, ""
-        self.public = self.private = ""
+        self.public = self.private = self.termination = ""
         self.made_at, self.began_at, self.ended_at = time.time(), None, None
 
     @property
@@ -117,6 +117,8 @@ class FakeEc2(ExitStack):
     def __init__(self, rack=None):
         super().__init__()
         self._moto, self.rack = _moto_port(), rack
+        # An empty bridge reserves the range, and swallows what this machine sends there.
+        self._private_network = rack and make_bridge(self)[1]
         self.account = f"1{secrets.randbelow(10**11):011}"
         self.instances, self.calls, self.used = {}, Counter(), set()
         self.allowed = documented_policy()
@@ -324,7 +326,7 @@ class FakeEc2(ExitStack):
         if self._closing.wait(self.boot_time):
             return
         data, number = one.user_data, [*self.instances].index(one.id) % 250 + 2
-        public, private, host_key = f"203.0.113.{number}", f"192.0.2.{number}", SOME_HOST_KEY
+        public, private, host_key = f"203.0.113.{number}", f"198.51.100.{number}", SOME_HOST_KEY
         if self.rack is not None:
             stops = one.request.get("InstanceInitiatedShutdownBehavior") != "terminate"
             one.box = self.rack.boot(
@@ -335,7 +337,8 @@ class FakeEc2(ExitStack):
                 ),
             )  # fmt: skip
             public, host_key = one.box.ip, one.box.host_key
-            private = f"192.0.2.{public.rpartition('.')[2]}" if _is_public(one.request) else public
+            inner = public.replace(self.rack.network, self._private_network)
+            private = inner if _is_public(one.request) else public
         with self._lock:
             if one.state != "pending":
                 self.end(one.id, "")
@@ -402,7 +405,8 @@ class FakeEc2(ExitStack):
 
     def _terminate_instances(self, request, forward):
         one = self._shown(request["InstanceId.1"])
-        text = forward()
+        with self._lock:  # moto fails at a second call.
+            text = one.termination = one.termination or forward()
         self.end(one.id, "Client.UserInitiatedShutdown")
         return text
 

@@ -39,9 +39,9 @@ def test_a_gang_meets_at_private_addresses_in_a_zone_with_room_and_leaves_its_ou
         "command = 'python3 meet.py'\nrestart = 'on-failure'\ntogether = true\noutputs = ['met']"
     )
 
-    code, said = project.run("up", "--logs")
+    project.up()
 
-    assert code == 0, said
+    assert project.process.wait(40) == 0, project.said()
     first, second = sorted(cloud.instances.values(), key=lambda one: one.tags["Name"])
     met = [path.read_text() for path in project.folder.glob("outputs/rank-*/met")]
     assert met == [f"{first.private} 1000\n"] * 2

@@ -8,8 +8,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.kinds.cloud import parse_gpu
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.gpu import parse_gpu
 from cluster_reconciler.executors.providers.ec2.api import Api, Json, Refused, filters, needs_user
 from cluster_reconciler.executors.providers.ec2.prices import PUBLIC_IP, Prices, Unknown
 from cluster_reconciler.executors.renting import Offer

@@ -46,8 +46,8 @@ RELEASE_S = 600.0
 _ENDED = {"shutting-down", "terminated"}
 """Neither is billed or can be undone, and the first lasts for minutes on types with GPUs."""
 _CAUSES = {
-    "Server.SpotInstanceTermination": "it was preempted: EC2 has taken the spot instance back",
-    "Server.SpotInstanceShutdown": "it was preempted: EC2 has taken the spot instance back",
+    "Server.SpotInstanceTermination": "it was preempted by EC2",
+    "Server.SpotInstanceShutdown": "it was preempted by EC2",
     "Client.InstanceInitiatedShutdown": "it has shut itself down",
     "Client.UserInitiatedShutdown": "somebody has stopped or terminated it through AWS",
 }
