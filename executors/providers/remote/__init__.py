@@ -1,6 +1,6 @@
 """Runs nodes on machines that can be logged in to: SSH hosts, and any kind of `Machines`.
 
-    provider.py   the `Provider`, called by the executors' threads
+    provider.py   the `Provider`, called by the executors' threads; commands.py is its other half
     hosts.py      a list of SSH hosts as a kind of machine
     orders.py     renting: turns.py says when, market.py which offer; rental.py is the record
     listing.py    one listing for all nodes; lookout.py draws the conclusions

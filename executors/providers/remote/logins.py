@@ -20,7 +20,7 @@ def wait_for_login(link: Link, rental: Rental) -> Wait:
     """For a link that is not up.  Raises ProviderError with the cause if waiting does not help."""
     fault, now = link.fault, monotonic()
     reason = f"no login to machine {rental.machine} at {link.trouble()}"
-    is_busy = rental.listed is not None and bool(rental.listed.waiting)
+    is_busy = rental.listed is not None and bool(rental.listed.waiting or rental.listed.is_queued)
     if fault is None or is_busy or not _is_refusal(fault):
         rental.refused_since = None
         # It may still boot.  Should `endpoint_timeout` end the wait, that names the last error.

@@ -1,6 +1,5 @@
 """Chooses among the offers of a service.  One answer serves many creates."""
 
-import math
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
@@ -8,7 +7,7 @@ from functools import partial
 from time import monotonic
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -28,7 +27,8 @@ GONE_S = 120.0
 
 class _Search(Struct):
     answer: Future[Sequence[Offer]] | None = None
-    ended: float = math.inf
+    ended: float = field(default_factory=lambda: monotonic() + AGE_S)
+    """Until it has ended this lies ahead, but not for ever: the call may hang."""
     has_served: bool = False
     """One of its offers was taken, so the next search may find others."""
 

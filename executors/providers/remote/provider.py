@@ -8,29 +8,25 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from msgspec.structs import replace
-
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machines, SshAddress
 from cluster_reconciler.executors.provider import (
-    BootstrapContext,
     LeaseState,
     ListedLease,
     Notices,
     ProviderError,
     Wait,
 )
-from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
-from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
+from cluster_reconciler.executors.providers.common.node_spec import join_after_of
+from cluster_reconciler.executors.providers.common.outputs import LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNER, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.addresses import Addresses, NoAddressYet
 from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
+from cluster_reconciler.executors.providers.remote.commands import Commands, full_path
 from cluster_reconciler.executors.providers.remote.diagnosis import findings_of
-from cluster_reconciler.executors.providers.remote.download import Download
-from cluster_reconciler.executors.providers.remote.link import Link, Settings, happens
+from cluster_reconciler.executors.providers.remote.link import Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.listing import Listed
 from cluster_reconciler.executors.providers.remote.logins import wait_for_login
@@ -38,34 +34,26 @@ from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_s
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node, Session
 from cluster_reconciler.executors.providers.remote.orders import Orders
 from cluster_reconciler.executors.providers.remote.pacing import in_background
-from cluster_reconciler.executors.providers.remote.rental import Rental, Rentals
-from cluster_reconciler.executors.providers.remote.rescue import Rescue, rescue_after
+from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.renting import Finding, Offer, Prices, Spending
 from cluster_reconciler.messages import (
     DEFAULT_STOP_TIME,
     AttemptIdentity,
-    BootstrapSessionId,
-    BootstrapSessionSpec,
     CreateDeferred,
     DesiredNodeShape,
     DestroyHandle,
     Disposition,
     EndpointLookup,
-    FetchAnswer,
-    Fetched,
     HostEndpoint,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
-    LifeEnd,
     LogicalNodeSpec,
-    NotFetched,
     ProviderKind,
     RunId,
     RunNodeGroupSpec,
-    SwactorId,
 )
 
 LOST_AFTER = timedelta(minutes=2)
@@ -74,11 +62,9 @@ LOGIN_PAUSE_MAX_S = 10.0
 """Between two refused logins to a machine that boots."""
 
 
-class MachinesProvider:
+class MachinesProvider(Commands):
     """See `executors.provider.Provider`.  Safe for threads: calls for one attempt never overlap."""
 
-    _slots: int | None = None
-    """How many nodes share a host.  None: a node has its machine alone, and ends with it."""
     _earlier_orphan_after = 0.0
 
     def __init__(
@@ -109,27 +95,24 @@ class MachinesProvider:
         self.unattended = duration("unattended", unattended)
         self._settings = Settings(
             python,
-            _full(ssh_config) if ssh_config else None,
+            full_path(ssh_config) if ssh_config else None,
             os.fspath(state_dir) if state_dir else None,
             duration("lost_after", lost_after, above=timedelta(0)).total_seconds(),
             self.unattended.total_seconds(),
             tuple(secrets),
         )
-        self._copy, self._run_name = _full(copy) if copy else "", run_name
         self._ownership = Ownership(self.kind, owner)
-        self._links = Links(self._settings, are_booted=self._slots is not None)
-        self._archives = Archives()
-        self._fetches, self._lost_files = Fetches(), LostFiles()
-        self._rescues: dict[AttemptIdentity, Rescue] = {}
-        self._rentals: Rentals = {}
-        self._nodes: dict[AttemptIdentity, Node] = {}
-        traits, known = self._machines.traits, (self._rentals, self._nodes)
+        traits = self._machines.traits
+        links = Links(self._settings, are_booted=self._slots is not None)
+        timers = Timers(links, self._settings, traits)
+        super().__init__(links, timers, full_path(copy) if copy else "", run_name)
+        self._archives, self._lost_files = Archives(), LostFiles()
         self.machine_prices: Prices = (
             "free" if traits.is_free else "known" if traits.sells else "unknown"
         )
-        self._timers = Timers(self._links, self._settings, traits)
         self._orders = Orders(self._machines, self._links, self._timers)
         self._addresses = Addresses(self._machines)
+        known = self._rentals, self._nodes
         self._lookout = Lookout(self.kind, self._machines, self._ownership, self._links, known)
         self._listing = self._lookout.listing
         if self._slots is None:
@@ -149,7 +132,7 @@ class MachinesProvider:
     def _check(self, spec: LogicalNodeSpec) -> None:
         join_after_of(spec.shape.options)
         folder = spec.shape.options.get("copy", self._copy)
-        if folder and not os.path.isdir(_full(folder)):
+        if folder and not os.path.isdir(full_path(folder)):
             raise ProviderError(f"{folder} is no folder; check `copy`")
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
@@ -324,6 +307,7 @@ class MachinesProvider:
         try:
             if not is_unused and (node := self._node(identity, machine)) is not None:
                 self._warn_of_new_machine(node.session)
+                rental.has_died |= bool(node.link.machine) and not node.link.up.is_set()
                 lost = self._links.run(node.remove())
                 self._lost_files.warn(identity, [one for one in lost if one not in rental.rescued])
         except Exception:
@@ -362,9 +346,6 @@ class MachinesProvider:
     def _lease(self, machine: str, rental: Rental) -> LeaseFacts:
         metadata = {} if self.machine_prices == "free" else rental.metadata()
         return LeaseFacts(self.kind, machine, provider_metadata=metadata)
-
-    def _spec(self, identity: AttemptIdentity) -> LogicalNodeSpec | None:
-        return rental.spec if (rental := self._rentals.get(identity)) else None
 
     def _tags(self, identity: AttemptIdentity) -> dict[str, str]:
         spec = self._spec(identity)
@@ -427,92 +408,6 @@ class MachinesProvider:
             earlier=None if rental.is_new else earlier,
         )  # fmt: skip
 
-    def _forget(self, identity: AttemptIdentity) -> None:
-        self._rescues.pop(identity, None)
-        if (node := self._nodes.pop(identity, None)) is not None:
-            self._fetches.cancel(identity)  # It waits for the link to the old address.
-            self._links.run(node.forget())
-        else:
-            self._links.notices.waits(identity, None)
-
-    # -- sessions ---------------------------------------------------------------------------------
-
-    def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node, or attach to it if an earlier process has started it."""
-        node = self._node(context.identity, session.lease_id)
-        if node is None:
-            raise ProviderError("its machine has no address any more")
-        options = known.shape.options if (known := self._spec(context.identity)) else {}
-        join_after = join_after_of(options)
-        spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
-        folder = (session.life and session.life.copy) or options.get("copy", self._copy)
-        copy = _full(folder) if folder else ""
-        _warn_of_loopback(session, node.link)
-        if self._rescues.pop(context.identity, None):  # It belongs to the life before.
-            self._fetches.cancel(context.identity)
-        started = Session(context, node.link.name, session, spec, copy)
-        self._timers.keep(node, known and replace(known, boot=session.boot))
-        self._links.run(node.start(started))
-
-    def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Only sessions of this object are found.  `start_bootstrap` attaches to the others."""
-        if (session := self._session(identity)) is None:
-            return None
-        session.repeat()
-        return session.context.session_id
-
-    def accept_convergence(
-        self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
-    ) -> None:
-        """Does nothing, because the session tells when the node ends."""
-
-    def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """See `Provider`."""
-        session = self._session(identity)
-        if session is not None and session.context.session_id == session_id:
-            self._links.run(self._nodes[identity].cancel())
-
-    def _session(self, identity: AttemptIdentity) -> Session | None:
-        return node.session if (node := self._nodes.get(identity)) else None
-
-    # -- lives and outputs ------------------------------------------------------------------------
-
-    def stop_command(
-        self, identity: AttemptIdentity, lease: LeaseFacts, life: int
-    ) -> LifeEnd | None:
-        """See `RunsLives`.  While the machine is silent, this raises until its keeper has certainly
-        stopped the command."""
-        node = self._node_unless_gone(identity, lease)
-        return None if node is None else self._links.run(node.stop_command(life))
-
-    def fetch_outputs(
-        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
-    ) -> FetchAnswer:
-        """See `FetchesOutputs`.  After a break the fetch goes on where it was."""
-        if (rescue := self._rescues.pop(identity, None)) and (node := self._nodes.get(identity)):
-            return self._rescue(identity, node, rescue)
-        node = self._node_unless_gone(identity, lease)
-        refusal = node and self._links.run(node.reach_outputs())
-        if node is None or refusal is not None:
-            self._fetches.cancel(identity)
-            return refusal or NotFetched("its machine is gone")
-        answer = self._fetches.poll(
-            identity, folder, lambda transfer: Download(node.link, node.name, paths, transfer).run()
-        )
-        if isinstance(answer, Fetched):
-            self._links.run(node.note_fetched(paths))
-            if self._slots is None and (rescue := rescue_after(answer, folder, self._links, node)):
-                return self._rescue(identity, node, rescue)
-        return answer
-
-    def _rescue(self, identity: AttemptIdentity, node: Node, rescue: Rescue) -> FetchAnswer:
-        answer = rescue.poll(self._fetches, identity, node)
-        if not isinstance(answer, Fetched):
-            self._rescues[identity] = rescue
-        elif rental := self._rentals.get(identity):
-            rental.rescued = rescue.saved
-        return answer
-
     def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:
         """A machine that has no address may still run.  Raises ProviderError then."""
         node = self._node(identity, lease.lease_id)
@@ -521,15 +416,6 @@ class MachinesProvider:
         return node
 
     # -- the rest ---------------------------------------------------------------------------------
-
-    def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Its machine, its folder there, and the fingerprint of its code."""
-        if (node := self._nodes.get(identity)) is None or not node.link.machine:
-            return {}
-        link = node.link
-        folder = f"{link.machine['root']}/{node.name}"
-        code = {"code": node.code} if node.code else {}
-        return {"host": link.name, "address": link.peer_host, "directory": folder, **code}
 
     def list_runs(self) -> Sequence[RunId]:
         """See `ListsRuns`."""
@@ -550,15 +436,3 @@ class MachinesProvider:
         self._fetches.close()
         self._links.close()
         self._machines.close()
-
-
-def _warn_of_loopback(session: BootstrapSessionSpec, link: Link) -> None:
-    loopback = ("127.", "::1")
-    for named, host in session.addresses:
-        if host.startswith(loopback) and not link.peer_host.startswith(loopback):
-            advice = "name its machine by an address of the network"
-            logger.warning("{} cannot reach {} = {}; {}", link.name, named, host, advice)
-
-
-def _full(path: Path | str) -> str:
-    return os.path.abspath(os.path.expanduser(path))
