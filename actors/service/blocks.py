@@ -39,12 +39,13 @@ class Blocks:
         self._told: set[str] = set()
         self._next_look = 0.0
 
-    def hear(self, event: ClusterEvent, generation: int) -> None:
+    def hear(self, event: ClusterEvent, cluster: Cluster) -> None:
         """Any event of the cluster."""
         if event.kind in {EventKind.READY, EventKind.SUCCEEDED}:
             self.goes_on = True
         elif event.kind is EventKind.BLOCKED and event.node is not None:
             since = old.since if (old := self._blocks.get(event.node)) else monotonic()
+            generation = cluster._driver.desired.shape.generation
             self._blocks[event.node] = _Block(event.text, event.attempt, generation, since)
 
     def why_stalled(self, status: ClusterStatus) -> str | None:

@@ -123,7 +123,9 @@ class _Bill:
             for need in needs
             if need.group.group_id in self._rows or any(need.kept)
         }
-        self._offers = {name: row.offers for name, row in self._rows.items()}
+        self._offers = {
+            name: sorted(row.offers, key=lambda one: one.rank) for name, row in self._rows.items()
+        }
         self._stages = [
             [self.needs[group.group_id] for group in stage if group.group_id in self.needs]
             for stage in at_the_same_time(loaded.shape.groups)

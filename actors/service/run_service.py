@@ -40,8 +40,8 @@ from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider import Life
-from cluster_reconciler.decider.account import Account
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
+from cluster_reconciler.executors.renting import prices_of
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 
 
@@ -256,8 +256,8 @@ class RunService:
         """Refuse changes, and store the results, which the drain is about to forget."""
         cluster = desired.cluster
         with desired.lock:
-            has_account = cluster._assembly.state().account != Account()
-            is_told = has_results(cluster.shape) or has_account or desired.blocks.refusal
+            has_prices = any(prices_of(one) == "known" for one in cluster._providers)
+            is_told = has_results(cluster.shape) or has_prices or desired.blocks.refusal
             if self._finishes or self._is_sealed or not (is_told or desired.is_spent):
                 return
             self._is_sealed = desired.is_sealed = self.outcome.listens = True

@@ -19,6 +19,7 @@ SHAPE = "run_id: 7\ngroups:\n- {group_id: w, role: r, count: 1, provider: proces
 PROGRAM = """
 import json, os, sys, threading, time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from cluster_reconciler.actors import (  # `*` would bring the runtime, too
     ClusterError, ClusterEvent, ClusterStatus, DrainIncomplete, DriverDied, EventKind,
     LeftLease, NodeStatus, NotConverged, RunLocked, StatusCounts,
@@ -41,6 +42,8 @@ def status(ready):
                          None)
 
 class Fake:
+    found = _providers = ()
+    _driver = SimpleNamespace(before_stop=None)
     leftovers = ()
 
     def __init__(self, shape):

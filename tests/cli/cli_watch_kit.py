@@ -10,6 +10,7 @@ import time
 from datetime import UTC, datetime, timedelta
 from queue import SimpleQueue
 from signal import Signals
+from types import SimpleNamespace
 
 import pytest
 from loguru import logger
@@ -41,6 +42,9 @@ def with_count(count, tail=""):
 
 class FakeCluster:
     """Converges at once and takes every shape, unless the test says otherwise."""
+
+    found = _providers = ()
+    _driver = SimpleNamespace(before_stop=None)
 
     def __init__(self, shape):
         self.shape = shape

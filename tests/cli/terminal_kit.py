@@ -27,6 +27,7 @@ PROGRAM = (
     f"""
 import json, sys, threading, time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from msgspec.structs import replace
 sys.path.append({str(Path(__file__).parents[2])!r})
 """
@@ -56,6 +57,8 @@ def status():
     return replace(seen, at=datetime.now(UTC))
 
 class Fake:
+    found = _providers = ()
+    _driver = SimpleNamespace(before_stop=None)
     leftovers = ()
 
     def __init__(self, loaded, *_):

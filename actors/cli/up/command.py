@@ -411,7 +411,7 @@ class UpSession:
             if not self._service.outcome.is_noise(event):
                 self._screen.event(event)
             self._hear_of_jobs(event)
-            blocks.hear(event, cluster._driver.desired.shape.generation)
+            blocks.hear(event, cluster)
             if event.kind is EventKind.CONVERGED and not has_jobs(cluster.shape):
                 is_drain = event.generation == cluster.shape.generation and cluster.is_draining
                 if not is_drain:  # A script would take that for its nodes being ready.
