@@ -2,6 +2,7 @@
 
 import os
 import select
+import selectors
 import socket
 import subprocess
 import sys
@@ -65,9 +66,9 @@ class Launch:
         return said or "the reconciler has ended during its start; try `up --service` to see why"
 
     def _has_news(self, seconds: float) -> bool:
-        waiting = select.poll()
-        waiting.register(self._socket, select.POLLIN)
-        return bool(waiting.poll(min(max(0.0, seconds), 3600) * 1000))
+        with selectors.DefaultSelector() as waiting:
+            waiting.register(self._socket, selectors.EVENT_READ)
+            return bool(waiting.select(min(max(0.0, seconds), 3600)))
 
 
 class StartReport:

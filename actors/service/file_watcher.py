@@ -23,7 +23,7 @@ from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.plans import PlanSummary
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.messages import ShapeRefused
+from cluster_reconciler.messages import ClusterShape, ShapeRefused
 
 INTERVAL_S = 0.5
 RESTS, SHORTER_RESTS = 1, 5
@@ -85,8 +85,12 @@ def content_of(file: str) -> bytes | str:
 class FileWatcher:
     """Finds edits of the file and applies them to the cluster, on a thread of its own."""
 
-    def __init__(self, file: str, listener: Listener) -> None:
-        """Create it before the file is loaded, so that no edit is missed."""
+    def __init__(
+        self, file: str, listener: Listener, note: Callable[[str], None] = lambda _: None
+    ) -> None:
+        """Create it before the file is loaded, so that no edit is missed.  `note` gets what
+        concerns money, for the events of a run whose output nobody reads."""
+        self._note = note
         self._file = file
         self.used = self._content = content_of(file)
         """What the cluster runs.  `_content` is what was used or refused last."""
@@ -130,11 +134,7 @@ class FileWatcher:
         self._listener.say(self._said(report.summary, *lines, *at_once, *scaled))
         if cautions := desired.cautions(new.shape, desired.repeated(report)):
             self._listener.warn(self._said(*cautions))
-        quote = desired.quote(desired.shape_for(new, keeps_scales=True))
-        if quote is not None:
-            self._listener.say(self._said(*quote.lines))
-        if quote is not None and quote.warnings:
-            self._listener.warn(self._said(*quote.warnings))
+        quote = self._quote(desired.shape_for(new, keeps_scales=True))
         if later:
             self._listener.warn(self._said("`up` must be started again for", *later))
         if why := self._withdrawn(plan):
@@ -145,6 +145,20 @@ class FileWatcher:
         self.used = self._content
         changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later, "quote": quote}
         return self._line(accepted=True, warnings=loading.cautions, **changed)
+
+    def _quote(self, shape: ClusterShape) -> Quote | None:
+        """Nobody is asked, because saving the file is the order.  Raises RequestRefused."""
+        try:
+            quote = self._desired.quote(shape)
+        except RequestRefused as refused:
+            self._note(self._said(f"not used: {refused}"))
+            raise
+        if quote is not None:
+            self._listener.say(self._said(*quote.lines))
+            if quote.warnings:
+                self._listener.warn(self._said(*quote.warnings))
+            self._note(self._said("; ".join((quote.lines[0], *quote.warnings))))
+        return quote
 
     def _withdrawn(self, plan: PlanSummary) -> str:
         """If most nodes would be removed, warn and wait.  Returns why this must not happen."""

@@ -1,6 +1,7 @@
 """Which nodes of a shape have a machine already, and how many machines are still to be rented."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
 
 from msgspec import Struct
 
@@ -41,12 +42,14 @@ class Need(Struct, frozen=True):
         return sum(filter(None, self.kept))
 
 
-def known_in_store(stored: Stored, *, reruns: bool) -> Iterator[Known]:
-    """`reruns`: the jobs that have failed run again."""
+def known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[Known]:
+    """`gone`: a machine that was last watched before this has destroyed itself.  `reruns`: the jobs
+    that have failed run again."""
     for one in (*stored.attempts, *stored.resting) if not stored.draining else ():
         result = one.life.result if one.life else None
         is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
-        if is_done or (not one.ending and (one.lease or one.bill)):
+        has_ended = one.ending or bool(gone and one.bill and one.bill.since < gone)
+        if is_done or (not has_ended and (one.lease or one.bill)):
             yield Known(stored.spec_of(one), one.bill.price if one.bill else None, is_done)
 
 

@@ -38,7 +38,9 @@ def quote_start(
     shape = loaded.shape
     if not (groups := _rented(shape, providers)):
         return None
-    known = [*known_in_store(stored, reruns=reruns)] if stored else []
+    now, lasts = datetime.now(UTC), machines_last(shape, providers)
+    gone = None if lasts is None else now - lasts
+    known = [*known_in_store(stored, gone, reruns=reruns)] if stored else []
     is_takeover = bool(stored and any(one.lease or one.bill for one in stored.attempts))
     timeout = TAKEOVER_TIMEOUT if is_takeover else OFFERS_TIMEOUT
     bill = _Bill(loaded, providers, [*needs_of(shape, groups, known)], timeout)
@@ -47,12 +49,10 @@ def quote_start(
     if not is_takeover:
         bill.refuse_unavailable()
         bill.refuse_too_dear(bill.needs.keys())
-    lasts = machines_last(shape, providers)
-    spend = stored.spend(datetime.now(UTC), lasts) if stored else None
-    quote = bill.quote(spend.total if spend else 0.0)
-    if background:
-        quote = replace(quote, lines=(*quote.lines, bill.alone(lasts, spend.total if spend else 0)))
-    return quote
+    is_over = stored is None or (stored.draining and not stored.attempts)
+    spend = stored.spend(now, lasts) if stored and not is_over else None
+    quote = bill.quote(spent := spend.total if spend else 0.0)
+    return replace(quote, lines=(*quote.lines, bill.alone(lasts, spent))) if background else quote
 
 
 def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:

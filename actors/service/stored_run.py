@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.archive import archive
 from cluster_reconciler.actors.control.client import Run
-from cluster_reconciler.actors.control.connection import damaged
+from cluster_reconciler.actors.control.connection import ANSWER_S, damaged
 from cluster_reconciler.actors.control.ending import way_out
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder, is_command
@@ -235,6 +235,6 @@ def _retrying(folder: RunFolder) -> int | None:
 def _stop_retrying(folder: RunFolder, pid: int) -> None:
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
-    deadline = time.monotonic() + RETRY_PATIENCE_S
+    deadline = time.monotonic() + ANSWER_S
     while folder.pid() == pid and time.monotonic() < deadline:
         time.sleep(0.05)

@@ -180,7 +180,7 @@ def test_in_json_each_change_is_a_line_and_the_report_has_the_generation(converg
         assert line.pop("at")
         line["faults"] = [fault["path"] for fault in line["faults"]]
         line["reason"] = line["reason"] and line["reason"][:11]
-    same = {"type": "shape", "file": str(watched.file), "warnings": []}
+    same = {"type": "shape", "file": str(watched.file), "warnings": [], "quote": None}
     nothing = {"accepted": False, "generation": 1, "plan": None, "takes_effect": []}
     plan = {"kept": 1, "added": 1, "removed": 0, "replaced": 0, "groups": ["+ w-1: added"]}
     assert told == [

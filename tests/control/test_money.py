@@ -14,7 +14,7 @@ from cluster_reconciler import Cluster, connect
 from cluster_reconciler.actors.control.errors import OutOfBudget
 from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
-from cluster_reconciler.actors.service import blocks
+from cluster_reconciler.actors.service import blocks, stored_run
 from tests.cli.process_kit import Command, until
 
 slow = pytest.mark.slow
@@ -250,6 +250,34 @@ def test_a_first_start_without_quota_ends_and_leaves_nothing(user, shop, line, g
 
     assert "no machine: the quota is used up; ask for more" in user(line, 2)
     assert (shop.orders, shop.machines, run_folders()) == (quota, 0, [])
+
+
+@slow
+def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_start(user, shop):
+    user("up -d --watch")
+
+    shop.write(count=3, budget="per_hour = 0.4")
+    until(lambda: "not used: one machine of w costs $0.50 per hour" in user("events"))
+    shop.write(count=3, budget="per_hour = 1.50")
+    until(lambda: shop.machines == 3)
+
+    until(lambda: "rents 1 machine; the run costs $1.50 per hour" in user("events"))
+    user("down")
+
+
+@slow
+def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, shop, monkeypatch):
+    monkeypatch.setattr(stored_run, "RETRY_PATIENCE_S", 1.0)
+    user("up -d --drain-timeout 1s")
+    shop.knobs(is_down=True)
+    user("down", 1)
+
+    assert "this start takes over what is left" in user("up -d --timeout 1ms", 4)
+
+    shop.knobs()
+    until(lambda: connect().status(details=False).converged)
+    user("down")
+    assert (shop.orders, shop.machines) == (4, 0)
 
 
 @slow

@@ -114,7 +114,7 @@ class UpSession:
         self._has_told_way_out = False
         self._events: Future[None] | None = None
         """The printing of events.  None: no thread could be started for it."""
-        self._watcher = FileWatcher(options.file, self._screen)
+        self._watcher = FileWatcher(options.file, self._screen, self._service.note_warning)
         self._converging: Future[ClusterStatus] | None = None
         """The wait for the present shape."""
         self._has_worked = False
