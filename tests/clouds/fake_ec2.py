@@ -185,7 +185,12 @@ class FakeEc2(ExitStack):
         return sum(one.cost or 0 for one in [*self.instances.values()])
 
     def preempt(self, name):
-        assert self.instances[name].is_spot
+        """EC2 shuts it down in order, so sshd and the nodes get TERM before the power goes."""
+        one = self.instances[name]
+        assert one.is_spot
+        one.state, one.reason = "shutting-down", "Server.SpotInstanceTermination"
+        if one.box is not None:
+            one.box.run(f"kill $(ps -o pid= -u {one.box.user} -C sshd); sleep 0.5", check=False)
         self.end(name, "Server.SpotInstanceTermination")
 
     def end(self, name, reason, state="terminated"):
@@ -343,8 +348,10 @@ class FakeEc2(ExitStack):
             if one.state != "pending":
                 self.end(one.id, "")
                 return
-            if one.box is not None and private != public:  # Only other boxes reach it.
-                one.box.run(f"ip address add {private}/24 dev eth0")
+            if one.box is not None and private != public:
+                # As at EC2, the private address is the interface's first.  Only boxes reach it.
+                lines = (f"ip address add {ip}/24 dev eth0" for ip in (private, public))
+                one.box.run(" && ".join(["ip -4 address flush dev eth0", *lines]))
             self.on_boot(one)
             one.public, one.private = public * _is_public(one.request), private
             one.console = (

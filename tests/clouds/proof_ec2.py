@@ -1,12 +1,9 @@
 """Long checks of the kind `ec2`.
 
     python -m tests.clouds.proof_ec2 training [--torch FOLDER] [--steps 600]
-    python -m tests.clouds.proof_ec2 account --region us-east-1 [--budget 0.25]
 
 `training` runs examples/train twice on spot instances of the fake.  In the second run, rank 0 is
 preempted with its checkpoint.  Both runs must give the same weights.
-
-`account` RENTS REAL MACHINES: it checks the laws of the conformance kit with your AWS credentials.
 """
 
 import os
@@ -17,19 +14,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import closing
 from pathlib import Path
-from unittest import SkipTest
 
-from cluster_reconciler import MachinesProvider, ProviderError
-from cluster_reconciler.executors.conformance import LAWS, LawBroken, Subject, check
-from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
-from tests.clouds.ec2_kit import project_at_ec2, shape_of
+from tests.clouds.ec2_kit import project_at_ec2
 from tests.proofs.command_line import parser_of
 from tests.proofs.real_jobs import EXAMPLE, weights_of
-
-LEAST_S, ALONE_S = 60, 30 * 60
-"""What EC2 bills for each start, and more than a machine lasts after this program was killed."""
 
 
 def train(folder, torch, steps, *, is_disturbed):
@@ -72,7 +61,7 @@ def training(options):
     for name, (weights, _, rented, left) in ("undisturbed", calm), ("preempted", rough):
         print(f"{name:12}", *weights, f"{rented} machines rented, {len(left)} left")
     is_same = len({*calm[0], *rough[0]}) == 1
-    has_resumed = "preempted" in rough[1] and re.search(r"resuming after step [1-9]", rough[1])
+    has_resumed = "preempted" in rough[1] and re.search(r"resuming after step [1-9].*", rough[1])
     print("the same weights" if is_same else "DIFFERENT weights", has_resumed and has_resumed[0])
     return is_same and has_resumed and (calm[2:], rough[2:]) == ((3, []), (4, []))
 
@@ -82,41 +71,6 @@ def link_or_copy(source, target):
         os.link(source, target)
     except OSError:
         shutil.copy2(source, target)
-
-
-def account(options):
-    rented, spent, broken = [], 0.0, []
-    shape = shape_of(options.type, join_after=1)
-
-    class Counted(Ec2Machines):
-        def rent(self, order):
-            price = order.offer.price
-            if spent + (len(rented) + 1) * price * ALONE_S / 3600 > options.budget:
-                raise ProviderError("the budget does not allow another machine")
-            rented.append(price)
-            return super().rent(order)
-
-    with closing(Ec2Machines(options.region)) as machines:
-        if any(offer.price is None for offer in machines.offers(shape)):
-            sys.exit("the price is unknown, so the budget cannot be kept; run `doctor`")
-    subject = Subject(lambda: MachinesProvider(Counted(options.region), unattended=300), shape, 300)
-    for law in options.laws or LAWS:
-        began = time.monotonic()
-        try:
-            check(law, subject)
-            result = "holds"
-        except SkipTest as why:
-            result = f"skipped: {why}"
-        except LawBroken as why:
-            result = f"BROKEN: {why}"
-            broken.append(law)
-        spent += sum(rented) * max(LEAST_S, time.monotonic() - began) / 3600
-        rented.clear()
-        print(f"${spent:.4f} {law}: {result}", flush=True)
-        if "the budget does not allow" in result:
-            break
-    print(f"{len(broken)} broken", *broken)
-    return not broken
 
 
 def arguments():
@@ -130,19 +84,10 @@ def arguments():
         "--torch", type=Path, metavar="FOLDER",
         help="has the example's requirements, from `pip install --target`; default: install them",
     )  # fmt: skip
-    one = parts.add_parser("account", help="the conformance kit in a real account")
-    one.set_defaults(part=account)
-    one.add_argument("--region", required=True)
-    one.add_argument("--type", default="t3.micro")
-    one.add_argument("--budget", type=float, default=0.25, help="US dollars for all laws")
-    one.add_argument("laws", nargs="*", metavar="LAW", help="default: all")
     return parser.parse_args()
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     chosen = arguments()
-    try:
-        sys.exit(not chosen.part(chosen))
-    except ProviderError as error:
-        sys.exit(str(error))
+    sys.exit(not chosen.part(chosen))

@@ -291,6 +291,13 @@ def test_a_price_that_aws_does_not_tell_is_unknown(cloud, ec2):
     assert "pricing:GetProducts is not allowed" in need(ec2.offers, shape_of(max_price=1))
 
 
+def test_a_price_list_that_stays_out_of_reach_does_not_hold_up_the_offers(cloud, ec2):
+    cloud.faults["GetProducts"] += ["lost"] * 3
+
+    assert not any(failure(ec2.offers, shape_of()).error.needs_user for _ in range(2))
+    assert ec2.offers(shape_of())[0].price is None
+
+
 # -- spot, listings and the end -------------------------------------------------------------------
 
 

@@ -4,13 +4,16 @@ import json
 from datetime import UTC, datetime
 from time import monotonic
 
+from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.ec2.api import DENIED, Api, Refused
 
 PUBLIC_IP = 0.005
 """The same in all regions."""
 HOURS_A_MONTH = 730
-SPOT_FRESH_S = 60.0
+SPOT_FRESH_S, UNKNOWN_S = 60.0, 30.0
+TRIES = 3
+"""Then the price list counts as out of reach, and a run without a budget can go on."""
 
 
 class Unknown(Exception):
@@ -24,6 +27,7 @@ class Prices:
         self._api = api
         self._listed: dict[str, float] = {}
         self._spot: dict[str, tuple[float, dict[str, float]]] = {}
+        self._failures, self._unknown = 0, (0.0, "")
 
     def on_demand(self, instance_type: str) -> float:
         """For Linux on shared hardware."""
@@ -70,14 +74,20 @@ class Prices:
             {"Type": "TERM_MATCH", "Field": field, "Value": value}
             for field, value in {**fields, "regionCode": self._api.region}.items()
         ]
+        if monotonic() < self._unknown[0]:
+            raise Unknown(self._unknown[1])
         try:
             products = self._api.pages(
                 "pricing:GetProducts", "PriceList", ServiceCode="AmazonEC2", Filters=wanted
             )
         except ProviderError as error:
-            if not error.error.needs_user:
+            self._failures += not isinstance(error, Throttled)
+            if not error.error.needs_user and self._failures < TRIES:
                 raise
-            raise Unknown("pricing:GetProducts is not allowed") from None
+            why = "is not allowed" if error.error.needs_user else "does not answer"
+            self._unknown = monotonic() + UNKNOWN_S, f"pricing:GetProducts {why}"
+            raise Unknown(self._unknown[1]) from None
+        self._failures = 0
         return [
             float(dimension["pricePerUnit"].get("USD", 0))
             for product in products
