@@ -193,7 +193,7 @@ class FakeVast(ExitStack):
     def rewrite_keys(self, number):
         """Only the keys that were attached through the API stay."""
         with (rental := self.rentals[number]).lock:
-            rental.box.run(": >/root/.ssh/authorized_keys")
+            rental.box.run(": >~/.ssh/authorized_keys")
             for key in rental.keys:
                 rental.box.authorize(key)
 
@@ -416,7 +416,7 @@ class _Handler(BaseHTTPRequestHandler):
             if size and self.headers.get("Content-Type") != "application/json":
                 fake.faults.append(f"{self.path}: its body is not declared as JSON")
             reply = fake.answer(self.command, place.path, query, body, key)
-        except Exception as error:  # noqa: BLE001 - the test sees it among the faults
+        except Exception as error:
             fake.faults.append(f"{self.command} {self.path}: {error!r}")
             reply = 500, "Internal Server Error"
         if reply is not None:

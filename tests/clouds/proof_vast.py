@@ -1,14 +1,15 @@
 """What must hold at Vast.ai, shown at the fake through `up`.  It needs root.
 
     python -m tests.clouds.proof_vast rates [--nodes 20] [--load 30]
-    python -m tests.clouds.proof_vast kills [--kills 100] [--nodes 4] [--seed 0]
+    python -m tests.clouds.proof_vast kills [--kills 100] [--nodes 12] [--life 150] [--seed 0]
     python -m tests.clouds.proof_vast training --torch FOLDER [--steps 1500]
 
 `rates` rents under the true rates.  All nodes must run within 1.2 times what these and the boot allow.
 
 `kills` kills the reconciler at random moments, while replies are lost, offers are taken and machines
 are outbid.  No node may have two machines at once, none may be left, and the estimate must be within
-2 % of the ledger.
+2 % of the ledger.  Time that no reconciler has watched counts at the full price, which overstates a
+rental by seconds.  So after the kills the run goes on until the mean rental has lasted `--life` s.
 
 `training` runs examples/train on one machine, twice.  The second time it is outbid.  Both runs must
 give the same weights.
@@ -43,13 +44,16 @@ def rates(folder, options):
         project.up()
         project.until(lambda: "converged: " in project.said(), "all run", PATIENCE)
         took = time.monotonic() - began
+        times = [rental.began - time.time() + took for rental in fake.rentals.values()]
         calls = {name: len(fake.calls(name)) for name in ("search", "create", "list", "attach")}
         code, said = project.run("down", seconds=PATIENCE)
         least = (options.nodes - 1) * INTERVALS["create"] + options.load
         print(f"{len(fake.rentals)} rented; {options.nodes} run after {took:.1f} s")
+        print(f"the creates came from {times[0]:.1f} s to {times[-1]:.1f} s")
         print(f"rates and boot allow {least:.1f} s: {took / least:.2f} times that")
         print(f"requests until then: {calls}; answers with 429: {dict(fake.throttled)}")
-        print(f"down: exit {code} after {time.monotonic() - began - took:.0f} s", said, sep="\n")
+        print(f"down: exit {code} after {time.monotonic() - began - took:.0f} s")
+        print(said.splitlines()[-1])
         is_calm = fake.throttled.total() <= 3 + options.nodes / 10
         is_exact = len(fake.rentals) == options.nodes and not (fake.existing() or code)
         return is_calm and is_exact and took <= 1.2 * least
@@ -59,9 +63,13 @@ def node_of(rental):
     return parse_label(rental.label)[1]["cluster-reconciler-node"]
 
 
+def rented_seconds(fake):
+    return sum((one.ended or time.time()) - one.began for one in [*fake.rentals.values()])
+
+
 def kills(folder, options):
     chance = random.Random(options.seed)
-    with project_at_vast(folder, speed=10, load=1, lag=0.3) as project:
+    with project_at_vast(folder, speed=40, load=0.5, lag=0.3) as project:
         fake = project.fake
         for offer in fake.offers:  # At such prices the estimate is printed with enough digits.
             offer.update({name: 300 * offer[name] for name in ("min_bid", "storage_cost")})
@@ -77,9 +85,11 @@ def kills(folder, options):
         project.up()
         project.until(lambda: project.said().count("converged: ") > converged, "all run", PATIENCE)
         surplus = len(fake.existing()) - options.nodes
+        life = options.life * len(fake.rentals)
+        project.until(lambda: rented_seconds(fake) >= life, "the mean life", life + PATIENCE)
         code, said = project.run("down", seconds=PATIENCE)
-        print(said)
-        estimate = float(re.findall(r"about \$([\d,.]+) spent", said)[-1].replace(",", ""))
+        print(said.splitlines()[-1])
+        estimate = float(re.findall(r"about \$([\d,.]+) of", said)[-1].replace(",", ""))
         doubles = [
             (one.id, other.id)
             for one, other in combinations(fake.rentals.values(), 2)
@@ -91,6 +101,8 @@ def kills(folder, options):
         )
         print(f"doubles: {doubles}; surplus: {surplus}; left: {[r.id for r in fake.existing()]}")
         print(f"ledger ${fake.cost():.2f}, estimate ${estimate:.2f}: {error:+.2%}")
+        each = rented_seconds(fake) / len(fake.rentals)
+        print(f"that is {error * each:+.1f} s for each rental, which has lasted {each:.0f} s")
         return not (code or doubles or surplus or fake.existing()) and abs(error) <= 0.02
 
 
@@ -103,10 +115,10 @@ def disturb(project, chance, nodes):
 
     project.up()
     project.until(lambda: len(fake.requests) > requests, "its first request")
-    if len(running := fake.running()) >= nodes / 2 and chance.random() < 0.5:
+    if len(running := fake.running()) >= nodes / 2 and chance.random() < 0.7:
         fake.outbid(chance.choice(running).id)
     fake.taken = int(chance.random() < 0.2)
-    before, latest = changes(), time.monotonic() + chance.choice((0, 2, 10))
+    before, latest = changes(), time.monotonic() + chance.choice((0, 1, 5, 5))
     project.until(lambda: changes() > before or time.monotonic() > latest, "a change")
     time.sleep(0.002 * 500 ** chance.random())
     project.kill()
@@ -150,7 +162,7 @@ def main():
     parts = parser.add_subparsers(required=True, metavar="NAME")
     for proof, defaults in (
         (rates, {"nodes": 20, "load": 30}),
-        (kills, {"kills": 100, "nodes": 4, "seed": 0}),
+        (kills, {"kills": 100, "nodes": 12, "life": 150, "seed": 0}),
         (training, {"steps": 1500}),
     ):
         part = parts.add_parser(proof.__name__)

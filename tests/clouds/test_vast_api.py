@@ -99,8 +99,8 @@ def test_a_model_may_be_written_as_people_say_it(given, name):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"max_price": "0.1"}, "max_price = 0.1 excludes 60 of 60 offers; change it: the other "
-         "wishes can be met from $0.305/h"),
+        ({"max_price": "0.1"}, "max_price = 0.1 excludes 60 of 60 offers; change it"),
+        ({"max_price": "0.1"}, "the other wishes can be met from $0.305/h"),
         ({"max_price": "0.33", "min_cuda": "13"}, "min_cuda = 13 excludes 60 of 60"),
         ({"max_price": "0.1", "gpu": "8"}, "change it, and also the number of GPUs (8)"),
         ({"gpu": "RTX 409"}, "check its spelling, or choose one of RTX 4090"),
@@ -161,6 +161,16 @@ def test_a_refusal_for_the_rate_says_how_long_to_wait(fake):
     assert isinstance(error, Throttled)
     assert error.error.retry_after.total_seconds() == fake_vast.PENALTY
     assert all(getattr(vast.traits.pace, name) > s for name, s in fake_vast.INTERVALS.items())
+
+
+def test_the_eleventh_search_of_a_minute_is_not_sent(fake):
+    fake.speed, fake.offers = 1, [offer(0)]
+    vast = machines_of(fake)
+    for _ in range(10):
+        vast.offers(ANY)
+
+    assert isinstance(error_of(vast.offers, ANY), Throttled)
+    assert not fake.throttled
 
 
 def test_a_wrong_key_and_no_credit_need_the_user_and_prove_no_absence(fake, vast):

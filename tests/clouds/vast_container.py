@@ -25,7 +25,7 @@ os.execvp("setpriv", ["setpriv", "--bounding-set=-sys_admin", "bash", *sys.argv[
 COMMON = f"""printf %s {shlex.quote(LOGIN_SHELL)} >/usr/bin/login-shell
 chmod +x /usr/bin/login-shell
 sed -i '1s,/bin/sh,/usr/bin/login-shell,' /etc/passwd
-echo '[ -e ~/.no_auto_tmux ] || echo "open terminal failed: not a terminal" >&2' >/root/.bashrc
+echo '[ -e ~/.no_auto_tmux ] || echo "open terminal failed: not a terminal" >&2' >~/.bashrc
 """
 
 IMAGES = {
@@ -40,13 +40,13 @@ IMAGES = {
 def boot(rack, image, onstart, env, prepare, onstart_delay):
     """`prepare` is a script that changes the image further."""
     script = (
-        f"until [ -e /root/onstart.sh ]; do sleep 0.02; done; sleep {onstart_delay}\n"
-        "cd /root; bash onstart.sh; touch /run/started"
+        f"until [ -e ~/onstart.sh ]; do sleep 0.02; done; sleep {onstart_delay}\n"
+        "cd; bash onstart.sh; touch /run/started"
     )
     box = rack.boot(script, {"PATH": f"/opt/conda/bin:{PATH}", **env})
     box.run(
         f"set -e\n{COMMON}{IMAGES.get(image.partition(':')[0], '')}\n{prepare}\n"
-        f"printf %s {shlex.quote(onstart)} >/root/new; mv /root/new /root/onstart.sh\n"
+        f"printf %s {shlex.quote(onstart)} >~/new; mv ~/new ~/onstart.sh\n"
         + "timeout 2 sh -c 'until [ -e /run/started ]; do sleep 0.02; done' || true"
         * (not onstart_delay)
     )

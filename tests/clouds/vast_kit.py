@@ -69,7 +69,7 @@ class Project:
 
 @contextmanager
 def project_at_vast(folder, **settings):
-    """After a failure it shows the end of the log."""
+    """It prints the end of the log to standard error."""
     with ExitStack() as stack:
         fake = stack.enter_context(FakeVast(stack.enter_context(Rack(folder / "rack")), **settings))
         project = Project(folder, fake)
@@ -78,5 +78,5 @@ def project_at_vast(folder, **settings):
             yield project
         finally:
             if project.log.exists():
-                print(*project.said().splitlines()[-40:], sep="\n")
+                print(*project.said().splitlines()[-40:], sep="\n", file=sys.stderr)
         assert not fake.faults

@@ -26,7 +26,7 @@ from cluster_reconciler.executors.providers.vast.wishes import wishes_of
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 
-CREATE_S, LIST_S, DESTROY_S, SEARCH_S = 4.7, 1.1, 3.15, 6.5
+CREATE_S, LIST_S, DESTROY_S, SEARCH_S = 4.55, 1.1, 3.05, 1.0
 """A little more than Vast.ai demands, because requests do not all take equally long to arrive."""
 PENALTY_S = 12.0
 PAGE_ROWS, PAGES_MAX, PAGE_TRIES = 25, 400, 4
@@ -57,7 +57,7 @@ class VastMachines:
         self.traits = Traits(
             pace, lists_addresses=True, sells=True, self_destruct=start.self_destruct(api.url)
         )
-        self._market = Market(api, self._penalty)
+        self._market = Market(api, rate_factor)
         self._instances = Instances(key[0], load_timeout, settle_time)
         self._listing, self._next_page_at = threading.Lock(), 0.0
         self._attach_at: dict[str, float | None] = {}

@@ -1,9 +1,12 @@
 """Finds the offers that fit, and says why there are none."""
 
+import threading
+from collections import deque
 from collections.abc import Sequence
 from difflib import get_close_matches
 from time import monotonic
 
+from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.vast.api import USER_S, Api, Row, number, rows_of, text
 from cluster_reconciler.executors.providers.vast.wishes import Wish, Wishes, spellings
@@ -15,16 +18,18 @@ BID = "bid"
 OVERBID, BID_MIN = 1.2, 0.001
 """At the least bid, anybody who bids at all takes the machine away."""
 OFFERS_MAX, SAMPLE_MAX = 200, 1000
+SEARCHES_A_MINUTE, _MINUTE_S = 10, 61.0
 EXPLANATION_S = 120.0
-"""An explanation takes up to two further searches, of the ten that a minute allows."""
+"""An explanation takes up to two further searches."""
 _HOURS_A_MONTH = 720
 
 
 class Market:
     """Safe for threads."""
 
-    def __init__(self, api: Api, penalty: float) -> None:
-        self._api, self._penalty = api, penalty
+    def __init__(self, api: Api, rate_factor: float) -> None:
+        self._api, self._minute = api, _MINUTE_S / rate_factor
+        self._lock, self._searched_at = threading.Lock(), deque[float](maxlen=SEARCHES_A_MINUTE)
         self._explained: dict[Wishes, tuple[str, float]] = {}
 
     def offers(self, wishes: Wishes) -> list[Offer]:
@@ -53,8 +58,17 @@ class Market:
             **({"gpu_name": {"in": spellings(model)}} if model else {}),
             **{wish.field: {wish.operator: wish.value} for wish in conditions},
         }
-        answer = self._api.ask("POST", "/api/v0/bundles/", body=query, penalty=self._penalty)
+        self._count_search()
+        answer = self._api.ask("POST", "/api/v0/bundles/", body=query, penalty=self._minute / 5)
         return [_completed(row, wishes) for row in rows_of(answer, "offers")]
+
+    def _count_search(self) -> None:
+        """An even `Pace` would delay each group's first machine by a tenth of a minute."""
+        with self._lock:
+            now, earlier = monotonic(), self._searched_at
+            if len(earlier) == earlier.maxlen and (wait := earlier[0] + self._minute - now) > 0:
+                raise Throttled("Vast.ai limits the rate of searches", retry_after=wait)
+            earlier.append(now)
 
     def _explain(self, wishes: Wishes) -> str:
         try:
