@@ -82,6 +82,12 @@ class Options(argparse.Namespace):
 
     limit: int  # offers
 
+    conformance: bool  # doctor
+    spend: float | None
+    group: str | None
+    laws: list[str]
+    first_law: str | None
+
     log: Path  # trace and replay
     node: str | None
     attempt: int | None
@@ -192,6 +198,15 @@ def _add_questions(verb: Callable[..., Parser], data: Parser) -> None:
     add("--limit", type=count, default=10, metavar="N", help=about)
     new = verb("doctor", "check the providers of a file, without renting", "train.toml", data, asks)
     _add_file(new, "file", default=PROJECT_FILE)
+    add = new.add_argument_group("a test with real machines, which costs money").add_argument
+    about = "rent machines like those of a group, and check the laws of a provider on them"
+    add("--conformance", action="store_true", help=about)
+    add("--spend", type=float, metavar="DOLLARS", help="stop before this amount; required")
+    add("--group", metavar="NAME", help="default: the only group that rents")
+    about = "only this law; may be repeated"
+    add("--law", dest="laws", action="append", default=[], metavar="NAME", help=about)
+    add("--from", dest="first_law", metavar="LAW", help="leave out the laws before this one")
+    add("-y", "--yes", action="store_true", help="rent without asking")
 
 
 def duration(text: str) -> timedelta:

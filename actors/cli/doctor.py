@@ -24,6 +24,10 @@ _COLOURS = {"ok": "\x1b[32m", "warning": "\x1b[33m", "error": "\x1b[31m"}
 
 def doctor(options: Options, output: Output) -> int:
     """Returns 1 if a check has found an error, and 2 for a file with faults."""
+    if options.conformance or options.spend or options.group or options.laws or options.first_law:
+        from cluster_reconciler.actors.cli.conformance import conformance  # noqa: PLC0415  # slow
+
+        return conformance(options, output)
     loading = load(options.file)
     report = DoctorReport(loading.file, ok=False, faults=loading.faults, exit_code=INVALID)
     if loading.loaded is not None:

@@ -8,30 +8,15 @@
 Without pytest, call `check` for each name in `LAWS`.
 """
 
-from collections.abc import Callable, Mapping
 from unittest import SkipTest
 
-from cluster_reconciler.executors.conformance import (
-    life_laws,
-    machine_laws,
-    node_laws,
-    output_laws,
-    takeover_laws,
-)
 from cluster_reconciler.executors.conformance.cleanup import clean_up
+from cluster_reconciler.executors.conformance.laws import LAWS, failure_of, require_known
 from cluster_reconciler.executors.conformance.subject import LawBroken, Maker, Subject
 from cluster_reconciler.executors.conformance.trial import Trial
 from cluster_reconciler.executors.machines import Machines
 
 __all__ = ["LAWS", "LawBroken", "ProviderLaws", "Subject", "check"]
-
-LAWS: Mapping[str, Callable[[Trial], None]] = {
-    name.removeprefix("law_"): law
-    for module in (machine_laws, node_laws, takeover_laws, life_laws, output_laws)
-    for name, law in vars(module).items()
-    if name.startswith("law_")
-}
-"""The docstring of each says why it matters."""
 
 
 def check(law: str, subject: Subject | Maker | Machines) -> None:
@@ -45,21 +30,11 @@ def check(law: str, subject: Subject | Maker | Machines) -> None:
     if not isinstance(subject, Subject):
         given = subject
         subject = Subject(given if callable(given) else lambda: given)
-    if unknown := sorted({law, *subject.skip} - LAWS.keys()):
-        raise ValueError(f"there is no law {unknown[0]!r}; choose from: {', '.join(LAWS)}")
+    require_known([law, *subject.skip])
     if law in subject.skip:
         raise SkipTest(subject.skip[law])
     trial = Trial(subject)
-    failure: BaseException | None = None
-    try:
-        LAWS[law](trial)
-    except LawBroken as broken:
-        failure = LawBroken(
-            trial.reworded(f"{broken}\nLaw: {law.replace('_', ' ')}.  {LAWS[law].__doc__}")
-        )
-        failure.__cause__ = broken.__cause__
-    except BaseException as error:  # noqa: BLE001  also after Ctrl-C no machine may be left
-        failure = error
+    failure = failure_of(law, trial)
     if left := trial.reworded(clean_up(trial, has_passed=failure is None)):
         if failure is None or isinstance(failure, SkipTest):
             raise LawBroken(left)

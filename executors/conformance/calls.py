@@ -38,8 +38,15 @@ class CallRaised(LawBroken):
 class Call:
     """A call that has begun."""
 
-    def __init__(self, subject: Subject, name: str, call: Callable[[], object]) -> None:
-        self._subject, self._name = subject, name
+    def __init__(
+        self,
+        subject: Subject,
+        name: str,
+        call: Callable[[], object],
+        go_on: Callable[[], None] = lambda: None,
+    ) -> None:
+        """What `go_on` raises ends the wait for the answer."""
+        self._subject, self._name, self._go_on = subject, name, go_on
         self._future: Future[object] = Future()
         self._deadline = subject.now() + subject.time_limit
         self.ended_at: float | None = None
@@ -59,6 +66,7 @@ class Call:
         """Wait for the answer.  Raises LawBroken."""
         while self.ended_at is None and self._subject.now() <= self._deadline:
             wait([self._future], 0.1)
+            self._go_on()
         require(
             self.ended_at is not None and self.ended_at <= self._deadline,
             f"{self._name} has not returned within the time_limit, {self._subject.time_limit:g} s",

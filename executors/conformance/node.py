@@ -37,6 +37,8 @@ class Node:
         """Whether its connection to the swarm has ended, and it has made no new one."""
         family, shown = (socket.AF_INET6, f"[{host}]") if ":" in host else (socket.AF_INET, host)
         self._listener = socket.create_server((host, 0), family=family)
+        self._listener.settimeout(0.2)  # Only on Linux does a shutdown end the wait for a client.
+        self._is_closed = False
         self._connections: list[tuple[socket.socket, threading.Thread]] = []
         self.context = BootstrapContext(
             identity,
@@ -75,14 +77,18 @@ class Node:
 
     def close(self) -> None:
         """End the listener and its connections."""
+        self._is_closed = True
         _end(self._listener, self._accepting)
         for connection, thread in self._connections:
             _end(connection, thread)
 
     def _accept(self) -> None:
         with suppress(OSError):
-            while True:
-                connection, _ = self._listener.accept()
+            while not self._is_closed:
+                try:
+                    connection, _ = self._listener.accept()
+                except TimeoutError:
+                    continue
                 thread = threading.Thread(target=self._serve, args=(connection,), daemon=True)
                 self._connections.append((connection, thread))
                 thread.start()

@@ -1,0 +1,141 @@
+"""`doctor --conformance`: runs the laws of a provider on real machines, within an amount."""
+
+import shlex
+import signal
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import (
+    BUDGET_SPENT,
+    DONE,
+    INVALID,
+    LEFT_OR_DIED,
+    after_signal,
+)
+from cluster_reconciler.actors.cli.log import configure_log, restore_log
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.up.consent import agree
+from cluster_reconciler.actors.cli.usage import PROGRAM
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.service.conformance import (
+    TIME_LIMIT,
+    ConformanceReport,
+    Prepared,
+    prepare,
+)
+from cluster_reconciler.actors.shapes.faults import told
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.executors.conformance.paid_run import Verdict, laws_in_order
+from cluster_reconciler.executors.conformance.paid_trial import USED_UP
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages import ShapeError
+from cluster_reconciler.messages.money import dollars, expected_dollars
+
+
+def conformance(options: Options, output: Output) -> int:
+    """Returns 1 for a broken law or a machine that is left, and 6 if the amount has ended it."""
+    configure_log(Options(verbose=0, quiet=True, log_file=None), output, output.say)
+    with ExitStack() as lasting:
+        lasting.callback(restore_log)
+        report = _report(options, output, lasting)
+        if options.json:
+            output.data(as_json(report))
+        elif report.laws:
+            output.data("\n".join(map(printable, _summary(report))))
+        else:
+            faults = told(report.faults, sources=False)
+            output.say("\n".join(faults) or printable(report.error or ""))
+    return report.exit_code
+
+
+def _report(options: Options, output: Output, lasting: ExitStack) -> ConformanceReport:
+    loading = load(options.file)
+    refused = ConformanceReport(loading.file, faults=loading.faults, exit_code=INVALID)
+    if not options.conformance or options.spend is None:
+        return replace(refused, error="a test with real machines needs --conformance and --spend")
+    if expected := expected_dollars(options.spend):
+        return replace(refused, error=f"--spend must be {expected}")
+    if loading.loaded is None:
+        return refused
+    try:
+        if not (laws := laws_in_order(options.laws, options.first_law)):
+            raise RequestRefused("each --law comes before that of --from; give only one of them")
+        limit = options.timeout or TIME_LIMIT
+        prepared = prepare(loading.loaded, options.group, options.spend, len(laws), limit)
+        agree(prepared.quote, Options(yes=options.yes, quiet=False), output)
+    except (RequestRefused, ShapeError, ProviderError, ValueError) as error:
+        return replace(refused, error=str(error))
+    return _run(prepared, laws, options, output, lasting)
+
+
+def _run(
+    prepared: Prepared, laws: Sequence[str], options: Options, output: Output, lasting: ExitStack
+) -> ConformanceReport:
+    """Signals are handled until `lasting` ends, so that none costs the list of what is left."""
+    run, meter = prepared.run, prepared.meter
+    verdicts: list[Verdict] = []
+    signals: list[int] = []
+
+    def came(number: signal.Signals, count: int) -> None:
+        signals.append(number)
+        run.stop(f"it was ended by {number.name}")
+        if count == 1 and is_running:
+            with suppress(RuntimeError):  # The signal has interrupted a write.
+                output.say("destroying its machines; a second Ctrl-C leaves them")
+        elif number != signal.SIGHUP and is_running:  # A closed terminal may send two.
+            raise KeyboardInterrupt
+
+    is_running = True
+    lasting.enter_context(told_of_signals(came))
+    with suppress(KeyboardInterrupt):
+        for verdict in run.verdicts(laws):
+            verdicts.append(verdict)
+            (output.say if options.json else output.data)("\n".join(_lines(verdict)))
+            if output.failure is not None:
+                run.stop("its output cannot be written")
+    is_running, spent = False, meter.spent()
+    rest = [Verdict(law, "not run", run.stopped or "", 0, spent) for law in laws[len(verdicts) :]]
+    left = tuple(
+        f"{machine or 'a machine'} of run {identity.run_id}"
+        for identity, machine in meter.machines().items()
+    )
+    if left or run.cleanup_fault or any(one.result == "broken" for one in verdicts):
+        code = LEFT_OR_DIED
+    elif signals:
+        code = after_signal(signals[0])
+    else:
+        code = DONE if not rest else BUDGET_SPENT if run.stopped == USED_UP else LEFT_OR_DIED
+    return ConformanceReport(
+        options.file, (*verdicts, *rest), meter.rented, spent, run.stopped if rest else None, left,
+        run.cleanup_fault or None, exit_code=code,
+    )  # fmt: skip
+
+
+def _lines(verdict: Verdict) -> Iterator[str]:
+    so_far = f" ({verdict.seconds:.0f} s, {dollars(verdict.spent)} so far)"
+    yield f"  {verdict.result:<7}  {verdict.law}{so_far * (verdict.result != 'skipped')}"
+    for line in verdict.text.splitlines():
+        yield f"           {printable(line)}"
+
+
+def _summary(report: ConformanceReport) -> Iterator[str]:
+    rest = [one.law for one in report.laws if one.result == "not run"]
+    yield from (f"  not run  {law}" for law in rest)
+    if rest:
+        yield f"stopped: {report.stopped}; to go on, add --from {rest[0]}"
+    counts = Counter(one.result for one in report.laws)
+    results = ", ".join(f"{number} {result}" for result, number in counts.items())
+    yield f"{results}; {counted(report.machines, 'machine')} for about {dollars(report.spent)}"
+    if report.error:
+        yield report.error
+    if report.left:
+        remove = f"{PROGRAM} gc {shlex.quote(report.file)}"
+        yield f"may be left, and billed: {', '.join(report.left)}; run `{remove}`"
+    elif not report.error:
+        yield "no machine is left"
