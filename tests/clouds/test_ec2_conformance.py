@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import MachinesProvider
-from cluster_reconciler.executors.conformance import ProviderLaws, Subject
+from cluster_reconciler.executors.conformance import ProviderLaws, Subject, check
 from cluster_reconciler.executors.machines import Pace
 from tests.clouds.ec2_kit import cloud_in, shape_of
 from tests.clouds.fake_ec2 import REGION
@@ -15,13 +15,22 @@ from tests.clouds.rack import Rack
 pytestmark = pytest.mark.slow
 
 
-def hasty_provider():
+def hasty_machines():
     from cluster_reconciler.executors.providers.ec2.machines import Ec2Machines
 
     machines = Ec2Machines(REGION)
     machines.settle_time = timedelta(seconds=0.3)
     machines.traits = replace(machines.traits, pace=Pace())
-    return MachinesProvider(machines, unattended=60)
+    return machines
+
+
+def hasty_provider():
+    return MachinesProvider(hasty_machines(), unattended=60)
+
+
+def test_the_law_for_the_four_methods_holds(tmp_path):
+    with cloud_in(tmp_path):
+        check("list_compares_every_tag", Subject(hasty_machines, shape_of()))
 
 
 class TestEc2(ProviderLaws):
