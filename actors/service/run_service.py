@@ -255,10 +255,12 @@ class RunService:
     def seal(self, desired: DesiredShape) -> None:
         """Refuse changes, and store the results, which the drain is about to forget."""
         cluster = desired.cluster
+        has_prices = any(prices_of(one) == "known" for one in cluster._providers)
+        is_told = has_results(cluster.shape) or has_prices or desired.blocks.refusal
+        if self._finishes or not (is_told or desired.is_spent):
+            return
         with desired.lock:
-            has_prices = any(prices_of(one) == "known" for one in cluster._providers)
-            is_told = has_results(cluster.shape) or has_prices or desired.blocks.refusal
-            if self._finishes or self._is_sealed or not (is_told or desired.is_spent):
+            if self._is_sealed:
                 return
             self._is_sealed = desired.is_sealed = self.outcome.listens = True
             shape, seen, lives = cluster._driver.before_stop or _moment_of(cluster)

@@ -50,7 +50,8 @@ class Shop:
         return CommandAddress(()) if (self._folder / f"{machine}.machine").exists() else None
 
     def destroy(self, machine):
-        if self._knob("is_down"):
+        name, _ = json.loads((self._folder / f"{machine}.order").read_text())
+        if (group := self._knob("undeletable")) and f"-{group}-" in name:
             raise ProviderError("503 Service Unavailable")
         (self._folder / f"{machine}.machine").unlink(missing_ok=True)
         return True

@@ -14,7 +14,7 @@ from cluster_reconciler import Cluster, connect
 from cluster_reconciler.actors.control.errors import OutOfBudget
 from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
-from cluster_reconciler.actors.service import blocks, stored_run
+from cluster_reconciler.actors.service import stored_run
 from tests.cli.process_kit import Command, until
 
 slow = pytest.mark.slow
@@ -63,11 +63,9 @@ class Customer:
     def orders(self):
         return len([*self.folder.glob("*.order")])
 
-    def command(self, line, **streams):
+    def command(self, line, **more):
         state = os.environ["XDG_STATE_HOME"]
-        self.started.append(
-            Command(self.user.folder, *line.split(), XDG_STATE_HOME=state, **streams)
-        )
+        self.started.append(Command(self.user.folder, *line.split(), XDG_STATE_HOME=state, **more))
         return self.started[-1]
 
     def asked(self, line, answer):
@@ -187,20 +185,23 @@ def test_the_price_minds_parallel_after_and_per_hour(shop):
 @slow
 @pytest.mark.parametrize("is_killed", [False, True], ids=["in a terminal", "killed in its drain"])
 def test_jobs_that_the_budget_stops_go_on_from_their_outputs(user, shop, is_killed):
-    # given a total that pays for some seconds
-    shop.knobs(price=DOLLAR_A_SECOND)
-    step = user.folder / "outputs/w-0/step"
-    shop.write(CHECKPOINTS, count=1, budget='total = 10, margin = "3s"')
+    # given a job that has succeeded, and one that has written a checkpoint
+    shop.write(CHECKPOINTS, count=1, budget="total = 1000")
+    shop.knobs(price=DOLLAR_A_SECOND, undeletable="quick" * is_killed)
+    step, command = user.folder / "outputs/w-0/step", shop.command("up -d" if is_killed else "up")
+    until(lambda: [*shop.folder.glob("nodes/**/step")] and "succeeded" in user("events quick"))
 
-    # when it is spent
+    # when the total is reached, and perhaps the reconciler dies after that job's machine is gone
+    shop.write(CHECKPOINTS, count=1, budget='total = 0.01, margin = "1m"')
+    user("apply --yes --no-wait")
     if is_killed:
-        user("up -d")
-        until(lambda: (shop.folder / "quick").exists() and shop.machines == 1)
-        shop.knobs(price=DOLLAR_A_SECOND, is_down=True)
-        until(step.exists)
+        until(lambda: "w-0 stopped" in user("events"))
         user.kill()
         shop.knobs(price=DOLLAR_A_SECOND)
-    said = user("up --service" if is_killed else "up", 6)
+        said = user("up --service", 6)
+    else:
+        assert command.wait() == 6
+        said = command.errors
 
     # then the run has ended, and says how to go on
     assert "the budget has stopped the run: about $" in said
@@ -237,7 +238,7 @@ def test_a_served_cluster_ends_with_its_budget_and_starts_again_only_when_asked(
         Cluster.from_file("cluster.toml", serve=True)
     shop.write(count=1, budget="total = 2")
     assert "would spend that again" in user("up -d", 6)
-    user.json("up -d --yes --timeout 1ms", 4)
+    shop.command("up -d --yes").wait()
     until(lambda: shop.orders == 2 and not run_folders())
     assert "raise budget.total and start it again" in user("wait", 6)
 
@@ -269,7 +270,7 @@ def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_star
 def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, shop, monkeypatch):
     monkeypatch.setattr(stored_run, "RETRY_PATIENCE_S", 1.0)
     user("up -d --drain-timeout 1s")
-    shop.knobs(is_down=True)
+    shop.knobs(undeletable="w")
     user("down", 1)
 
     assert "this start takes over what is left" in user("up -d --timeout 1ms", 4)
@@ -294,22 +295,27 @@ def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
 
 
 @slow
-def test_a_gang_that_stays_blocked_is_stopped_in_a_run_that_goes_on(user, shop, monkeypatch):
-    shop.write(f"{GANG}\n[groups.local]\n{SERVICE}")
+def test_a_gang_that_stays_blocked_is_stopped_in_a_run_that_goes_on(user, shop):
+    shop.write(GANG)
     shop.knobs(quota=1)
-    monkeypatch.setattr(blocks, "GANG_PATIENCE_S", 0.0)
+    impatient = (
+        "from cluster_reconciler.actors.service import blocks; blocks.GANG_PATIENCE_S = 0.0\n"
+        "from cluster_reconciler.actors.cli.main import main; raise SystemExit(main())"
+    )
 
-    said = user("up --timeout 5s", 4)
+    command = shop.command("up --service", program=("-c", impatient))
 
-    assert "the gang w has lacked a machine" in said
-    assert "`start w -r job` starts it" in said
+    command.wait_for("the gang w has lacked a machine", "`start w -r job` starts it")
+    until(lambda: shop.machines == 0)
+    assert "0 of 2 jobs succeeded, 2 stopped" in user("status")
+    user("down")
 
 
 @slow
-def test_a_background_run_outlasts_a_service_that_is_down(user, shop):
+def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
     # given a service that refuses every destroy
     user("up -d --drain-timeout 1s")
-    shop.knobs(is_down=True)
+    shop.knobs(undeletable="w")
 
     # when the drain's time is up, then the reconciler goes on
     assert "the reconciler keeps trying" in user("down", 1)
@@ -325,7 +331,7 @@ def test_a_background_run_outlasts_a_service_that_is_down(user, shop):
 @slow
 def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
     shop.write(timed=True)
-    shop.knobs(is_down=True)
+    shop.knobs(undeletable="w")
 
     said = user("up --once --drain-timeout 1s", 1)
 
