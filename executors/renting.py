@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    ClusterShape,
     CreateDeferred,
     DesiredNodeShape,
     LogicalNodeSpec,
@@ -66,6 +67,32 @@ class RefusesGroups(Protocol):
 
     def refuses(self, group: RunNodeGroupSpec) -> str | None:
         """The cause and what to do, or None.  Asked for groups with a lifecycle; return at once."""
+
+
+class Namesake(Struct, frozen=True):
+    """A machine of a run with the same name under another owner."""
+
+    machine: str
+    node: str
+    run_id: int
+    alive: bool
+    price: float | None = None
+
+
+@runtime_checkable
+class FindsNamesakes(Protocol):
+    """Optional: a provider that finds a run's machines after its state directory is lost.  They may
+    as well be a colleague's, so they are ended only when the user names them."""
+
+    @property
+    def kind(self) -> str:
+        """See `Provider`."""
+
+    def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
+        """Raise if you cannot tell."""
+
+    def destroy_namesake(self, machine: str) -> bool:
+        """See `Machines.destroy`."""
 
 
 class Spending(Protocol):

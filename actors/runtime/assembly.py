@@ -23,6 +23,7 @@ from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
 from cluster_reconciler.actors.runtime.host import RuntimeHost
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
+from cluster_reconciler.actors.runtime.namesakes import watch_namesakes
 from cluster_reconciler.actors.runtime.notices import ProviderNotices
 from cluster_reconciler.actors.runtime.provider_faults import ProviderFaults
 from cluster_reconciler.actors.runtime.spending import RunSpending
@@ -53,6 +54,7 @@ from cluster_reconciler.executors.provider import (
     Provider,
     Stream,
 )
+from cluster_reconciler.executors.renting import FindsNamesakes, prices_of
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -143,7 +145,7 @@ class Assembly:
         )
         self._writer = self._resume(resumed, now) if resumed else None
         self.host.connect(self.actor, self.driver, self._executors, self._trace)
-        self._lock = threading.Lock()
+        self._lock, self._closed = threading.Lock(), threading.Event()
         self._warnings: dict[str, str] = {
             f"leftover {lease.identity}": f"left by an earlier process: {named_leftover(lease)}"
             for lease in takeover.remaining
@@ -189,6 +191,8 @@ class Assembly:
         for provider in self._providers:
             if isinstance(provider, GivesNotices):
                 provider.send_notices_to(self.notices)
+            if isinstance(provider, FindsNamesakes) and prices_of(provider) != "free":
+                watch_namesakes(provider, self.driver.desired.shape, self._warn, self._closed)
         self._spending.begin()
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
@@ -368,6 +372,7 @@ class Assembly:
 
         providers = self._providers if close_providers else ()
         steps: list[Callable[[], object]] = [
+            self._closed.set,
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
             lambda: _report_calls(self._executors.close(left(0.3))),

@@ -26,7 +26,7 @@ _PROTOCOLS = (
     Machines, provider.Provider, provider.LocksRuns, provider.ListsRuns,
     provider.DescribesNodes, provider.LimitsStopTime, provider.GivesNotices, provider.KeepsNodes,
     provider.KnowsExitCodes, provider.RunsLives, provider.FetchesOutputs, renting.Rents,
-    renting.Diagnoses,
+    renting.Diagnoses, renting.FindsNamesakes, renting.RefusesGroups,
 )  # fmt: skip
 _TEXTS = {renting.Finding: ("text", "advice"), Machine: ("waiting", "cause")}
 """The fields of answers that may quote the service."""

@@ -16,8 +16,8 @@ from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeAttemptId, RunId
 
-OWNER, RUN, NODE, ATTEMPT, DIGEST = (
-    f"cluster-reconciler-{word}" for word in ("owner", "run", "node", "attempt", "digest")
+OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
+    f"cluster-reconciler-{word}" for word in ("owner", "run", "node", "attempt", "digest", "name")
 )
 """The keys of the tags.  Some clouds allow no dot and no slash in them."""
 
@@ -71,6 +71,11 @@ class Ownership:
             return lock_run(self._locks, run_id)
         except OSError as error:
             raise ProviderError(f"{error}; set XDG_STATE_HOME to another folder") from error
+
+
+def name_tag(run_name: str) -> dict[str, str]:
+    """Unlike the run's id, it is the same for every owner.  Empty for a run without a name."""
+    return {NAME: _hashed("name", run_name)} if run_name else {}
 
 
 def _hashed(*values: object) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 from time import monotonic
 
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.machines import Address, Machines, SshAddress
+from cluster_reconciler.executors.machines import Address, Machines, SshAddress, traits_of
 from cluster_reconciler.executors.provider import (
     LeaseState,
     ListedLease,
@@ -19,7 +19,14 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.executors.providers.common.outputs import LostFiles
-from cluster_reconciler.executors.providers.common.ownership import DIGEST, OWNER, Ownership
+from cluster_reconciler.executors.providers.common.ownership import (
+    DIGEST,
+    NODE,
+    OWNER,
+    RUN,
+    Ownership,
+    name_tag,
+)
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.addresses import Addresses, NoAddressYet
 from cluster_reconciler.executors.providers.remote.archive import Archives
@@ -37,10 +44,11 @@ from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
-from cluster_reconciler.executors.renting import Finding, Offer, Prices, Spending
+from cluster_reconciler.executors.renting import Finding, Namesake, Offer, Prices, Spending
 from cluster_reconciler.messages import (
     DEFAULT_STOP_TIME,
     AttemptIdentity,
+    ClusterShape,
     CreateDeferred,
     DesiredNodeShape,
     DestroyHandle,
@@ -55,6 +63,7 @@ from cluster_reconciler.messages import (
     RunId,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.addresses import group_of
 
 LOST_AFTER = timedelta(minutes=2)
 CONNECT_S = 5.0
@@ -106,6 +115,8 @@ class MachinesProvider(Commands):
         links = Links(self._settings, are_booted=self._slots is not None)
         timers = Timers(links, self._settings, traits)
         super().__init__(links, timers, full_path(copy) if copy else "", run_name)
+        # A plug-in without traits may have been written for five tags, and a limit on their length.
+        self._name_tag = name_tag(run_name) if traits_of(machines) and self._slots is None else {}
         self._archives, self._lost_files = Archives(), LostFiles()
         self.machine_prices: Prices = (
             "free" if traits.is_free else "known" if traits.sells else "unknown"
@@ -189,7 +200,7 @@ class MachinesProvider(Commands):
             self._settle(identity, rental)
         if rental.machine is None:
             rental.spec = spec
-            name, tags = self._ownership.name(identity), self._tags(identity)
+            name, tags = self._ownership.name(identity), self._tags(identity) | self._name_tag
             try:
                 self._orders.place(identity, rental, name, tags)
             finally:
@@ -421,6 +432,27 @@ class MachinesProvider(Commands):
         """See `ListsRuns`."""
         machines = self._machines.list({OWNER: self._ownership.owner})
         return self._ownership.runs(machine.tags for machine in machines)
+
+    def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
+        """See `FindsNamesakes`.  Without the name's tag, the names of the groups must do."""
+        groups = {group.group_id for group in shape.groups if group.provider == self.kind}
+        if self._slots is not None or self.machine_prices == "free" or not groups:
+            return []
+        found = []
+        for one in self._machines.list(
+            self._name_tag if self._run_name else {RUN: str(shape.run_id)}
+        ):
+            node, run = one.tags.get(NODE, ""), one.tags.get(RUN, "")
+            is_foreign = (
+                one.tags.get(OWNER) not in {None, self._ownership.owner} and run.isdecimal()
+            )
+            if is_foreign and (self._name_tag or group_of(node) in groups):
+                found.append(Namesake(one.id, node, int(run), one.alive, one.price))
+        return found
+
+    def destroy_namesake(self, machine: str) -> bool:
+        """See `FindsNamesakes`."""
+        return self._machines.destroy(machine)
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """See `Ownership.lock_run`."""
