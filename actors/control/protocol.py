@@ -7,9 +7,11 @@ could be carried out later.
 import os
 import socket
 import struct
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from time import monotonic
 
 import msgspec
@@ -116,13 +118,18 @@ Answer = RunStatus | RunPlan | Quote | Done | Failed
 
 @contextmanager
 def socket_path(folder: Path) -> Iterator[str]:
-    """A name of the folder's socket that fits into the 108 bytes of an address."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        path = str(folder / "socket")
-        yield path if len(os.fsencode(path)) < 100 else f"/proc/self/fd/{descriptor}/socket"
-    finally:
-        os.close(descriptor)
+    """A name of the folder's socket that fits into an address, which has 104 bytes on macOS."""
+    with ExitStack() as held:
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        held.callback(os.close, descriptor)
+        if len(os.fsencode(path := str(folder / "socket"))) < 100:
+            yield path
+        elif sys.platform == "linux":
+            yield f"/proc/self/fd/{descriptor}/socket"
+        else:  # A link in a private folder.  TMPDIR may be too long itself.
+            short = held.enter_context(TemporaryDirectory(dir="/tmp"))
+            os.symlink(folder.absolute(), f"{short}/run")
+            yield f"{short}/run/socket"
 
 
 def is_own(peer: socket.socket) -> bool:
