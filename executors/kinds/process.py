@@ -1,6 +1,7 @@
 """The kind `process`: nodes are processes of this machine."""
 
 import os
+import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
@@ -82,6 +83,8 @@ class _Process(Kind):
     def known_providers(self) -> Iterable[str]:
         from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
+        if sys.platform != "linux":
+            return ()
         return "process", *(path.name for path in default_state_dir().glob("providers/*"))
 
 

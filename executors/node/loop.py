@@ -11,6 +11,8 @@ from typing import Callable
 NEVER = float("inf")
 WAIT_MAX_S = 60.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_POLLIN: int = getattr(select, "POLLIN", 1)
+"""The reconciler imports this module too, and some builds for macOS have no poll."""
 
 
 class Loop:
@@ -35,13 +37,11 @@ class Loop:
         if number != signal.SIGCHLD:
             self.stop_signal = number
 
-    def watch(
-        self, descriptor: int, call: Callable[[], object], events: int = select.POLLIN
-    ) -> None:
+    def watch(self, descriptor: int, call: Callable[[], object], events: int = _POLLIN) -> None:
         """Call whenever the descriptor is ready, until `forget`."""
         self._watched[descriptor, events] = call
 
-    def forget(self, descriptor: int, events: int = select.POLLIN) -> None:
+    def forget(self, descriptor: int, events: int = _POLLIN) -> None:
         """Stop watching.  Do this before the descriptor is closed."""
         self._watched.pop((descriptor, events), None)
 

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from contextlib import suppress
 from typing import Collection
 
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The mark of a node's processes, which inherit it.  Its value is the node's folder."""
+LINUX_SIGRTMIN = 34
+_LINUX_SIGNALS = (
+    "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP "
+    "TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
+)
+"""From 1 on.  A reconciler on macOS has other numbers than its nodes."""
 
 
 def own_pid() -> int:
@@ -71,6 +78,9 @@ def how_it_ended(code: int) -> str:
     """An exit code in words."""
     if code >= 0:
         return f"exited with code {code}"
+    if sys.platform != "linux":
+        names = {number: f"SIG{name}" for number, name in enumerate(_LINUX_SIGNALS.split(), 1)}
+        return f"was ended by {names.get(-code, f'signal {-code}')}"
     try:
         return f"was ended by {signal.Signals(-code).name}"
     except ValueError:

@@ -52,6 +52,9 @@ class Transfer:
         self.staged = ""
         """The folder in which the files gather; empty before the first one."""
         self._links: dict[str, str] = {}
+        self._places: dict[str, str] = {"": ""}
+        """For each path of the node, that in the folder."""
+        self._renamed: list[str] = []
         self._written: set[str] = set()
         self._refused: list[str] = []
         self._held = ExitStack()
@@ -92,6 +95,10 @@ class Transfer:
                     names = ", ".join(map(repr, self._refused))
                     why = "they are no plain files, or lead out of the folder"
                     logger.warning("not fetched to {}, because {}: {}", self.folder, why, names)
+                if self._renamed:
+                    names = ", ".join(map(repr, self._renamed[:NAMED_MAX]))
+                    why = "that disk does not tell their names from others"
+                    logger.warning("renamed in {}, because {}: {}", self.folder, why, names)
                 files, size = self._sync()
                 return Fetched(files, size, missing, self._put_in_place())
 
@@ -99,11 +106,13 @@ class Transfer:
         """Links are made last, so nothing is ever written through one."""
         with self._writing():
             self.staged = self.staged or _new_staging(self.folder, self._held)
+            path = self.place_of(path)
             full = os.path.join(self.staged, path)
             if os.path.lexists(full):
                 return
             os.makedirs(full if member.isdir() else os.path.dirname(full), exist_ok=True)
-            source = os.path.join(self.staged, member.linkname)
+            target = self._places.get("/".join(parts_of(member.linkname)), member.linkname)
+            source = os.path.join(self.staged, target)
             if member.issym():
                 self._links[path] = member.linkname
             elif member.islnk() and _is_inside(member.linkname) and os.path.isfile(source):
@@ -114,6 +123,19 @@ class Transfer:
         if member.isreg():
             self._written.add(full)
             self._write(full, member, stream)
+
+    def place_of(self, path: str) -> str:
+        """A disk that ignores case, as on a Mac, takes `Log` for `log`.  The later gets `~2`."""
+        known = place = ""
+        for name in path.split("/"):
+            known, above = os.path.join(known, name), place
+            if (place := self._places.get(known, "")) == "":
+                plain = os.path.join(above, name)
+                names = itertools.chain([plain], (f"{plain}~{n}" for n in itertools.count(2)))
+                place = next(n for n in names if not os.path.lexists(os.path.join(self.staged, n)))
+                self._places[known] = place
+                self._renamed += [place] * (place != plain)
+        return place
 
     def _write(self, full: str, member: tarfile.TarInfo, stream: TarStream) -> None:
         with self._writing():
@@ -126,7 +148,8 @@ class Transfer:
                     start, written = written, written + len(piece)
                     while start < written:
                         start += os.write(file, piece[start - written :])
-                    if written - flushed > FLUSH_BYTES:  # The disk works while more arrives.
+                    # The disk works while more arrives.
+                    if written - flushed > FLUSH_BYTES and hasattr(os, "posix_fadvise"):
                         os.posix_fadvise(file, flushed, 0, os.POSIX_FADV_DONTNEED)
                         flushed = written
                 self.done += len(piece)
@@ -166,7 +189,7 @@ class Transfer:
                     size += os.path.getsize(path)
                     _sync(path)
             _sync(above)
-        if self._written:
+        if not all(map(os.path.lexists, self._written)):  # A disk may list "é" in another form.
             raise OSError(f"files were removed from {self.staged} while it was filled")
         return files, size
 
@@ -185,6 +208,10 @@ class Transfer:
         _sync(above)
         with suppress(PermissionError):
             _sync(os.path.dirname(above))  # The folder of all outputs may be new too.
+        if full_sync := getattr(fcntl, "F_FULLFSYNC", None):
+            # On macOS, fsync leaves all in the disk's cache, and the machine is destroyed next.
+            with ExitStack() as held, suppress(OSError):
+                fcntl.fcntl(_opened(above, held), full_sync)
         return earlier
 
     def _refuse(self, name: str) -> None:

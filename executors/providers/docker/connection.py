@@ -5,7 +5,7 @@ other thread can end a call that waits.
 """
 
 import os
-import select
+import selectors
 import shlex
 import socket
 import ssl
@@ -129,9 +129,9 @@ class Connection:
         """Whether an idle connection is still open."""
         if self.socket.fileno() < 0:
             return False
-        poll = select.poll()
-        poll.register(self.socket, select.POLLIN)
-        return not poll.poll(0)
+        with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as waiting:
+            waiting.register(self.socket, selectors.EVENT_READ)
+            return not waiting.select(0)
 
     def cut(self) -> None:
         """End every read and write."""

@@ -15,7 +15,7 @@ from cluster_reconciler.executors.node.command import (
     SHOWN_MAX,
     SOON_S,
 )
-from cluster_reconciler.executors.node.machine import how_it_ended
+from cluster_reconciler.executors.node.machine import LINUX_SIGRTMIN, how_it_ended
 from cluster_reconciler.executors.node.protocol import Ready, Spec
 from cluster_reconciler.executors.node.readiness import NOT_RUN, PAUSE_MAX_S, PAUSE_MIN_S
 from cluster_reconciler.executors.node.streams import Mask, as_terminal_shows
@@ -156,7 +156,7 @@ class Session(Reporter):
             cause = f"ran out of memory{advice}"
         elif is_killed and limit:  # Engines do not always know.
             cause = f"was ended by SIGKILL, perhaps out of memory{advice}"
-        elif 128 < code < 128 + signal.SIGRTMIN:
+        elif 128 < code < 128 + LINUX_SIGRTMIN:
             cause = how_it_ended(128 - code)
         elif code == 0 and "life" in self.spec and self.spec["life"]["may_end"]:
             return End(how_it_ended(code), code)

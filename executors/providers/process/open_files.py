@@ -33,11 +33,15 @@ class OpenFiles:
     def raise_limit(self) -> None:
         """Take a higher soft limit for this process, but not for its nodes."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if 0 <= soft < RAISED:  # Negative: no limit.
-            resource.setrlimit(
-                resource.RLIMIT_NOFILE, (min(RAISED, hard) if hard > 0 else RAISED, hard)
-            )
-            self.callers_limit = self.callers_limit or soft
+        wanted = min(RAISED, hard) if hard > 0 else RAISED
+        while 0 <= soft < RAISED and soft <= wanted:  # Negative: no limit.
+            try:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            except (ValueError, OSError):  # macOS has a maximum that `hard` does not show.
+                wanted = wanted * 3 // 4
+            else:
+                self.callers_limit = self.callers_limit or soft
+                return
 
     def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_A_NODE) -> None:
         """Count the node's files from now on.  Raises ProviderError if they do not fit: a node that

@@ -157,7 +157,7 @@ def _is_own(path: str) -> bool:
 def _link(work: str, entry: files.Entry, transfer: Transfer) -> bool:
     """Replace the empty file that was staged for it.  False: it has to be copied, as to another
     file system."""
-    staged = os.path.join(transfer.staged, entry.path)
+    staged = os.path.join(transfer.staged, transfer.place_of(entry.path))
     os.unlink(staged)
     try:
         os.link(os.path.join(work, entry.path), staged)

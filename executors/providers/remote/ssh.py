@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import socket
+import sys
 import tempfile
 import warnings
 import weakref
@@ -204,11 +205,14 @@ class _Login(asyncssh.SSHClient):
 
     def _read_settings(self) -> asyncssh.SSHClientConnectionOptions:
         if plain := read_by_ssh(self._target, LOGIN_S):
-            file = tempfile.TemporaryFile("w+")  # noqa: SIM115 - it lives as long as this object
+            # Only Linux can open a file without a name again.  Such a file is left by no kill.
+            is_linux = sys.platform == "linux"
+            make = tempfile.TemporaryFile if is_linux else tempfile.NamedTemporaryFile
+            file = make("w+")
             self._close_file = weakref.finalize(self, file.close)
             file.write(plain[0])
             file.flush()
-            self._options["config"] = [f"/proc/self/fd/{file.fileno()}"]
+            self._options["config"] = [f"/proc/self/fd/{file.fileno()}" if is_linux else file.name]
             self._settings = plain[1]
         else:
             check_without_ssh(self._config)
