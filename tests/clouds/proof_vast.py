@@ -1,7 +1,7 @@
 """What must hold at Vast.ai, shown at the fake through `up`.  It needs root.
 
     python -m tests.clouds.proof_vast rates [--nodes 20] [--load 30]
-    python -m tests.clouds.proof_vast kills [--kills 100] [--nodes 12] [--life 150] [--seed 0]
+    python -m tests.clouds.proof_vast kills [--kills 100] [--nodes 16] [--life 240] [--seed 0]
     python -m tests.clouds.proof_vast training --torch FOLDER [--steps 1500]
 
 `rates` rents under the true rates.  All nodes must run within 1.2 times what these and the boot allow.
@@ -162,7 +162,7 @@ def main():
     parts = parser.add_subparsers(required=True, metavar="NAME")
     for proof, defaults in (
         (rates, {"nodes": 20, "load": 30}),
-        (kills, {"kills": 100, "nodes": 12, "life": 150, "seed": 0}),
+        (kills, {"kills": 100, "nodes": 16, "life": 240, "seed": 0}),
         (training, {"steps": 1500}),
     ):
         part = parts.add_parser(proof.__name__)

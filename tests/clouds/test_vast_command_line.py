@@ -62,6 +62,15 @@ def test_a_peer_is_reached_at_its_mapped_port_and_down_ends_all(project):
     assert [rental.destroyed_by for rental in project.fake.rentals.values()] == ["account"] * 2
 
 
+def test_the_ranks_of_one_machine_meet_without_its_public_address(project):
+    project.write(f"{TORCH}together = true\ncommand = 'echo at $PET_MASTER_ADDR; sleep 1000'")
+
+    project.up()
+
+    project.until(lambda: "| at " in project.said(), "the node runs")
+    assert "| at 127.0.0.1" in project.said()
+
+
 def test_an_outbid_machine_is_destroyed_and_replaced_on_another_host(project):
     project.write(f"{SERVICE}\nspot = true")
     project.up()

@@ -5,18 +5,23 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.provider import BootstrapContext
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.vast.start import with_image_environment
 from cluster_reconciler.executors.providers.vast.wishes import NO_GANG, URL, expected_url
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    BootstrapSessionSpec,
     EndpointLookup,
     LeaseAbsent,
     LeaseFacts,
     RunNodeGroupSpec,
 )
+from cluster_reconciler.messages.addresses import LOOPBACK
 
 LOAD_TIMEOUT, SETTLE_TIME = timedelta(minutes=20), timedelta(seconds=60)
 
@@ -76,3 +81,10 @@ class VastProvider(MachinesProvider):
         """See `MachinesProvider`."""
         self._vast.let_in(lease.lease_id)
         return super().lookup_endpoint(identity, lease)
+
+    def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
+        """A gang has one node here, whose public address does not lead back to it."""
+        if (life := session.life) and (public := life.variables.get("MASTER_ADDR")):
+            own = {name: LOOPBACK for name, value in life.variables.items() if value == public}
+            session = replace(session, life=replace(life, variables={**life.variables, **own}))
+        super().start_bootstrap(session, context)
