@@ -8,11 +8,10 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
@@ -22,20 +21,17 @@ from cluster_reconciler.actors.cli import exit_codes, results, words
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.log import (
     configure_log,
-    keep_log,
-    note_provider_warnings,
     restore_log,
 )
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.account import Account
-from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
 from cluster_reconciler.actors.cli.up.detached import once_timeout
 from cluster_reconciler.actors.cli.up.drain import Drain
 from cluster_reconciler.actors.cli.up.screen import UpScreen
+from cluster_reconciler.actors.cli.up.start import Start
 from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError, RequestRefused
-from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.control.jobs import (
     CANNOT_FETCH,
@@ -55,15 +51,10 @@ from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.earlier_results import complete_ending, mark_told
 from cluster_reconciler.actors.service.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.outcome import has_jobs, has_nothing_to_run
-from cluster_reconciler.actors.service.quotes import quote_start
 from cluster_reconciler.actors.service.run_service import RunService, ServiceSettings
-from cluster_reconciler.actors.service.spent_totals import stored_in
-from cluster_reconciler.actors.service.start_cluster import start_cluster
-from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.process.leases import SLUG_MAX
-from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 
 
 def up(
@@ -117,8 +108,6 @@ class UpSession:
         self._watcher = FileWatcher(options.file, self._screen, self._service.note_warning)
         self._converging: Future[ClusterStatus] | None = None
         """The wait for the present shape."""
-        self._has_worked = False
-        """Whether the stored run has jobs that have ended."""
         self._gives_up = options.once and options.timeout is None
         self._limit = options.timeout
         self._failures = Failures()
@@ -178,21 +167,18 @@ class UpSession:
     def _start(self) -> None:
         """Load the file, and start its cluster and the threads that wait for news of it."""
         options, screen = self._options, self._screen
-        files = [Path(f).resolve() for f in (options.file, options.trace, options.log_file) if f]
-        if len(files) != len({*files}):
-            raise errors.ClusterError("FILE, --trace and --log: expected different files")
-        if options.watch and options.once:
-            raise errors.ClusterError("--watch with --once: expected one of the two")
-        if options.keep and options.once:
-            raise errors.ClusterError("--keep with --once: expected one of the two")
-        if options.service and options.timeout is not None:
-            raise errors.ClusterError("--timeout with --service: use `wait --timeout`")
+        start = Start(
+            self._service, self._account, self._output, self._start_report, lambda: self._signal
+        )
+        start.check_options()
         configure_log(options, self._output, screen.warn)
-        loaded = None if options.finish else self._load()
+        loaded = None if options.finish else start.load()
+        if self._gives_up and loaded is not None:
+            self._limit = once_timeout(loaded.shape)
         if self._start_cluster is None and loaded is not None:
             self._complete_earlier(loaded)
         if self._start_cluster is None or loaded is None:
-            desired = self._service.start(loaded, self._start_in)
+            desired = self._service.start(loaded, start.cluster)
         else:
             given = loaded, options.trace, options.drain_timeout
             desired = DesiredShape(self._start_cluster(*given), loaded)
@@ -200,7 +186,7 @@ class UpSession:
         cluster, self._cluster, self._desired = desired.cluster, desired.cluster, desired
         # A service manager would answer an end with a new start, which rents again.
         is_managed = options.service and options.report_to is None
-        desired.blocks.goes_on = is_managed or bool(cluster.found) or self._has_worked
+        desired.blocks.goes_on = is_managed or bool(cluster.found) or start.has_worked
         self._service.begin(desired)
         self._start_report.send(STARTED)
         # They are not printed here, because the log has reported them.
@@ -224,46 +210,6 @@ class UpSession:
                 say("its jobs had ended, so nothing runs now; the next start runs them anew")
             sys.exit(exit_codes.DONE)
 
-    def _start_in(self, loaded: LoadedShape, folder: RunFolder | None) -> Cluster:
-        options = self._options
-        if folder is not None and options.service:
-            keep_log(folder.log, options)
-            note_provider_warnings(self._service.note_warning)
-        OPEN_FILES.raise_limit()
-        start = partial(Cluster.start, trace=options.trace, drain_timeout=options.drain_timeout)
-        start = partial(start, store=folder.store if folder else None)
-        return start_cluster(loaded, start, partial(self._agree, loaded, folder))
-
-    def _agree(
-        self, loaded: LoadedShape, folder: RunFolder | None, providers: Sequence[Provider]
-    ) -> None:
-        """Show the price, and ask.  Raises RequestRefused."""
-        options, service = self._options, self._service
-        stored = stored_in(folder) if folder else None
-        self._has_worked = bool(stored and stored.resting) and not options.failed
-        quote = quote_start(
-            loaded, providers, stored, reruns=options.failed, background=options.service
-        )
-        if quote is None:
-            return
-        quote = replace(quote, repeats=service.repeats)
-        self._account.note(quote=quote)
-        if not options.once:
-            self._screen.line(quote)
-        self._screen.flush()
-
-        def is_over() -> bool:
-            return self._signal is not None or service.is_ending
-
-        try:
-            if options.report_to is None:
-                agree(quote, options, self._output, is_over)
-            elif not self._start_report.is_agreed(quote, is_over):
-                raise RequestRefused(DECLINED)
-        finally:
-            if self._signal is not None:
-                sys.exit(exit_codes.after_signal(self._signal))
-
     def _end_if_cut_short(self) -> None:
         desired = self._desired
         assert desired is not None, "the loop begins after the start"
@@ -274,25 +220,6 @@ class UpSession:
             sys.exit(exit_codes.INVALID)
         if desired.is_spent:
             sys.exit(exit_codes.DONE)  # The results give the code.
-
-    def _load(self) -> LoadedShape:
-        options, screen = self._options, self._screen
-        loading = load(options.file, starts=True)
-        is_own = options.verb != "run"  # That verb has made the file, and tells its warnings.
-        screen.faults(loading.faults, loading.cautions if is_own else ())
-        loaded = loading.loaded
-        if loaded is None:
-            error = "the shape file has faults"
-            self._account.note(faults=loading.faults, error=error)
-            sys.exit(exit_codes.INVALID)
-        shape = loaded.shape
-        if self._gives_up:
-            self._limit = once_timeout(shape)
-        self._account.note(run_id=shape.run_id, generation=shape.generation)
-        run = printable(loaded.name) or shape.run_id
-        nodes = words.counted(sum(group.count for group in shape.groups), "node")
-        screen.say(f"{printable(options.file)}: " * is_own + f"run {run}, {nodes}")
-        return loaded
 
     def _close(self, cluster: Cluster, code: int) -> int:
         """End with or without the nodes, and return the exit code."""
