@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import tarfile
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.providers.common.outputs import Transfer
 from tests.clouds.ec2_kit import project_at_ec2
 from tests.clouds.vast_kit import PROGRAM, project_at_vast
+from tests.docker_engine.engines import IMAGE, own_engine
 from tests.process.process_kit import wait_until
 
 slow = pytest.mark.slow
@@ -59,7 +59,9 @@ class Mac:
 @pytest.fixture
 def mac(tmp_path):
     yield (made := Mac(tmp_path))
-    with suppress(AssertionError, OSError):
+    del made.variables["PYTHONPATH"]  # After a failure, too, no reconciler may be left.
+    made.log = tmp_path / "none"
+    if made.folder.exists():
         made.kill()
 
 
@@ -116,6 +118,20 @@ def test_a_job_runs_at_ec2(mac, tmp_path):
 
         assert (mac.folder / "outputs/worker-0/model").exists()
         assert not project.cloud.billing()
+
+
+@slow
+def test_a_job_runs_in_a_container(mac):
+    mac.folder.mkdir()
+    with own_engine("dockerd") as engine:
+        (mac.folder / "cluster.toml").write_text(
+            f"[providers.docker]\nhost = '{engine.host}'\nimage = '{IMAGE}'\nnetwork = 'host'\n"
+            f"[groups.worker]\nprovider = 'docker'\ncommand = 'echo done > model'\n{JOB}"
+        )
+
+        mac("up")
+
+    assert (mac.folder / "outputs/worker-0/model").read_text() == "done\n"
 
 
 @slow
