@@ -76,7 +76,6 @@ class Namesake(Struct, frozen=True):
     node: str
     run_id: int
     alive: bool
-    price: float | None = None
 
 
 @runtime_checkable

@@ -73,6 +73,7 @@ class Options(argparse.Namespace):
     abandon_outputs: bool
 
     files: list[str]  # validate
+    machines: list[str]  # gc
     against: str | None
     strict: bool
 

@@ -244,6 +244,8 @@ class GcReport(Struct, frozen=True, tag_field="type", tag="gc"):
 
     machines: tuple[Orphan, ...]
     errors: tuple[str, ...]
+    of_other_owners: tuple[Orphan, ...] = ()
+    """They are of a run with a file's name.  Only those that were named are removed."""
 
 
 class RunList(Struct, frozen=True, tag_field="type", tag="runs"):

@@ -12,6 +12,7 @@ __all__ = [
     "BootSpec",
     "Budget",
     "BudgetSpent",
+    "BudgetUsedUp",
     "Cluster",
     "ClusterClosed",
     "ClusterError",
@@ -38,6 +39,7 @@ __all__ = [
     "NotConverged",
     "NotFinished",
     "NotReady",
+    "OutOfBudget",
     "ProcessProvider",
     "Provider",
     "ProviderError",
@@ -56,6 +58,7 @@ __all__ = [
     "SshAddress",
     "SshProvider",
     "StartFailed",
+    "VastProvider",
     "collect_garbage",
     "connect",
     "list_runs",
@@ -82,9 +85,11 @@ if TYPE_CHECKING:
     )
     from cluster_reconciler.actors.control.client import Run, connect
     from cluster_reconciler.actors.control.errors import (
+        BudgetUsedUp,
         ControlError,
         NoAnswer,
         NotReady,
+        OutOfBudget,
         RequestRefused,
         RunFailed,
     )
@@ -101,6 +106,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.providers.docker import DockerProvider
     from cluster_reconciler.executors.providers.process import ProcessProvider
     from cluster_reconciler.executors.providers.remote import MachinesProvider, SshProvider
+    from cluster_reconciler.executors.providers.vast import VastProvider
     from cluster_reconciler.messages import (
         BootSpec,
         Budget,
@@ -139,6 +145,8 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "ControlError",
                 "NoAnswer",
                 "NotReady",
+                "OutOfBudget",
+                "BudgetUsedUp",
                 "RequestRefused",
                 "RunFailed",
             ),
@@ -163,6 +171,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.executors.providers.docker": ("DockerProvider",),
             "cluster_reconciler.executors.providers.process": ("ProcessProvider",),
             "cluster_reconciler.executors.providers.remote": ("MachinesProvider", "SshProvider"),
+            "cluster_reconciler.executors.providers.vast": ("VastProvider",),
             "cluster_reconciler.messages": (
                 "BootSpec",
                 "Budget",

@@ -29,6 +29,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
 from cluster_reconciler.executors.providers.common.doubt import Doubt
 from cluster_reconciler.messages import AttemptIdentity, ProviderKind, ProviderLeaseId, RunId
+from cluster_reconciler.messages.money import RENTED_AT
 
 MISSES_MIN = 2
 """After so many listings in a row a lease counts as missing."""
@@ -53,6 +54,8 @@ settle time alone won't do: providers promise it only for new leases."""
 
 GOING = timedelta(seconds=1)
 """How long a machine gets to go after its confirmed end, if the drain has the time."""
+
+RELIST_S = 0.5
 
 LAST_LISTING_MIN_S, LAST_LISTING_MAX_S = 0.25, 5.0
 """The listing after a drain gets the rest of the drain's time, within these bounds."""
@@ -307,7 +310,7 @@ class LeaseCheck:
     def _check_last(self, deadline: float) -> None:
         asked_at, before = self._clock.now(), self._known()
         try:
-            leases = checked_listing(self._provider, self._run_id)
+            leases = self._listing_without_lag(deadline)
         except BaseException as error:  # noqa: BLE001 - it must not fail a complete drain
             if self._is_newest():
                 self._warn_unchecked(said(error))
@@ -335,6 +338,18 @@ class LeaseCheck:
                 with self._lock:
                     self._show(self._unknown.name([lease]))
         self._warn_late(late)
+
+    def _listing_without_lag(self, deadline: float) -> Sequence[ListedLease]:
+        """A cloud lists a destroyed machine for a moment longer.  A warning after every drain would
+        teach its users to ignore that warning."""
+        while True:
+            began, leases = monotonic(), checked_listing(self._provider, self._run_id)
+            with self._lock:
+                ended = {(identity, lease_id) for _, identity, lease_id in self._ended}
+            lags = any(RENTED_AT in x.lease.provider_metadata and _key(x) in ended for x in leases)
+            has_time = deadline - monotonic() > 2 * (monotonic() - began + RELIST_S)
+            if not (lags and has_time) or self._stop.wait(RELIST_S):
+                return leases
 
     def _is_newest(self) -> bool:
         """Whether this thread's listing still decides what the warnings say."""

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from functools import partial
@@ -36,14 +36,16 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
 )
 from cluster_reconciler.executors.providers.run_lock import RunHeld
+from cluster_reconciler.executors.renting import FindsNamesakes
 from cluster_reconciler.messages import ClusterShape, RunId
 
 AT_ONCE = 32
 
 
-def find_orphans(files: list[str], *, removes: bool) -> GcReport:
-    """Ask the providers of these files and of all stored runs.  Raises RequestRefused."""
-    return _Search(removes=removes).run([*_sources(files)])
+def find_orphans(files: list[str], *, removes: bool, named: Collection[str] = ()) -> GcReport:
+    """Ask the providers of these files and of all stored runs.  `named`: machines of other owners
+    that are removed.  Raises RequestRefused."""
+    return _Search(removes=removes, named=named).run([*_sources(files)], len(files))
 
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
@@ -74,8 +76,9 @@ def _is_known(run_id: RunId, place: str) -> bool:
 class _Search(NoNotices):
     """Asks each provider on a thread of its own.  Every call has a time limit."""
 
-    def __init__(self, *, removes: bool) -> None:
-        self._removes = removes
+    def __init__(self, *, removes: bool, named: Collection[str]) -> None:
+        self._removes, self._named = removes, named
+        self._foreign: dict[tuple[str, str], Orphan] = {}
         self._found: dict[tuple[str, str], Orphan] = {}
         self._errors: list[str] = []
         self._turns: dict[str, threading.Lock] = {}
@@ -85,20 +88,20 @@ class _Search(NoNotices):
         """A host that does not answer may have machines."""
         self._errors += filter(None, [text])
 
-    def run(self, sources: list[tuple[LoadedShape, dict[str, str]]]) -> GcReport:
+    def run(self, sources: list[tuple[LoadedShape, dict[str, str]]], files: int) -> GcReport:
+        """The first sources are so many files that the user has named."""
         threads, seen = [], []
         run_ids = {loaded.shape.run_id for loaded, _ in sources}
-        for loaded, variables in sources:
+        for number, (loaded, variables) in enumerate(sources):
+            shape = loaded.shape if number < files else None
             use_engine(variables, {*variables, *variables_of(loaded)})
             for name, entry in loaded.providers.items():
-                if (name, entry, variables) in seen:
+                if (name, entry, variables) in seen and shape is None:
                     continue
                 seen.append((name, entry, variables))
                 try:
-                    given = loaded.make_provider(name), entry.place(name)
-                    threads.append(
-                        threading.Thread(None, self._ask, args=(*given, run_ids), daemon=True)
-                    )
+                    given = loaded.make_provider(name), entry.place(name), run_ids, shape
+                    threads.append(threading.Thread(None, self._ask, args=given, daemon=True))
                 except ProviderError as error:
                     self._errors.append(str(error))
         for thread in threads:
@@ -106,9 +109,14 @@ class _Search(NoNotices):
         for thread in threads:
             thread.join()
         machines = tuple(self._found[key] for key in sorted(self._found))
-        return GcReport(machines, tuple(dict.fromkeys(self._errors)))
+        foreign = tuple(self._foreign[key] for key in sorted(self._foreign))
+        for unknown in sorted({*self._named} - {one.machine for one in foreign}):
+            self._errors.append(f"no other owner has a machine {unknown}; `gc FILE` lists them")
+        return GcReport(machines, tuple(dict.fromkeys(self._errors)), foreign)
 
-    def _ask(self, provider: Provider, place: str, run_ids: set[RunId]) -> None:
+    def _ask(
+        self, provider: Provider, place: str, run_ids: set[RunId], shape: ClusterShape | None
+    ) -> None:
         who = f"provider {provider.kind}"
         try:
             if isinstance(provider, ListsRuns):
@@ -119,6 +127,8 @@ class _Search(NoNotices):
                 if not _is_known(run_id, place):
                     with self._turns.setdefault(place, threading.Lock()), suppress(RunHeld):
                         self._collect(provider, place, run_id)
+            if shape is not None and isinstance(provider, FindsNamesakes):
+                self._collect_foreign(provider, place, shape)
         except Exception as error:  # noqa: BLE001 - the other providers are still asked
             self._errors.append(str(error) if who in str(error) else f"{who}: {error}")
         with suppress(StartFailed):
@@ -150,10 +160,27 @@ class _Search(NoNotices):
                         self._errors.append(str(error))
 
     def _remove(self, provider: Provider, place: str, one: ListedLease) -> None:
-        deadline = time.monotonic() + DRAIN_TIMEOUT.total_seconds() - 2
-        while not provider.destroy_lease(one.identity, one.lease.handle):
-            if time.monotonic() > deadline:
-                raise ProviderError("it still exists; try again, or end it there")
-            time.sleep(1.0)
+        _until_gone(partial(provider.destroy_lease, one.identity, one.lease.handle))
         key = place, one.lease.lease_id
         self._found[key] = replace(self._found[key], removed=True)
+
+    def _collect_foreign(self, provider: FindsNamesakes, place: str, shape: ClusterShape) -> None:
+        who, listing = f"provider {provider.kind}", partial(provider.list_namesakes, shape)
+        for one in begin_call(LISTING_TIMEOUT, who, "list other owners' machines", listing)():
+            orphan = Orphan(provider.kind, one.run_id, one.node, one.machine, one.alive)
+            self._foreign[place, one.machine] = orphan
+            if one.machine in self._named:
+                end = partial(_until_gone, partial(provider.destroy_namesake, one.machine))
+                try:
+                    begin_call(DRAIN_TIMEOUT, who, f"end {one.machine}", end)()
+                    self._foreign[place, one.machine] = replace(orphan, removed=True)
+                except StartFailed as error:
+                    self._errors.append(str(error))
+
+
+def _until_gone(destroy: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + DRAIN_TIMEOUT.total_seconds() - 2
+    while not destroy():
+        if time.monotonic() > deadline:
+            raise ProviderError("it still exists; try again, or end it there")
+        time.sleep(1.0)

@@ -340,3 +340,27 @@ def test_a_foreground_run_says_what_its_leftovers_cost(user, shop):
     shop.knobs()
     user("down")
     assert shop.machines == 0
+
+
+@slow
+def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_named(
+    user, shop, monkeypatch
+):
+    # given two machines whose state directory is lost
+    user("up -d --unattended 1s")
+    user.kill()
+    lost = sorted(file.stem for file in shop.folder.glob("*.machine"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(user.folder / "new state"))
+
+    # when the run is started and ended again, then it warns and leaves them alone
+    user("up -d")
+    until(lambda: run_folders()[0].last_status().warnings)
+    assert "2 machines of a run like this one under another owner" in user("status")
+    assert "under another owner" in user("down")
+    said = user("gc cluster.toml --yes")
+    assert said.count("alive, another owner") == shop.machines == 2
+
+    # when they are named, then they go
+    assert "has a machine nonsense" in user("gc cluster.toml --machine nonsense", 1)
+    found = user.json(f"gc cluster.toml --machine {' '.join(lost)}")["of_other_owners"]
+    assert ([one["machine"] for one in found if one["removed"]], shop.machines) == (lost, 0)

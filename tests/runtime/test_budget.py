@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Budget, BudgetSpent, Cluster, ShapeRefused
-from cluster_reconciler.actors.runtime import wall_time
+from cluster_reconciler.actors.runtime import lease_check, wall_time
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
@@ -90,3 +90,15 @@ def test_a_budget_refuses_a_provider_that_tells_no_prices():
     with Cluster.start(plain, providers=[provider]) as cluster:  # noqa: SIM117
         with pytest.raises(ShapeRefused, match="does not tell what its machines cost"):
             cluster.update_desired(limited)
+
+
+def test_a_listing_that_lags_for_a_moment_after_a_drain_causes_no_warning(monkeypatch):
+    monkeypatch.setattr(lease_check, "RELIST_S", 0.01)
+    provider = RentingProvider(settle_time=60)
+    with Cluster.start(shape(group("g", 1)), providers=[provider]) as cluster:
+        cluster.wait_converged(10)
+        provider.script.list().answer(provider.list_leases(cluster.shape.run_id), times=2)
+
+        cluster.drain()
+
+        assert cluster.status().warnings == ()

@@ -62,6 +62,10 @@ def add_running(
     add = verb("gc", "find machines that no run knows", "old.toml --yes", data).add_argument
     add("files", nargs="*", metavar="FILE", help="also ask the providers of this file")
     add("-y", "--yes", action="store_true", help="remove them")
+    add(
+        "--machine", dest="machines", nargs="+", default=[], metavar="ID",
+        help="remove these, which have the file's run name and another owner",
+    )  # fmt: skip
 
 
 def count(text: str) -> int:

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.control.ending import keeps_trying
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.messages.money import OF_ANOTHER_OWNER
 
 WATCH_S = 0.5
 
@@ -197,6 +198,9 @@ def _tell_rate(run: Run, output: Output) -> None:
     """From the store, so that a reconciler which does not answer delays nothing."""
     if (spend := run._run.folder.stored_spend()) and spend.machines:
         output.say(cost_line(spend))
+    for warning in run._run.folder.last_status().warnings:
+        if OF_ANOTHER_OWNER in warning:
+            output.say(printable(warning))
 
 
 @reported
@@ -210,7 +214,7 @@ def down(options: Options, output: Output) -> int:
             raise
         said = (
             *str(not_up).split("\n"),
-            "nothing was changed; `gc` looks for machines without a run",
+            "nothing was changed; `gc FILE` looks for machines without a run",
         )
         output.say("\n".join(map(printable, said)))
         report = DownReport(options.run or "".join(options.names[:1]), drained=True)

@@ -1,5 +1,7 @@
 """The verb `gc`: lists and removes machines that no run knows."""
 
+import shlex
+
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.log import configure_log, restore_log
@@ -10,28 +12,36 @@ from cluster_reconciler.actors.control.reports import Orphan
 from cluster_reconciler.actors.service.orphans import find_orphans
 from cluster_reconciler.actors.system.text import printable
 
+_FOREIGN = ", another owner"
+
 
 @reported
 def gc(options: Options, output: Output) -> int:
     """Returns 1 if something could not be listed or removed."""
     configure_log(Options(verbose=0, quiet=True, log_file=None), output, output.say)
     try:
-        report = find_orphans(options.files, removes=options.yes)
+        report = find_orphans(options.files, removes=options.yes, named=options.machines)
     finally:
         restore_log()
     for error in report.errors:
         output.say(printable(error))
     if options.json:
         output.data(as_json(report))
-    elif report.machines:
-        rows = [(m.provider, m.run_id, m.node, _state(m), m.machine) for m in report.machines]
+    elif report.machines or report.of_other_owners:
+        rows = [*map(_row, report.machines), *(_row(m, _FOREIGN) for m in report.of_other_owners)]
         output.data(table(("PROVIDER", "RUN", "NODE", "STATE", "MACHINE"), rows))
-        if not options.yes:
-            output.say("no run knows these; add --yes to remove them")
+        if report.machines and not options.yes:
+            which = "those without another owner" if report.of_other_owners else "these"
+            output.say(f"no run knows {which}; add --yes to remove them")
+        if left := [one.machine for one in report.of_other_owners if not one.removed]:
+            words = shlex.join(["gc", *options.files, "--machine", *left])
+            cause = "a machine of another owner is a colleague's, or from a lost state directory"
+            output.say(printable(f"{cause}; if they are yours, `{words}` removes them"))
     elif not report.errors:
         output.data("found no machine without a run; `gc FILE` also asks the providers of a file")
     return LEFT_OR_DIED if report.errors else DONE
 
 
-def _state(machine: Orphan) -> str:
-    return "removed" if machine.removed else "alive" if machine.alive else "ended"
+def _row(one: Orphan, more: str = "") -> tuple[object, ...]:
+    state = "removed" if one.removed else "alive" if one.alive else "ended"
+    return one.provider, one.run_id, one.node, state + more, one.machine

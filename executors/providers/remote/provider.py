@@ -438,16 +438,12 @@ class MachinesProvider(Commands):
         groups = {group.group_id for group in shape.groups if group.provider == self.kind}
         if self._slots is not None or self.machine_prices == "free" or not groups:
             return []
-        found = []
-        for one in self._machines.list(
-            self._name_tag if self._run_name else {RUN: str(shape.run_id)}
-        ):
+        wanted, found = self._name_tag if self._run_name else {RUN: str(shape.run_id)}, []
+        for one in self._machines.list(wanted):
             node, run = one.tags.get(NODE, ""), one.tags.get(RUN, "")
-            is_foreign = (
-                one.tags.get(OWNER) not in {None, self._ownership.owner} and run.isdecimal()
-            )
-            if is_foreign and (self._name_tag or group_of(node) in groups):
-                found.append(Namesake(one.id, node, int(run), one.alive, one.price))
+            is_foreign = one.tags.get(OWNER) not in {None, self._ownership.owner}
+            if is_foreign and run.isdecimal() and (self._name_tag or group_of(node) in groups):
+                found.append(Namesake(one.id, node, int(run), one.alive))
         return found
 
     def destroy_namesake(self, machine: str) -> bool:
