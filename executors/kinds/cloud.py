@@ -1,13 +1,19 @@
 """What the kinds share that rent their machines."""
 
 import math
+import os
+import re
 from typing import Annotated
 
 from cluster_reconciler.executors.kinds import folders, login
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, as_text, declared
+from cluster_reconciler.executors.kinds.kind import Usage
+from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.providers.common.gpu import parse_gpu as parse_gpu  # noqa: PLC0414
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.money import MAX_PRICE, expected_dollars
+
+_FILE, _WORDS_MAX = re.compile(r"[\w.][\w./-]*\.\w+"), 100
 
 
 def _expected_gpu(value: str | int) -> str | None:
@@ -72,3 +78,14 @@ class CloudKind(login.MachinesKind):
     group_keys = declared(GroupKeys)
     restart_on = "same-machine"
     rents = True
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        """A forgotten `copy` would show only on a machine that is paid for."""
+        for path, group in usage.groups.items():
+            if group.short.get("copy") or "copy" in {*group.shape.options, *usage.settings}:
+                continue
+            line = str(group.short.get("command") or group.boot.start_swactor_command)
+            names = (word for word in line.split()[:_WORDS_MAX] if _FILE.fullmatch(word))
+            if name := next((n for n in names if os.path.isfile(full_path(findings.file, n))), ""):
+                cause = f"{name} is on this machine, and nothing copies it to the rented one"
+                findings.caution(path, f'{cause}; add copy = "." unless the image has it')

@@ -107,6 +107,7 @@ class _Ec2(cloud.CloudKind):
         return login.provider_of(machines, request)
 
     def check(self, findings: Findings, usage: Usage) -> None:
+        super().check(findings, usage)
         name = "instance_type"
         for path, group in usage.groups.items():
             given = group.short.get(name, group.shape.options.get(name, usage.settings.get(name)))

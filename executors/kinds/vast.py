@@ -138,6 +138,7 @@ class _Vast(cloud.CloudKind):
         return VastProvider(**{**request.settings, **login.provider_arguments(request)})
 
     def check(self, findings: Findings, usage: Usage) -> None:
+        super().check(findings, usage)
         for path, group in usage.groups.items():
             has_image = self._value(group, usage.settings, "image")
             if not (has_image or findings.was_tried("image", path, usage.place)):

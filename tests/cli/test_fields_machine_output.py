@@ -23,6 +23,8 @@ from cluster_reconciler.actors.cli.trace.document import (
 from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
+from cluster_reconciler.actors.service.doctor import DoctorReport
+from cluster_reconciler.actors.service.offers import OffersReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from tests.cli.process_kit import command
 from tests.trace.trace_kit import run_verb
@@ -89,6 +91,8 @@ def test_all_broken_files_are_reported_in_one_run_as_text_and_as_a_document(tmp_
 DOCUMENTS = [
     ("run --json false", UpReport, 5),
     ("validate sound.toml warned.toml", ValidateReport, 0),
+    ("doctor sound.toml", DoctorReport, 0),
+    ("offers sound.toml", OffersReport, 0),
     ("validate broken.toml", ValidateReport, 2),
     ("validate nowhere.toml", ValidateReport, 2),
     ("plan warned.toml", PlanReport, 0),

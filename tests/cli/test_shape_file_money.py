@@ -202,3 +202,10 @@ def test_the_schema_has_the_budget_and_the_help_of_each_kind():
     assert not validator.is_valid({"budget": {"total": "$2"}, "groups": {}})
     about = schema["$defs"]["Group"]["properties"]["image"]["description"]
     assert "docker: The image" in about and "sky: A disk." in about
+
+
+@pytest.mark.parametrize(("more", "warns"), [("", True), ('copy = "."', False)])
+def test_a_local_file_that_nothing_copies_to_the_rented_machine_is_named(more, warns):
+    said = " ".join(map(str, read(file(f'command = "cat -n shape.toml"\n{more}')).cautions))
+
+    assert ("shape.toml is on this machine, and nothing copies it" in said) == warns

@@ -354,8 +354,8 @@ def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_name
 
     # when the run is started and ended again, then it warns and leaves them alone
     user("up -d")
-    until(lambda: run_folders()[0].last_status().warnings)
-    assert "2 machines of a run like this one under another owner" in user("status")
+    until(lambda: "2 machines of a run like this one under another owner" in user("events"))
+    assert "under another owner" in user("status")
     assert "under another owner" in user("down")
     said = user("gc cluster.toml --yes")
     assert said.count("alive, another owner") == shop.machines == 2

@@ -59,6 +59,8 @@ def test_every_exception_survives():
     with started() as cluster:
         status = cluster.status()
     arguments = {
+        "BudgetSpent": [status],
+        "OutOfBudget": ["why", status],
         "CallFailed": [EffectError("why")],
         "ClusterClosed": [],
         "DrainIncomplete": [LEFT],

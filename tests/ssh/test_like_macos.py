@@ -139,8 +139,8 @@ def test_the_process_provider_says_that_it_needs_linux(mac):
     mac.folder.mkdir()
     (mac.folder / "cluster.toml").write_text("[groups.a]\ncommand = 'true'")
 
-    assert "the process provider needs Linux" in mac("up", code=2)
-    assert "the process provider needs Linux" in mac("doctor", code=1)
+    assert "nodes on this machine need Linux" in mac("up", code=2)
+    assert "nodes on this machine need Linux" in mac("doctor", code=1)
 
 
 @slow

@@ -4,6 +4,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from textwrap import wrap
 
@@ -20,7 +21,7 @@ from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.costs import cost_line, is_priced, spent_text
 from cluster_reconciler.actors.control.ending import keeps_trying
-from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
+from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
 from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages.money import OF_ANOTHER_OWNER
@@ -195,12 +196,13 @@ def wait(options: Options, output: Output) -> int:
 
 
 def _tell_rate(run: Run, output: Output) -> None:
-    """From the store, so that a reconciler which does not answer delays nothing."""
+    """From the run's files, so that a reconciler which does not answer delays nothing."""
     if (spend := run._run.folder.stored_spend()) and spend.machines:
         output.say(cost_line(spend))
-    for warning in run._run.folder.last_status().warnings:
-        if OF_ANOTHER_OWNER in warning:
-            output.say(printable(warning))
+    with suppress(ControlError):
+        warnings = [event.text for event in run.events() if OF_ANOTHER_OWNER in event.text]
+        for text in warnings[-1:]:
+            output.say(printable(text))
 
 
 @reported

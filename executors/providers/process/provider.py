@@ -8,7 +8,6 @@ See "The process provider" in docs/design.md.
 """
 
 import os
-import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
@@ -107,11 +106,6 @@ class ProcessProvider:
         other nodes reach this machine; None: 127.0.0.1.  Nodes go on for `unattended` after this
         provider has ended, and the next one can take them over.  Raises ProviderError.
         """
-        if sys.platform != "linux":
-            raise ProviderError(
-                "the process provider needs Linux, because it watches its nodes through /proc; "
-                "give each group a provider of another kind, such as docker, ssh, vast or ec2"
-            )
         self._launcher = Launcher(containment)
         self._unattended = duration("unattended", unattended)
         join_after = duration("join_after", join_after)

@@ -164,7 +164,8 @@ class Launcher:
         """`containment`: None is the best that the machine allows.  Raises ProviderError."""
         if not sys.platform.startswith("linux"):
             raise ProviderError(
-                "nodes on this machine need Linux; use a Linux container, or another provider"
+                "nodes on this machine need Linux; give each group a provider of another kind, "
+                "such as docker, ssh, vast or ec2"
             )
         self._containment = containment and Containment(containment)
         self._python, self.program = _python_and_program()
