@@ -54,6 +54,7 @@ def assert_a_job_survives(running, scheduler, folder):
     assert running.wait() in (0, 130)
 
 
+@pytest.mark.slow
 def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up):
     (tmp_path / "dask.toml").write_text(example)
     running = up("dask.toml", PATH=PATH, TMPDIR=str(tmp_path))
@@ -67,6 +68,7 @@ def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up)
     running.await_nothing_left()
 
 
+@pytest.mark.slow
 def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
     with Lab(tmp_path / "lab") as lab:
         # Given hosts with addresses of their own, and the example without its # signs

@@ -73,6 +73,7 @@ def test_secrets_are_looked_for_in_linear_time(name):
 
 
 @pytest.mark.parametrize("name", FILES)
+@pytest.mark.slow
 def test_a_file_is_judged_in_linear_time(name):
     suffix, text = FILES[name]
     assert growth(lambda size: read(text(size), suffix), 500) < TOO_LONG

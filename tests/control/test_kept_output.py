@@ -74,6 +74,7 @@ def logs(last, node="w-0", streams=("stdout",)):
     return [[line.text for line in lines if line.stream == stream] for stream in streams]
 
 
+@pytest.mark.slow
 def test_bursts_are_whole_on_both_streams_also_if_the_command_exits(user, place):
     # given two nodes, of which one exits right after its burst
     wait = f"until [ -e {user.folder}/go ]; do sleep 0.05; done"
@@ -87,6 +88,7 @@ def test_bursts_are_whole_on_both_streams_also_if_the_command_exits(user, place)
     user("down")
 
 
+@pytest.mark.slow
 def test_too_much_output_keeps_its_end_and_is_counted_also_across_a_takeover(user, place):
     # given more than is kept
     lines = "for i in $(seq 6000); do printf '%999s\\n' $i; done"

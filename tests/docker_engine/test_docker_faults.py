@@ -219,6 +219,7 @@ def test_a_node_reaches_another_at_its_endpoint():
             assert f"{chosen['HostIp']}:{chosen['HostPort']}->80/tcp" in server.endpoint().ports
 
 
+@pytest.mark.slow
 def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):
     log, command = tmp_path / "log", ["up", "examples/docker.toml", "--logs"]
     with own_engine(own_network=True) as engine, log.open("w") as out:

@@ -158,6 +158,7 @@ def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
 
 
 @pytest.mark.parametrize(("bytes_max", "lives"), [(1000, 5), (10, 2), (1, 1)])
+@pytest.mark.slow
 def test_a_node_that_crashes_in_a_loop_pushes_out_only_its_own_logs(
     ground, monkeypatch, bytes_max, lives
 ):

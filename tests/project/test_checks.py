@@ -117,6 +117,7 @@ def test_mypy_sees_every_module(copy):
     assert {(copy / name).resolve() for name in named} == set(modules)
 
 
+@pytest.mark.slow
 def test_the_coverage_gate_names_a_line_that_no_test_reaches(copy):
     plant(copy, "decider/planted.py", 'def f() -> int:\n    """Never called."""\n    return 1')
     test = "from cluster_reconciler.decider.planted import f\n\ndef test_it():\n    assert f"

@@ -4,6 +4,8 @@ import ast
 import json
 from pathlib import Path
 
+import pytest
+
 from cluster_reconciler.decider import steps
 from tests.proofs.mutation.__main__ import known_survivors, report, run_in_a_copy, survivors
 from tests.proofs.mutation.expressions import OF_ANY_NUMBER
@@ -146,6 +148,7 @@ pathlib.Path("found.json").write_text(json.dumps({m.after: what for m, what in f
 """
 
 
+@pytest.mark.slow
 def test_each_mutant_is_run_and_told_apart(tmp_path):
     add = {"src/cluster_reconciler/decider/planted.py": PLANTED, "tests/test_planted.py": TESTS}
     assert run_in_a_copy(tmp_path, "-c", PROGRAM, add=add) == 0

@@ -38,6 +38,7 @@ def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
     assert_clean(hosts)
 
 
+@pytest.mark.slow
 def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, tmp_path):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     alone = f"trap '' TERM; flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
