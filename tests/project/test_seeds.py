@@ -5,6 +5,8 @@ import shutil
 import subprocess
 import sys
 
+import pytest
+
 DRAWING = """
 import pathlib, random
 from hypothesis import given, strategies
