@@ -12,10 +12,13 @@ from time import monotonic
 from typing import IO
 
 from cluster_reconciler.executors import code
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote import withheld
 from cluster_reconciler.executors.providers.remote.link import Link
 
 PIECE_BYTES, PIECES_AT_ONCE = 48 * 1024, 16
+NAMED_MAX = 5
 CODE, INPUTS = "code", "inputs"
 
 
@@ -44,6 +47,26 @@ class Archive:
                 "unpack", name=place, archive=self.source, version=self.name, kind=self.kind
             )
 
+    def without(self, keys: Sequence[str]) -> "Archive":
+        """With these keys blanked.  No other thread may use the position of its file meanwhile."""
+        if not (texts := withheld.usable(keys)):
+            return self
+        self._file.seek(0)
+        if not (names := withheld.files_with(texts, self._file)):
+            return self
+        logger.warning(
+            "{} of {} holds the key of the account, so the machines get asterisks in its place; "
+            "move the key out of that folder",
+            ", ".join(names[:NAMED_MAX]), self.source,
+        )  # fmt: skip
+
+        def pack(to: IO[bytes]) -> str:
+            self._file.seek(0)
+            withheld.copy_without(texts, self._file, to)
+            return self.name
+
+        return _new(self.kind, self.source, pack)
+
     async def _upload(self, link: Link, offset: int) -> None:
         data = base64.b64encode(os.pread(self._file.fileno(), PIECE_BYTES, offset)).decode()
         await link.ask("upload", archive=self.source, first=offset == 0, data=data)
@@ -55,7 +78,9 @@ Packer = Callable[[Archive | None, threading.Event], Archive]
 class Archives:
     """Packs again only what has changed.  Belongs to the links' thread.  Raises ProviderError."""
 
-    def __init__(self) -> None:
+    def __init__(self, account_keys: Callable[[], Sequence[str]] | None = None) -> None:
+        """`account_keys` gives the texts that must not reach a machine.  It may block."""
+        self._account_keys = account_keys
         self._locks: dict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._latest: dict[object, tuple[Archive | None, float]] = {}
 
@@ -70,6 +95,19 @@ class Archives:
             )
 
         return await self._current((folder, left_out), packed)
+
+    async def without_keys(self, archive: Archive) -> Archive:
+        """See `withheld`."""
+        if (keys := self._account_keys) is None:
+            return archive
+
+        def packed(last: Archive | None, _stop: threading.Event) -> Archive:
+            return last if last and last.name == archive.name else archive.without(keys())
+
+        key = "without keys", archive.source
+        while (found := await self._current(key, packed)).name != archive.name:
+            pass  # Another node of this folder, with other code, was served meanwhile.
+        return found
 
     async def of_inputs(self, folders: Sequence[str], resumes: str = "") -> Archive:
         """See `LifeSpec.inputs` and `LifeSpec.resumes`."""

@@ -350,6 +350,7 @@ class Node:
             session.fail("another run has taken its place")
             return
         if archive := await self._code_for(session, found["code"]):
+            archive = await self._archives.without_keys(archive)
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
             self.code = fingerprint_in(archive.name)
         if life is not None and (life.inputs or life.resumes) and not found["inputs"]:
