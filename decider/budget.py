@@ -97,7 +97,8 @@ def budget_step(
 
 def stopped(account: Account, shape: ClusterShape, now: datetime, was_draining: bool) -> Account:
     """The account after `BudgetStep.STOP`."""
-    account = replace(account, stop=Stop(now, margin_of(shape, account.prices / MICRO)))
+    margin = _margin_at(account, shape, account.prices / MICRO, now)
+    account = replace(account, stop=Stop(now, margin))
     total = shape.budget.total if shape.budget and not was_draining else None
     return replace(account, used_up=total or account.used_up)
 
@@ -110,6 +111,12 @@ def margin_of(shape: ClusterShape, prices: float) -> timedelta:
         return budget.margin
     margin = MARGIN + max((group.boot.stop_time for group in shape.groups), default=timedelta(0))
     return min(margin, _time_for(budget.total * MARGIN_SHARE, prices)) if prices else margin
+
+
+def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
+    """A total that was lowered below the spend cannot be kept, so it does not cut the margin."""
+    is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
+    return margin_of(shape, 0.0 if is_beyond else prices)
 
 
 def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:
@@ -125,7 +132,7 @@ def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> tim
     most = prices + sum(_expected_price(node, account) for node in observed.nodes.values())
     most = max(prices, min(most, budget.per_hour or most))
     stop = account.stop
-    margin = margin_of(shape, most) if stop is None else later(stop.at, stop.margin) - now
+    margin = later(stop.at, stop.margin) - now if stop else _margin_at(account, shape, most, now)
     return max(_time_for(budget.total - account.spent(now), most), margin, timedelta(0))
 
 

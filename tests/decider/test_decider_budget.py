@@ -289,6 +289,16 @@ def test_a_total_that_is_lowered_below_the_spend_still_leaves_time_for_the_fetch
     assert not world.live
 
 
+def test_a_tiny_total_that_is_already_spent_does_not_shorten_the_default_margin():
+    world = Rented(job(outputs=("model.pt",)), given=never_fetches)
+    world.run(HOUR)
+
+    world.change(job(outputs=("model.pt",)), budget=Budget(total=0.001))
+    world.run(10)
+
+    assert (len(world.live), world.seconds_left()) == (1, 300)
+
+
 def test_a_machine_that_the_total_cannot_pay_for_stops_the_run():
     world = Rented(group("g", 1), budget=Budget(total=1, margin=2 * HOUR))
 
