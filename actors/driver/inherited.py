@@ -44,7 +44,7 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     bill: Bill | None = None
     """As of the last moment that the earlier process has stored."""
     lasts: timedelta | None = None
-    """Its machine is not listed any more, and can have lasted only so long after that moment."""
+    """Its machine is not listed as live, and can have lasted only so long after that moment."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.decider.account import Bill
+from cluster_reconciler.decider.account import HOUR, Bill
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
@@ -97,10 +97,20 @@ class Stored(Struct, frozen=True):
     used_up: float = 0.0
     """See `Account.used_up`."""
 
+    def lasts(self, lasts: timedelta | None) -> timedelta | None:
+        """How long machines whose timers run for so long last without a reconciler: the timers also
+        end them when the budget's total is reached.  None: they have no timers."""
+        bills = [one.bill for one in self.attempts if one.bill is not None]
+        total = self.shape.budget.total if self.shape.budget else None
+        left = (total or 0.0) - self.spent - sum(bill.before for bill in bills)
+        if lasts is None or not bills or left <= 0:
+            return lasts
+        return HOUR * min(lasts / HOUR, left / sum(bill.price for bill in bills))
+
     def spend(self, now: datetime, lasts: timedelta | None = None) -> Spend | None:
         """The estimate for a run without a reconciler, whose machines end after `lasts`.  None: it
         has no budget, and has rented nothing."""
-        bills = [one.bill for one in self.attempts if one.bill is not None]
+        bills, lasts = [one.bill for one in self.attempts if one.bill], self.lasts(lasts)
         if not (bills or self.spent or self.shape.budget):
             return None
         total = self.spent + sum(bill.after_absence(now, lasts).before for bill in bills)

@@ -194,10 +194,13 @@ def _earlier(
             known = replace(entry, lease=None, ending=True)  # The id is another machine's now.
         elif stored.draining:
             known = replace(entry, ending=True)
+        listing = listings.get(spec.provider)
         if known.life is not None and known.life.runs and not known.life.is_setup:
             life = replace(known.life, peers=stored.peers.get(spec.group_id, ()))
             known = replace(known, life=life)
-        yield _joined(identity, spec, known, machines, listings.get(spec.provider))
+        yield _with_end(
+            _joined(identity, spec, known, machines, listing), stored, listing, machines
+        )
     for entry in stored.resting:
         identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
         spec = stored.spec_of(entry)
@@ -206,6 +209,17 @@ def _earlier(
         yield replace(one, node=replace(one.node, ending=True, is_gone=not machines))
     if listed:
         yield from _only_listed(stored, listed, listings, desired)
+
+
+def _with_end(
+    one: Earlier, stored: Stored, listing: Listing | None, machines: list[ListedLease]
+) -> Earlier:
+    """A machine that is gone or has stopped can have cost money only until its timer."""
+    is_live = any(machine.state is LeaseState.LIVE for machine in machines)
+    if one.node.bill is None or listing is None or listing.leases is None or is_live:
+        return one
+    lasts = stored.lasts(listing.ends_after(one.node.spec))
+    return replace(one, node=replace(one.node, lasts=lasts))
 
 
 def _only_listed(
@@ -269,8 +283,6 @@ def _joined(
         identity.attempt, spec, ending, entry.addresses, time, entry.started_at, entry.trial_time,
         entry.life, bill=entry.bill or (bill_in(machine.lease) if machine else None),
     )  # fmt: skip
-    if entry.bill and listing is not None and listing.leases is not None and machine is None:
-        node = replace(node, lasts=listing.ends_after(spec))
     lease = entry.lease or (machine.lease if machine else None)
     return Earlier(identity, node, lease, machine is not None)
 

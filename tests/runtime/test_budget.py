@@ -44,6 +44,24 @@ def test_the_spend_survives_a_takeover_and_counts_the_absence(tmp_path, has_ende
         assert cluster.wait_converged(10).spend.total == pytest.approx(cost, abs=0.01)
 
 
+def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_path):
+    provider, store = renting(lasts=HOUR), RunStore(tmp_path / "store")
+    one = replace(shape(group("g", 1)), budget=Budget(total=0.25))
+    cluster = Cluster.start(one, providers=[provider], store=store)
+    now = cluster.wait_converged(10).at
+    cluster.close(drain=False)
+    age(store, 10 * HOUR)
+    provider.remove(*provider.world.live)
+
+    alone = store.read().spend(now, HOUR)
+    with Cluster.start(one, providers=[provider], store=store) as cluster:
+        with pytest.raises(BudgetSpent) as spent:
+            cluster.wait_converged(10)
+        assert spent.value.status.spend.total == pytest.approx(0.25, abs=0.001)
+
+    assert (alone.total, alone.machines) == (0.25, 0)
+
+
 def test_time_that_this_machine_sleeps_is_billed(monkeypatch):
     with Cluster.start(shape(group("g", 1)), providers=[renting(lasts=2 * HOUR)]) as cluster:
         cluster.wait_converged(10)
