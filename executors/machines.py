@@ -10,7 +10,7 @@ Calls come from several threads at once, and may block.  To fail, raise.  After 
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -76,6 +76,14 @@ class Machine(Struct, frozen=True):
     """If it costs less at present, as while it boots or is stopped."""
     rented_at: datetime | None = None
     """When it was created, with a time zone."""
+    waits_at_most: float | None = None
+    """The seconds after which you give `waiting` up, for the status."""
+    can_resume: bool = False
+    """It is not alive, but keeps its disk and can be started again.  If it may hold outputs, it is
+    kept for their `fetch_timeout`.  See `Resumes`."""
+    is_offline: bool = False
+    """It is not alive only because the service has lost contact with it.  Its address is still
+    tried, and it gets `lost_after` to answer."""
 
 
 class Pace(Struct, frozen=True):
@@ -117,7 +125,8 @@ class Order(Struct, frozen=True):
 
 
 class OfferGone(ProviderError):
-    """Raise this from `rent`: nothing was made, and the next offer may work."""
+    """Raise this from `rent`: nothing was made, and the next offer may work.  With `needs_user`
+    it is also reported, as when several offers are refused alike."""
 
 
 class Throttled(ProviderError):
@@ -157,6 +166,29 @@ class Sells(Protocol):
 
     def rent(self, order: Order) -> str:
         """As `Machines.create`, for this offer and at no more than its price."""
+
+
+class Resumes(Protocol):
+    """Optional for a `Machines` with `Traits`."""
+
+    def resume(self, machine: str) -> None:
+        """Ask for the start of a machine that `can_resume`, and do not wait.  It is repeated while
+        the machine is stopped.  The text of a `ProviderError` is shown."""
+
+
+@runtime_checkable
+class Prepaid(Protocol):
+    """Optional for a `Machines` with `Traits`, and for a provider."""
+
+    def credit(self) -> float | None:
+        """The US dollars after which the service stops the machines.  None: it does not."""
+
+
+class HasAccountKeys(Protocol):
+    """Optional for a `Machines` with `Traits`."""
+
+    def account_keys(self) -> Sequence[str]:
+        """The secrets that act on the account.  They are blanked in what `copy` sends."""
 
 
 def traits_of(machines: object) -> Traits | None:

@@ -1,6 +1,7 @@
 """What a start or a change would cost, told before anything is rented."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
@@ -9,7 +10,9 @@ from cluster_reconciler.actors.control.costs import about
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.reports import Quote
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.spending import ends_after
+from cluster_reconciler.actors.runtime.takeover import begin_call
 from cluster_reconciler.actors.service import costs
 from cluster_reconciler.actors.service.needs import Need, known_in_state, known_in_store, needs_of
 from cluster_reconciler.actors.service.offers import GroupOffers, offers_for
@@ -17,6 +20,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.shapes.stages import at_the_same_time
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted, one_line
+from cluster_reconciler.executors.machines import Prepaid
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.renting import Rents, prices_of
 from cluster_reconciler.messages import ClusterShape, Lifecycle, RunNodeGroupSpec
@@ -26,6 +30,9 @@ from cluster_reconciler.messages.shape import expand_node_group
 OFFERS_TIMEOUT = timedelta(seconds=45)
 TAKEOVER_TIMEOUT = timedelta(seconds=10)
 """Machines wait for their reconciler meanwhile."""
+CREDIT_TIMEOUT = timedelta(seconds=5)
+CREDIT_HOURS_MIN = 2
+"""Without a total, credit that lasts for less gets a warning."""
 _ROUNDING = 1e-9
 
 
@@ -114,6 +121,12 @@ class _Bill:
     ) -> None:  # fmt: skip
         self._budget = loaded.shape.budget or Budget()
         self._rows: Mapping[str, GroupOffers] = {}
+        used = {need.group.provider for need in needs}
+        self._credits = {
+            one.kind: begin_call(CREDIT_TIMEOUT, f"provider {one.kind}", "answer", one.credit)
+            for one in providers
+            if one.kind in used and isinstance(one, Prepaid)
+        }
         if asked := [need.group.group_id for need in needs if need.machines]:
             named = {str(provider.kind): provider for provider in providers}
             report = offers_for(loaded, asked, timeout=timeout, providers=named)
@@ -239,6 +252,25 @@ class _Bill:
                 yield f"all machines would cost {above}, so some nodes wait until you raise it"
         if total is not None and total <= spent:
             yield f"budget.total = {dollars(total)} is spent, so the run stops at once"
+        yield from self._low_credit(0.0 if total is None else total - spent)
+
+    def _low_credit(self, wanted: float) -> Iterator[str]:
+        """A credit that cannot be read is left to `doctor`."""
+        for name, answer in self._credits.items():
+            credit = None
+            with suppress(StartFailed):
+                credit = answer()
+            own = ([(n, n.machines) for n in s if n.group.provider == name] for s in self._stages)
+            rate = max((self._price(one) or 0.0 for one in own), default=0.0)
+            rate = min(rate, self._rate or rate)
+            if credit is None or not rate or credit >= (wanted or CREDIT_HOURS_MIN * rate):
+                continue
+            text = f"the account of provider {name} has no credit"
+            if credit > 0:
+                below = f", less than the {dollars(wanted)} that the budget allows" * (wanted > 0)
+                text = f"the account of provider {name} has {dollars(credit)} of credit{below}"
+                text += f", and that lasts about {about(credit / rate * 3600)}"
+            yield f"{text}; add credit, because its machines are stopped when none is left"
 
     def alone(self, lasts: timedelta | None, spent: float) -> str:
         """What becomes of the machines of a background run whose reconciler stays away."""

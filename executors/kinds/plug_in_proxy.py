@@ -9,9 +9,12 @@ from msgspec.structs import replace
 from cluster_reconciler.executors import provider, renting
 from cluster_reconciler.executors.foreign_code import where_raised
 from cluster_reconciler.executors.machines import (
+    HasAccountKeys,
     Machine,
     Machines,
     OfferGone,
+    Prepaid,
+    Resumes,
     Sells,
     Throttled,
     traits_of,
@@ -40,7 +43,9 @@ class PlugInProxy:
         self._inner_kind = getattr(inner, "kind", kind)
         # Real attributes: from Python 3.12 on, `isinstance` with a protocol ignores `__getattr__`.
         self.traits, self.machine_prices = traits_of(inner), renting.prices_of(inner)
-        protocols = (*_PROTOCOLS, Sells) if self.traits and self.traits.sells else _PROTOCOLS
+        protocols: list[type] = [*_PROTOCOLS]
+        if self.traits:  # An older plug-in may use these names for something else.
+            protocols += [HasAccountKeys, Prepaid, Resumes, *[Sells] * self.traits.sells]
         for name in {name for protocol in protocols for name in vars(protocol)}:
             if not name.startswith("_") and hasattr(inner, name):
                 value = getattr(inner, name)
