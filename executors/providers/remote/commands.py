@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.common.node_spec import join_after_o
 from cluster_reconciler.executors.providers.common.outputs import Fetches
 from cluster_reconciler.executors.providers.remote.download import Download
 from cluster_reconciler.executors.providers.remote.link import Link
-from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
 from cluster_reconciler.executors.providers.remote.node import Node, Session
 from cluster_reconciler.executors.providers.remote.rental import Rentals
 from cluster_reconciler.executors.providers.remote.rescue import Rescue, rescue_after
@@ -103,6 +103,11 @@ class Commands(ABC):
         session = self._session(identity)
         if session is not None and session.context.session_id == session_id:
             self._links.run(self._nodes[identity].cancel())
+
+    def send_unread_to(self, sink: UnreadSink) -> None:
+        """It gets the last output of each node that is removed without ever having been followed
+        by this process, as when `down` finds no reconciler."""
+        self._links.unread = sink
 
     def _session(self, identity: AttemptIdentity) -> Session | None:
         return node.session if (node := self._nodes.get(identity)) else None

@@ -13,9 +13,11 @@ from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderEr
 from cluster_reconciler.executors.providers.remote.channel import Phase
 from cluster_reconciler.executors.providers.remote.link import Link, Settings
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
-from cluster_reconciler.messages import Disposition
+from cluster_reconciler.messages import AttemptIdentity, Disposition
 
 T = TypeVar("T")
+UnreadSink = Callable[[AttemptIdentity, str, int, str], None]
+"""Gets the stream, the number and the text of a line.  It must not block."""
 
 CLOSE_S = 1.2
 BOOT_S = 5.0
@@ -28,6 +30,8 @@ class Links:
     def __init__(self, settings: Settings, *, are_booted: bool) -> None:
         """`are_booted`: a machine that has never answered is a fault already."""
         self.notices: Notices = NoNotices()
+        self.unread: UnreadSink | None = None
+        """See `Commands.send_unread_to`."""
         self.broke: Callable[[], None] = lambda: None
         """Called on the links' thread when a link that was up is down."""
         self._settings, self._are_booted = settings, are_booted
