@@ -20,6 +20,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.shapes.stages import at_the_same_time
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted, one_line
+from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.machines import Prepaid
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.renting import Rents, prices_of
@@ -58,7 +59,10 @@ def quote_start(
         bill.refuse_too_dear(bill.needs.keys())
     is_over = stored is None or (stored.draining and not stored.attempts)
     spend = stored.spend(now, lasts) if stored and not is_over else None
-    quote = bill.quote(spent := spend.total if spend else 0.0)
+    spent = spend.total if spend else 0.0
+    if not is_takeover and (why := bill.margin_too_long(spent)):
+        raise RequestRefused(why)
+    quote = bill.quote(spent)
     return replace(quote, lines=(*quote.lines, bill.alone(lasts, spent))) if background else quote
 
 
@@ -188,6 +192,18 @@ class _Bill:
                     advice = "raise per_hour, or ask for fewer or cheaper machines"
                     yield name, f"{what} costs {_per_hour(price)}, {above}; {advice}"
 
+    def margin_too_long(self, spent: float) -> str | None:
+        """Why the budget stops the run as soon as it has its machines."""
+        total, margin = self._budget.total, self._budget.margin
+        if total is None or margin is None or not self._rate or total <= spent:
+            return None
+        if margin.total_seconds() < (lasts := (total - spent) / self._rate * 3600):
+            return None
+        return (
+            f"budget.margin is {format_duration(margin)}, but the total lasts only about "
+            f"{about(lasts)}, so the run would stop at once; shorten margin, or raise total"
+        )
+
     def quote(self, spent: float) -> Quote:
         """`spent`: by the run so far."""
         machines = sum(need.machines for need in self.needs.values())
@@ -252,6 +268,7 @@ class _Bill:
                 yield f"all machines would cost {above}, so some nodes wait until you raise it"
         if total is not None and total <= spent:
             yield f"budget.total = {dollars(total)} is spent, so the run stops at once"
+        yield from filter(None, [self.margin_too_long(spent)])
         yield from self._low_credit(0.0 if total is None else total - spent)
 
     def _low_credit(self, wanted: float) -> Iterator[str]:

@@ -417,6 +417,21 @@ class FakeEc2(ExitStack):
         self.end(one.id, "Client.UserInitiatedShutdown")
         return text
 
+    def stop(self, name):
+        one = self.instances[name]
+        one.state, one.reason = "stopped", "Client.UserInitiatedShutdown"
+        if one.box is not None:
+            one.box.power_off()
+
+    def _start_instances(self, request, forward):
+        one = self._shown(request["InstanceId.1"])
+        if one.state != "stopped":
+            raise Refusal("IncorrectInstanceState")
+        if one.box is not None:
+            one.box.power_on()
+        one.state, one.reason = "running", ""
+        return forward()
+
     def _get_console_output(self, request, forward):
         one = self._shown(request["InstanceId"])
         is_latest = request.get("Latest") == "true"

@@ -40,7 +40,8 @@ ROUTES = {
     "list": "GET /api/v1/instances/",
     "destroy": r"DELETE /api/v0/instances/(\d+)/",
     "attach": r"POST /api/v0/instances/(\d+)/ssh/",
-    "user": "GET /api/v0/users/current/?",
+    "resume": r"PUT /api/v0/instances/(\d+)/",
+    "user": "GET /api/v0/users/current/",
 }
 OPERATORS = {
     "eq": operator.eq, "gte": operator.ge, "lte": operator.le,
@@ -57,7 +58,8 @@ def offer(number, **changes):
         "verification": "verified", "direct_port_count": 50, "duration": 30 * 86400.0,
         "dph_base": 0.30 + number / 1000, "min_bid": 0.15 + number / 1000, "storage_cost": 0.18,
         "inet_down_cost": 0.004, "inet_up_cost": 0.004, "geolocation": "Sweden, SE",
-        "external": False, "rentable": True, "rented": False, **changes,
+        "gpu_arch": "nvidia", "cpu_arch": "amd64", "external": False, "rentable": True, "rented": False,
+        **changes,
     }  # fmt: skip
 
 
@@ -395,6 +397,27 @@ class FakeVast(ExitStack):
             return 200, {"success": False, "msg": "The instance has this key already"}
         self._work(self._authorize, rental, body["ssh_key"])
         return 200, {"success": True}
+
+    def _resume(self, number, body, **_):
+        rental = self.rentals.get(number)
+        if rental is None or rental.ended:
+            return refusal(404, "no_such_instance", "Instance not found")
+        if self.credit <= 0:
+            return refusal(400, "insufficient_credit", "Your account lacks credit")
+        if body["state"] == "running" != rental.intended:
+            rental.intended = "running"
+            self._work(self._start_again, rental)
+        return 200, {"success": True}
+
+    def _start_again(self, rental):
+        """With other outer ports."""
+        with rental.lock:
+            for inner, port in [*rental.ports.items()] if not rental.ended else ():
+                rental.ports[inner] = vast_container.MappedPort(
+                    self.host, inner, lambda: rental.box
+                )
+                port.close()
+            self.wake(rental.id)
 
     def _user(self, **_):
         return 200, {"id": 1, "balance": 0, "credit": self.credit - self.cost()}

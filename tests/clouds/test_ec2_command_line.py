@@ -49,6 +49,21 @@ def test_a_gang_meets_at_private_addresses_in_a_zone_with_room_and_leaves_its_ou
     assert not cloud.billing()
 
 
+def test_a_stopped_instance_is_started_for_its_checkpoint(project):
+    project.write(
+        "[groups.w]\nrestart = 'on-failure'\noutputs = ['step']\ncommand = "
+        "'test -e step && echo second >>step && exit; echo first >step; echo saved; sleep 1000'"
+    )
+    project.up()
+    project.until(lambda: "| saved" in project.said(), "the job has a checkpoint")
+
+    project.cloud.stop(*project.cloud.instances)
+
+    assert project.process.wait(60) == 0, project.said()
+    assert (project.folder / "outputs/w-0/step").read_text() == "first\nsecond\n"
+    assert not project.cloud.billing()
+
+
 def test_a_spot_service_outlasts_a_preemption_and_down_finds_it_from_any_terminal(project):
     cloud = project.cloud
     project.write(f"unattended = '5m'\n{SERVICE}\nspot = true")

@@ -210,6 +210,22 @@ def test_without_quota_the_next_type_is_tried_and_then_the_user_is_told(cloud, e
     assert cloud.calls["RunInstances"] == 2
 
 
+def test_on_the_free_plan_the_next_type_is_tried_and_then_the_user_is_told(cloud, ec2):
+    said = "The specified instance type is not eligible for Free Tier"
+    cloud.faults["RunInstances"] += [Refusal("InvalidParameterCombination", said)] * 2
+    shape = shape_of("m5.large g5.xlarge")
+
+    assert [type(failure(rent, ec2, shape, offer=n)) for n in (0, 1)] == [OfferGone, OfferGone]
+    assert "upgrade to the paid plan" in need(rent, ec2, shape, offer=-1)
+
+
+def test_a_lost_login_key_is_named_and_the_secret_key_is_known(cloud, ec2):
+    os.unlink(ec2.address(running(cloud, ec2)).key_file)
+
+    assert "login-key is lost; put it back" in ec2.list(TAGS)[0].waiting
+    assert ec2.account_keys() == [fake_ec2.SECRET]
+
+
 def test_a_quota_that_an_ending_machine_holds_needs_no_user(cloud, ec2):
     cloud.quotas["g"], cloud.shutdown_time = 4, 600
     assert ec2.destroy(rent(ec2, shape_of("g5.xlarge")))

@@ -230,6 +230,44 @@ def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_liste
 
 
 @pytest.mark.slow
+def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
+    cloud = Cuttable(tmp_path)
+    provider = MachinesProvider(cloud, lost_after=3)
+    with Cluster.start(workers(1), providers=[provider], retry=RETRY, lease_check=600) as cluster:
+        cluster.wait_converged(30)
+        listings = cloud.calls["list"]
+
+        cloud.change("m0", alive=False, is_offline=True, cause="its host is offline")
+        cloud.cut("m0")
+        wait_until(lambda: cloud.calls["list"] > listings + 1, "it has looked")
+        (tmp_path / "m0").touch()
+        first(cluster, EventKind.PROGRESS, "answers again")
+        assert (restarts(cluster), len(cloud.made)) == (0, 1)
+
+        cloud.cut("m0")
+        assert "its host is offline" in failure(cluster)
+
+
+@pytest.mark.slow
+def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_path, hasty):
+    cloud, seconds = Cuttable(tmp_path), 2
+    job = Lifecycle(
+        restart="never", outputs=("a",), outputs_to=str(tmp_path / "out"),
+        fetch_timeout=timedelta(seconds=seconds),
+    )  # fmt: skip
+    with running(cloud, workers(1, lifecycle=job)) as cluster:
+        cluster.wait_converged(30)
+
+        cloud.change("m0", alive=False, can_resume=True)
+        cloud.cut("m0")
+        stopped_at = monotonic()
+
+        assert "kept for at most 2s" in first(cluster, EventKind.WARNING, "start it yourself")
+        wait_until(lambda: not cloud.machines, "it is destroyed")
+        assert monotonic() - stopped_at >= seconds
+
+
+@pytest.mark.slow
 def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(3), lease_check=600) as cluster:

@@ -1,5 +1,7 @@
 """What the requests to Vast.ai are, and what its answers mean.  No machine is started."""
 
+from pathlib import Path
+
 import pytest
 from msgspec.structs import replace
 
@@ -124,6 +126,21 @@ def test_a_bid_lies_above_the_least_one_and_within_max_price(fake, vast, options
     assert vast.list({})[0].price == pytest.approx(best.price) == pytest.approx(bid + 0.005)
 
 
+def test_without_a_model_only_nvidia_cards_on_x86_are_offered(fake, vast):
+    amd, arm = {"gpu_arch": "amd", "gpu_name": "MI300X"}, {"cpu_arch": "arm64", "gpu_name": "GB10"}
+    fake.offers = [offer(0, **amd), offer(1, **arm), offer(2)]
+
+    found = [[one.id for one in vast.offers(shape(gpu=gpu))] for gpu in ("1", "MI300X", "GB10")]
+
+    assert found == [["1002"], ["1000"], ["1001"]]
+
+
+def test_an_offer_with_an_odd_price_hides_no_other(fake, vast):
+    fake.offers = [offer(0, dph_base=-1), offer(1, dph_base=float("nan")), offer(2)]
+
+    assert [one.id for one in vast.offers(ANY)] == ["1002"]
+
+
 # -- renting and destroying -----------------------------------------------------------------------
 
 
@@ -149,6 +166,54 @@ def test_a_lost_reply_is_not_repeated_and_a_taken_offer_is_gone(fake, vast):
     assert isinstance(error_of(vast.rent, order), OfferGone)
     fake.taken = 1
     assert isinstance(error_of(rent, vast), OfferGone)
+
+
+@pytest.mark.parametrize(("offers", "needs_user"), [(9, [False, False, True]), (2, [False, True])])
+def test_a_refused_offer_is_passed_over_until_several_are_refused(fake, vast, offers, needs_user):
+    del fake.offers[offers:]
+    fake._create = lambda number, **_: fake_vast.refusal(400, "invalid_args", f"no {number}")
+
+    errors = [error_of(vast.rent, Order("name", TAGS, ANY, one)) for one in vast.offers(ANY)[:3]]
+
+    assert all(isinstance(error, OfferGone) for error in errors)
+    assert [error.error.needs_user for error in errors] == needs_user
+
+
+def test_the_spend_limit_of_a_new_account_needs_the_user(fake, vast):
+    fake._create = lambda _number, **_: fake_vast.refusal(400, "spend_rate_limit", "")
+
+    error = error_of(rent, vast)
+
+    assert error.error.needs_user and "verify the account's email" in str(error)
+
+
+def test_a_stopped_machine_is_started_once_there_is_credit(fake, vast):
+    rental = running(fake, vast)
+    fake.credit = 0
+    fake.stop(rental.id)
+    assert vast.credit() <= 0
+    assert "no credit" in str(error_of(vast.resume, str(rental.id)))
+
+    fake.credit = 5
+    vast.resume(str(rental.id))
+
+    wait_until(lambda: vast.list({})[0].address, "it has an address")
+
+
+def test_an_unusable_ssh_key_rents_nothing_but_prevents_no_destroy(fake, vast, tmp_path):
+    rental = running(fake, vast)
+    provider = VastProvider(ssh_key=tmp_path / "missing", **fake.settings())
+
+    assert "set ssh_key" in str(error_of(provider.list_offers, ANY))
+    assert provider.destroy_namesake(str(rental.id)) and rental.ended
+    provider.close()
+
+
+def test_a_damaged_key_of_our_own_is_replaced(tmp_path):
+    file, public = login_key(None)
+    Path(file).write_text("")
+
+    assert login_key(None)[1] not in {public, ""}
 
 
 def test_a_refusal_for_the_rate_says_how_long_to_wait(fake):
@@ -240,6 +305,59 @@ def test_the_state_of_an_instance_has_its_cause_and_its_price(status, others, ca
 
     assert cause in machine.cause
     assert (machine.alive, machine.price_now, machine.is_queued) == (not cause, price_now, False)
+
+
+@pytest.mark.parametrize(
+    ("message", "is_fault"),
+    [
+        ("Error: GPU error, unable to start instance.", True),
+        ("docker_build() error writing dockerfile", True),
+        ("Error response from daemon: Get https://registry/v2/: timeout", True),
+        ("no matching manifest for linux/arm64/v8 in the manifest list entries", True),
+        ("a1: Retrying in 1 second\nfailed to register layer: no space left on device", True),
+        ("#6 3.1 Get:9 http://archive jammy/main amd64 libgpg-error0 amd64 1.43", False),
+        ("#6 9.2 Setting up liberror-perl (0.17029-1) ...", False),
+        ("error: unexpected EOF\na1: Retrying in 5 seconds", False),
+        ("Unable to find image 'a:latest' locally", False),
+    ],
+)
+def test_a_fault_of_the_host_ends_the_load_but_progress_does_not(message, is_fault):
+    machine = machine_of(instances.Instances("key", 600, 60), "loading", message)
+
+    assert (machine.alive, machine.can_resume) == (not is_fault, False)
+    assert machine.waits_at_most == (None if is_fault else pytest.approx(600, abs=30))
+
+
+@pytest.mark.parametrize(
+    ("status", "others", "can_resume"),
+    [
+        ("exited", {"intended_status": "stopped"}, True),
+        ("exited", {"intended_status": "running"}, True),
+        ("exited", {"is_bid": True}, False),
+        ("exited", {"end_date": 1}, False),
+        ("exited", {"status_msg": "Error: GPU error"}, False),
+        ("offline", {}, False),
+    ],
+)
+def test_only_a_stopped_on_demand_machine_can_resume(status, others, can_resume):
+    machine = machine_of(instances.Instances("key", 600, 60), status, **others)
+
+    assert (machine.can_resume, machine.is_offline) == (can_resume, status == "offline")
+
+
+@pytest.mark.parametrize(
+    "odd",
+    [
+        {"start_date": 1.7e12},
+        {"ports": {"22/tcp": ["1234"], "80/tcp": {"a": 1}}},
+        {"dph_total": float("nan")},
+        {"dph_total": -1},
+    ],
+)
+def test_an_odd_field_counts_as_missing(odd):
+    machine = machine_of(instances.Instances("key", 600, 60), "running", public_ipaddr="a", **odd)
+
+    assert (machine.alive, machine.rented_at, machine.address, machine.price) == (True, *[None] * 3)
 
 
 @pytest.mark.parametrize(("progresses", "minutes"), [(False, 11), (True, 61)])

@@ -104,6 +104,81 @@ def test_a_takeover_keeps_the_machine_although_its_keys_are_gone(project, tmp_pa
     assert rental.ended
 
 
+CHECKPOINTS = (
+    f"{TORCH}restart = 'on-failure'\noutputs = ['step']\ncommand = "
+    "'test -e step && echo second >>step && exit; echo first >step; echo saved; exec sleep 1000'"
+)
+
+
+def saved(project):
+    return (project.folder / "outputs/worker-0/step").read_text().split()
+
+
+def with_checkpoint(project, top="unattended = '5m'"):
+    project.write(CHECKPOINTS, top)
+    project.up()
+    project.until(lambda: "| saved" in project.said(), "the job has a checkpoint")
+    project.until(lambda: "running at" in project.said(), "it counts as running")
+    return project.fake.running()[0]
+
+
+def test_a_job_goes_on_from_its_checkpoint_after_the_credit_has_run_out(project):
+    project.fake.credit = 3
+    first = with_checkpoint(project, "budget = { total = 25 }")
+    assert "has $3.00 of credit, less than the $25.00" in project.said()
+
+    project.fake.credit = 0
+    project.fake.stop(first.id)
+    project.until(lambda: "cannot be started now" in project.said(), "it says why it waits")
+    assert "has no credit; add some" in project.run("status")[1]
+    assert not first.ended
+    project.fake.credit = 10
+
+    assert project.process.wait(60) == 0
+    assert saved(project) == ["first", "second"]
+    assert not project.fake.existing()
+
+
+@pytest.mark.parametrize("fault", ["stopped", "unlisted", "offline", "lost key"])
+def test_down_after_a_kill_fetches_the_outputs(project, tmp_path, fault):
+    rental = with_checkpoint(project)
+    project.kill()
+    if fault == "stopped":
+        project.fake.stop(rental.id)
+    elif fault == "unlisted":
+        project.fake.outage = "empty"
+    elif fault == "offline":
+        rental.becomes("offline")
+    else:
+        (tmp_path / "state/cluster-reconciler/vast-key").write_text("")
+
+    code, said = project.run("down")
+
+    assert code == 0, said
+    assert saved(project) == ["first"]
+    assert rental.ended
+    assert not [*tmp_path.glob("state/**/address-*")]
+
+
+def test_the_key_of_the_account_is_not_copied(project):
+    (project.folder / ".env").write_text(f"KEY={KEY}\n")
+    project.write(f"{TORCH}copy = '.'\nrestart = 'never'\ncommand = 'cat .env'")
+
+    code, said = project.run("up", "--logs")
+
+    assert code == 0, said
+    assert f"| KEY={'*' * len(KEY)}\n" in said
+
+
+def test_a_margin_that_outlasts_the_total_rents_nothing(project):
+    project.write(SERVICE, "budget = { total = 0.05, margin = '1h' }")
+
+    code, said = project.run("up")
+
+    assert (code, project.fake.rentals) == (2, {})
+    assert "shorten margin, or raise total" in said
+
+
 def test_machines_destroy_themselves_when_the_reconciler_never_returns(project):
     project.write(
         f"{SERVICE}\nstop_time = '1s'\n"  # This image has neither curl nor wget.

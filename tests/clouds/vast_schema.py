@@ -10,6 +10,7 @@ from pathlib import Path
 
 _BESIDE = Path(__file__).resolve().parents[3] / "shared" / "api" / "vast-openapi.yaml"
 FILE = Path(os.environ.get("VAST_OPENAPI", _BESIDE))
+_UNLISTED = "insufficient_credit", "spend_rate_limit"
 
 
 @cache
@@ -48,6 +49,6 @@ def faults_of(method, path, query, body, status, answer):
         faults += _faults({**_json(operation["requestBody"]), "additionalProperties": False}, body)
     if isinstance(answer, dict) and (described := operation["responses"].get(str(status))):
         # Real answers have more error codes than the schema lists.
-        shown = {name: value for name, value in answer.items() if value != "insufficient_credit"}
+        shown = {name: value for name, value in answer.items() if value not in _UNLISTED}
         faults += _faults(_json(described), shown)
     return [f"{method} {path}: {fault}" for fault in faults]

@@ -108,6 +108,17 @@ class Api:
                 return found
             request["NextToken"] = page["NextToken"]
 
+    def secrets(self) -> list[str]:
+        """The secret key and the session token that are in use."""
+        try:
+            self._client("ec2")
+            with self._lock:
+                found = self._session.get_credentials() if self._session else None
+            frozen = found and found.get_frozen_credentials()
+        except (exceptions.BotoCoreError, exceptions.ClientError, ValueError) as error:
+            raise self._without_credentials(error) from None
+        return [one for one in (frozen.secret_key, frozen.token) if one] if frozen else []
+
     def close(self) -> None:
         """Close the connections.  The next call reads the credentials anew."""
         with self._lock:

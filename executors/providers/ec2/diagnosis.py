@@ -103,6 +103,7 @@ def _rights_for_instances(api: Api) -> Iterator[Finding]:
     try:
         yield _right(api, "ec2:DescribeInstances")
         yield _right(api, "ec2:GetConsoleOutput", InstanceId=_NO_INSTANCE)
+        yield _right(api, "ec2:StartInstances", InstanceIds=[_NO_INSTANCE])
         yield _right(api, "ec2:TerminateInstances", InstanceIds=[_NO_INSTANCE])
     except ProviderError as error:
         yield _failed("rights", error)

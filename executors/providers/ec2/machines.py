@@ -1,5 +1,6 @@
 """EC2 as a `Machines` that sells."""
 
+import math
 import secrets
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -43,6 +44,7 @@ NO_QUOTA_S, QUOTA_KNOWN_S = 20.0, 150.0
 RELEASE_S = 600.0
 """For so long an instance that is ending may still count against the quota."""
 
+_FREE_PLAN = "the account is on the Free plan of AWS, which does not allow"
 _ENDED = {"shutting-down", "terminated"}
 """Neither is billed or can be undone, and the first lasts for minutes on types with GPUs."""
 _CAUSES = {
@@ -158,10 +160,13 @@ class Ec2Machines:
         if error.code == "InvalidGroup.NotFound" and not words(order.shape, "security_groups"):
             self._groups.forget()
             return security_group.not_shown_yet()
-        if error.code not in launch.NO_QUOTA:
-            return launch.meaning_of(error, request.offer.id)
         name = _type(request.offer)
-        cause = f"the account has no quota left for {name} in {self._api.region} ({error.code})"
+        if error.code in launch.NO_QUOTA:
+            cause = f"the account has no quota left for {name} in {self._api.region} ({error.code})"
+        elif launch.is_beyond_free_plan(error):
+            cause = f"{_FREE_PLAN} {name}"
+        else:
+            return launch.meaning_of(error, request.offer.id)
         self._no_quota[name, is_spot(order.shape)] = monotonic(), cause
         return self._without_quota(order.shape, name, cause)
 
@@ -179,6 +184,9 @@ class Ec2Machines:
             offers = self._catalog.offers(shape)
             if not all(self._quota_fault(shape, offer, QUOTA_KNOWN_S) for offer in offers):
                 return OfferGone(cause)
+        if cause.startswith(_FREE_PLAN):
+            advice = "upgrade to the paid plan in the Billing console, or list a Free Tier type"
+            return needs_user(cause, f"{advice}, such as t3.micro")
         advice = raise_quota(name, self._api.region, is_spot=is_spot(shape))
         is_ending = any(not _is_alive(one) for one in [*self._seen.values()])
         if is_ending or any(monotonic() < at + RELEASE_S for at in [*self._destroyed.values()]):
@@ -216,14 +224,22 @@ class Ec2Machines:
             cause = _CAUSES.get(reason.get("Code")) or reason.get("Message") or f"it is {state}"
         elif state == "pending":
             waiting = "EC2 starts the instance"
+        elif not self._keys.login_file.exists():
+            waiting = (
+                f"the login key {self._keys.login_file} is lost; put it back, or give the machine "
+                "up with `down --abandon-outputs`"
+            )
         elif not (self._keys.note(name) or Note()).host_key:
             waiting = "it boots, and its console does not show its host key yet"
             is_young = datetime.now(UTC) < instance["LaunchTime"] + LATE_CONSOLE
             is_queued = is_young and not self._has_live_console(instance)
+            if not is_young:
+                waiting = "its host key is neither in the state directory nor on its console"
         price, price_now = self._prices(instance)
         return Machine(
             name, tags.get("Name", ""), tags, _is_alive(instance), waiting, is_queued, cause,
             price=price, price_now=price_now, rented_at=instance["LaunchTime"],
+            can_resume=state in {"stopping", "stopped"} and not instance.get("InstanceLifecycle"),
         )  # fmt: skip
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
@@ -231,6 +247,8 @@ class Ec2Machines:
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))
         except (KeyError, ValueError):
+            return None, None
+        if not 0 <= extras <= price < math.inf:  # Anybody in the account can edit a tag.
             return None, None
         if (state := _state(instance)) != "running":
             return price, 0.0 if state in _ENDED else extras
@@ -314,6 +332,18 @@ class Ec2Machines:
                 raise needs_user(cause, f"use its credentials, not those of {account}")
         rented = self._rented.get(machine)
         return rented is None or monotonic() > rented + self.settle_time.total_seconds()
+
+    def resume(self, machine: str) -> None:
+        """See `Resumes`."""
+        try:
+            self._api.call("ec2:StartInstances", InstanceIds=[machine])
+        except Refused as error:
+            if error.code != "IncorrectInstanceState":  # It has not stopped yet.
+                raise
+
+    def account_keys(self) -> Sequence[str]:
+        """See `HasAccountKeys`."""
+        return self._api.secrets()
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`."""

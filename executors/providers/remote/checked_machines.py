@@ -125,6 +125,29 @@ class CheckedMachines:
         """See `Diagnoses`."""
         return self._each("diagnose", Finding, self._call("diagnose", groups))
 
+    def has(self, method: str) -> bool:
+        """An optional method.  Without `Traits`, its name may mean something else."""
+        is_there = callable(getattr(self._machines, method, None))
+        return is_there and traits_of(self._machines) is not None
+
+    def resume(self, machine: str) -> None:
+        """See `Resumes`."""
+        if not self.has("resume"):
+            raise ProviderError(f"{self.name} cannot do that; start it yourself")
+        self._call("resume", machine)
+
+    def credit(self) -> float | None:
+        """See `Prepaid`."""
+        found = self._call("credit") if self.has("credit") else None
+        if not isinstance(found, int | float | None):
+            self._wrong("credit", "a number or None", found)
+        return found
+
+    def account_keys(self) -> Sequence[str]:
+        """See `HasAccountKeys`."""
+        found = self._call("account_keys")
+        return self._each("account_keys", str, [found] if isinstance(found, str) else found)
+
     def _read(self, method: str, given: object) -> object:
         """A call that changes nothing, so one that was throttled is simply repeated."""
         deadline = monotonic() + PATIENCE_S

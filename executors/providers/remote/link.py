@@ -81,7 +81,8 @@ class Link:
         self.address, self.settings, self._changed = address, settings, changed
         self.heard = asyncio.Event()
         """Its sshd has answered once."""
-        self.name, self._open, self.open_another = _openers(address, settings, self.heard.set)
+        openers = _openers(address, settings, self.heard.set)
+        self.name, self._open, self.open_another, self.host_key = openers
         """`open_another` starts Python on a connection for a download, on any event loop."""
         self.logins = threading.Semaphore(LOGINS_MAX)
         self.silence = PING_S * PINGS_MAX
@@ -304,18 +305,19 @@ Opener = Callable[[], AbstractAsyncContextManager[Channel]]
 
 def _openers(
     address: Address, settings: Settings, heard: Callable[[], None]
-) -> tuple[str, Opener, Opener]:
+) -> tuple[str, Opener, Opener, Callable[[], str | None]]:
     """The machine's name, and the functions that start Python there: for the link, and for a
-    download."""
+    download.  The last one tells its host key."""
     line = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
     if isinstance(address, CommandAddress):
         opener = partial(by_command, (*address.words, "/bin/sh", "-c", line))
-        return address.peer_host, opener, opener
+        return address.peer_host, opener, opener, lambda: None
     require("ssh")
     from cluster_reconciler.executors.providers.remote.ssh import Dialer  # noqa: PLC0415 - an extra
 
     dialer = Dialer(address, settings.ssh_config, heard)
-    return host_text(address), partial(dialer.run, line), partial(dialer.for_downloads().run, line)
+    another = partial(dialer.for_downloads().run, line)
+    return host_text(address), partial(dialer.run, line), another, dialer.host_key
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:

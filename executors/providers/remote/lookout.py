@@ -35,8 +35,10 @@ class Lookout:
         ownership: Ownership,
         links: Links,
         known: tuple[Rentals, Mapping[AttemptIdentity, Node]],
+        lost_after: float,
     ) -> None:
         """`known` are the provider's own tables."""
+        self._lost_after = lost_after
         self.listing = Listing(machines, ownership, self._take)
         self.spending: Spending = NoSpending()
         self._kind, self._machines, self._links = kind, machines, links
@@ -99,16 +101,29 @@ class Lookout:
             if (found := listed.find(identity, rental.machine)) is not None:
                 self.note(identity, rental, found)
                 self._end_twins(identity, rental, listed)
-                if not found.alive:
-                    self._give_up(identity, rental, why_stopped(found))
+                if not found.alive and not self.patience(identity, rental):
+                    self.give_up(identity, rental, why_stopped(found))
             elif self._is_missed(identity, rental, listed) and self.believes(identity, listed):
                 reason = f"is gone: provider {self._kind} does not list it any more"
-                self._give_up(identity, rental, f"its machine {rental.machine} {reason}")
+                self.give_up(identity, rental, f"its machine {rental.machine} {reason}")
 
     def note(self, identity: AttemptIdentity, rental: Rental, found: Machine) -> None:
         """A listing has it."""
         rental.listed, rental.was_seen, rental.misses = found, True, 0
+        is_silent = not self._answers(identity)
+        rental.can_resume = is_silent and (rental.can_resume or found.can_resume)
+        is_offline = is_silent and found.is_offline and not found.alive
+        rental.offline_since = (rental.offline_since or monotonic()) if is_offline else None
         self.tell_rate(identity, rental)
+
+    def patience(self, identity: AttemptIdentity, rental: Rental) -> float:
+        """The seconds that a machine which is not alive still gets to answer.  A fault of the
+        network may hide it from its service and from us while its work goes on."""
+        if rental.offline_since is None or (rental.is_new and not rental.has_had_login):
+            return 0.0
+        node = self._nodes.get(identity)
+        since = max(rental.offline_since, node.link.down_since if node else 0.0)
+        return max(0.0, since + self._lost_after - monotonic())
 
     def tell_rate(self, identity: AttemptIdentity, rental: Rental) -> None:
         """A machine that answers costs its full price, whatever a listing says."""
@@ -135,15 +150,18 @@ class Lookout:
         with self._lock:
             if listed.machines:
                 return True
-            is_wrong = any(
-                self._answers(other) and rental.is_due(listed.began)
-                for other, rental in self._held().items()
-            )
-            if is_wrong:
+            if is_wrong := self.is_refuted(listed):
                 self._doubt.spared.add(identity)
             gives_up = not is_wrong and self._doubt.gives_up(identity, monotonic())
             self._warn_of_doubt()
             return gives_up
+
+    def is_refuted(self, listed: Listed) -> bool:
+        """Whether it is empty although a machine of the run answers."""
+        return not listed.machines and any(
+            self._answers(other) and rental.is_due(listed.began)
+            for other, rental in self._held().items()
+        )
 
     def rented(self) -> None:
         """A new machine may be the replacement that ends a doubt."""
@@ -155,7 +173,8 @@ class Lookout:
             self._warning = text
             self._links.notices.warn(f"doubt of {self._kind}", text)
 
-    def _give_up(self, identity: AttemptIdentity, rental: Rental, reason: str) -> None:
+    def give_up(self, identity: AttemptIdentity, rental: Rental, reason: str) -> None:
+        """Fail its node, unless its machine answers."""
         if not rental.is_ending and not self._answers(identity):
             rental.has_died = True
             if (node := self._nodes.get(identity)) is not None:

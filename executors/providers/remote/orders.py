@@ -120,7 +120,7 @@ class Orders:
             rental.offer, rental.is_in_doubt = None, False
             if offer is not None:
                 self.market.give_back(offer, str(error) if isinstance(error, OfferGone) else None)
-            if not is_refused:
+            if not is_refused or error.error.needs_user:
                 raise
             what = "another offer" if isinstance(error, OfferGone) else "the provider's rate limit"
             self._links.notices.waits(identity, Wait(f"{what}: {error}"))

@@ -33,6 +33,7 @@ from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.commands import Commands, full_path
 from cluster_reconciler.executors.providers.remote.diagnosis import findings_of
+from cluster_reconciler.executors.providers.remote.last_addresses import LastAddresses
 from cluster_reconciler.executors.providers.remote.link import Settings, happens
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.listing import Listed
@@ -42,6 +43,7 @@ from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earl
 from cluster_reconciler.executors.providers.remote.orders import Orders
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.providers.remote.rental import Rental
+from cluster_reconciler.executors.providers.remote.resumption import Resumptions
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.renting import Finding, Namesake, Offer, Prices, Spending
@@ -54,11 +56,14 @@ from cluster_reconciler.messages import (
     DestroyHandle,
     Disposition,
     EndpointLookup,
+    FetchAnswer,
+    Fetching,
     HostEndpoint,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
     LogicalNodeSpec,
+    NotFetched,
     ProviderKind,
     RunId,
     RunNodeGroupSpec,
@@ -67,6 +72,8 @@ from cluster_reconciler.messages.addresses import group_of
 
 LOST_AFTER = timedelta(minutes=2)
 CONNECT_S = 5.0
+WITNESS_S = 15.0
+"""How long the first login to a machine that no listing has is waited for."""
 LOGIN_PAUSE_MAX_S = 10.0
 """Between two refused logins to a machine that boots."""
 
@@ -117,14 +124,19 @@ class MachinesProvider(Commands):
         super().__init__(links, timers, full_path(copy) if copy else "", run_name)
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self._name_tag = name_tag(run_name) if traits_of(machines) and self._slots is None else {}
-        self._archives, self._lost_files = Archives(), LostFiles()
+        keys = self._machines.account_keys if self._machines.has("account_keys") else None
+        self._archives, self._lost_files = Archives(keys), LostFiles()
+        self._resumptions = Resumptions(self._machines, self._links)
         self.machine_prices: Prices = (
             "free" if traits.is_free else "known" if traits.sells else "unknown"
         )
         self._orders = Orders(self._machines, self._links, self._timers)
         self._addresses = Addresses(self._machines)
+        self._last_addresses = LastAddresses(self._ownership)
         known = self._rentals, self._nodes
-        self._lookout = Lookout(self.kind, self._machines, self._ownership, self._links, known)
+        self._lookout = Lookout(
+            self.kind, self._machines, self._ownership, links, known, self._settings.lost_after
+        )
         self._listing = self._lookout.listing
         if self._slots is None:
             self._links.broke = self._lookout.wake
@@ -151,6 +163,10 @@ class MachinesProvider(Commands):
         if not self._machines.traits.sells:
             return []
         return self._orders.market.ranked(self._machines.offers(shape), shape, needs_price=False)
+
+    def credit(self) -> float | None:
+        """See `Prepaid`."""
+        return self._machines.credit()
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
         """See `Rents`."""
@@ -227,11 +243,38 @@ class MachinesProvider(Commands):
         if found is not None or listed.began >= rental.settled_at:
             rental.is_in_doubt = False
         if found is None:
+            if rental.machine is not None and self._is_there(identity, rental, listed):
+                return LeaseCreated(self._lease(rental.machine, rental))
             return None
         if not rental.was_looked_up:
             rental.machine = found.id
         self._lookout.note(identity, rental, found)
         return LeaseCreated(self._lease(found.id, rental))
+
+    def _is_there(self, identity: AttemptIdentity, rental: Rental, listed: Listed) -> bool:
+        """Whether a machine that the listing lacks answers.  Raises ProviderError if it does not,
+        but the listing is certainly wrong."""
+        if self._slots is not None or rental.machine is None or rental.is_ending:
+            return False
+        node = self._nodes.get(identity)
+        if node is None and self._last_address(identity, rental, rental.machine):
+            node = self._node(identity, rental.machine)
+        if node is not None:
+            self._links.run(happens(node.link.tried, WITNESS_S))
+            if node.link.up.is_set():
+                return True
+        if rental.was_seen and self._lookout.is_refuted(listed):
+            cause = f"provider {self.kind} lists no machine, although some answer"
+            raise ProviderError(f"its machine does not answer, and {cause}")
+        return False
+
+    def _last_address(
+        self, identity: AttemptIdentity, rental: Rental, machine: str
+    ) -> Address | None:
+        """For a machine of an earlier process of which the service knows nothing now."""
+        is_unknown = rental.listed is None or rental.listed.is_offline
+        is_inherited = self._slots is None and not rental.is_new and identity in self._rentals
+        return self._last_addresses.of(identity, machine) if is_inherited and is_unknown else None
 
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
@@ -251,6 +294,8 @@ class MachinesProvider(Commands):
                 node.waits(None)
                 self._rentals.setdefault(identity, rental).has_had_login = True
                 self._addresses.forget(lease.lease_id)
+                if self._slots is None:
+                    self._last_addresses.keep(identity, lease.lease_id, link)
                 self._lookout.tell_rate(identity, rental)
                 ports = link.address.ports if isinstance(link.address, SshAddress) else ()
                 return EndpointLookup(HostEndpoint(link.peer_host, link.name, peer_ports=ports))
@@ -278,14 +323,52 @@ class MachinesProvider(Commands):
                 waits(identity, Wait("a listing that has any machine", unreachable=True))
                 return LeaseAbsent(conclusive=False)
         if found is not None and not found.alive:
-            rental.has_died = True
+            if found.is_offline and (seconds := self._lookout.patience(identity, rental)):
+                what = f"an answer of its machine, although {found.cause or 'it is offline'}"
+                waits(identity, Wait(what, seconds, unreachable=True))
+                return EndpointLookup(is_queued=True)
+            if found.is_offline and node is not None and node.link.up.is_set():
+                return EndpointLookup()  # It has answered during the listing.
+            self._lookout.give_up(identity, rental, why_stopped(found))
             raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
         if node is None or node.session is None:
             wait = wait_for_login(node.link, rental) if node else None
             if found is not None and found.waiting:
-                wait = Wait(f"its machine: {found.waiting}")
+                wait = Wait(f"its machine: {found.waiting}", found.waits_at_most)
             waits(identity, wait)
         return EndpointLookup(is_queued=found is not None and found.is_queued)
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """See `Commands`.  A machine that was stopped with its disk is first started again."""
+        rental = self._rentals.get(identity) or Rental()
+        if identity not in self._resumptions:
+            answer = super().fetch_outputs(identity, lease, paths, folder)
+            if not (isinstance(answer, NotFetched) and rental.can_resume and rental.listed):
+                return answer
+            with rental.lock:  # It may get another address.
+                self._forget(identity)
+                self._addresses.forget(lease.lease_id)
+            self._resumptions.keep(identity, rental, rental.listed)
+        node = None
+        if rental.listed is not None and rental.listed.alive:
+            with suppress(NoAddressYet):
+                node = self._node(identity, lease.lease_id, is_urgent=False)
+        if node is not None and self._links.run(happens(node.link.up, RECONNECT_S)):
+            self._resumptions.end(identity)
+            self._last_addresses.keep(identity, lease.lease_id, node.link)
+            rental.can_resume = rental.has_died = False
+            self._lookout.tell_rate(identity, rental)
+            return super().fetch_outputs(identity, lease, paths, folder)
+        if (listed := self._listing.recent(identity.run_id)) is not None:
+            found = listed.find(identity, lease.lease_id)
+            if found is not None:
+                self._resumptions.keep(identity, rental, found)
+            elif self._lookout.believes(identity, listed):
+                self._resumptions.end(identity)
+                return NotFetched("its machine was stopped, and is gone now")
+        return Fetching(0, 0)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """Stop the node, then destroy its machine."""
@@ -308,12 +391,14 @@ class MachinesProvider(Commands):
         if not is_gone or is_hidden or rental.twins:
             return False
         self._rentals.pop(identity, None)
+        self._last_addresses.forget(identity)
         if rental.offer is not None and rental.machine == machine:
             self._orders.market.give_back(rental.offer)
         return True
 
     def _release(self, identity: AttemptIdentity, rental: Rental, machine: str) -> None:
         self._fetches.cancel(identity)
+        self._resumptions.end(identity)
         is_unused = self._slots is None and rental.is_new and identity not in self._nodes
         try:
             if not is_unused and (node := self._node(identity, machine)) is not None:
@@ -348,7 +433,7 @@ class MachinesProvider(Commands):
                 rental = self._rentals.get(identity)
                 if rental is None or rental.machine not in {machine.id, None}:
                     rental = Rental(listed=machine)
-                state = LeaseState.LIVE if machine.alive else LeaseState.DEAD
+                state = LeaseState.LIVE if machine.alive or machine.is_offline else LeaseState.DEAD
                 lease, digest = self._lease(machine.id, rental), machine.tags.get(DIGEST, "")
                 detail = machine.waiting if machine.alive else machine.cause
                 listed.append(ListedLease(identity, lease, state, detail, digest))
@@ -375,7 +460,7 @@ class MachinesProvider(Commands):
         if listed is None:
             raise NoAddressYet(f"{self._machines.name}.list has not returned yet")
         found = listed.find(identity, machine)
-        if found is None or found.id != machine or not found.alive:
+        if found is None or found.id != machine or not (found.alive or found.is_offline):
             return None
         return self._machines.checked_address("list", found.address)
 
@@ -397,6 +482,7 @@ class MachinesProvider(Commands):
                 return node
             if node is not None and address is None and is_rented and node.link.machine:
                 return node
+            address = address or self._last_address(identity, rental, machine)
             if node is None or node.link.address != address:
                 self._forget(identity)
                 if address is not None:
@@ -422,8 +508,17 @@ class MachinesProvider(Commands):
     def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:
         """A machine that has no address may still run.  Raises ProviderError then."""
         node = self._node(identity, lease.lease_id)
-        if node is None and (found := self._fresh(identity.run_id).find(identity)) and found.alive:
-            raise ProviderError("its machine has no address now")
+        rental = self._rentals.get(identity) or Rental()
+        if node is not None and (self._slots is not None or node.link.machine or rental.listed):
+            return node
+        listed = self._fresh(identity.run_id)
+        if (found := listed.find(identity)) is None:
+            return self._nodes.get(identity) if self._is_there(identity, rental, listed) else None
+        if node is None:
+            # Nothing runs on one that is just being started again.
+            is_up = found.alive and not rental.can_resume
+            if is_up or self._lookout.patience(identity, rental):
+                raise ProviderError("its machine has no address now")
         return node
 
     # -- the rest ---------------------------------------------------------------------------------

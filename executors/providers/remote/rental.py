@@ -40,6 +40,10 @@ class Rental(Struct):
     misses: int = 0
     """How many listings in a row lack it while its link is down."""
     has_died: bool = False
+    offline_since: float | None = None
+    """Since when it is listed as offline and does not answer."""
+    can_resume: bool = False
+    """It was stopped with its disk, and has not answered since."""
     rate: float | None = None
     """What `Spending` has been told."""
     rescued: Sequence[str] = ()

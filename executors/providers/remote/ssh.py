@@ -50,6 +50,11 @@ class Dialer:
         self._first_keys: list[asyncssh.SSHKey] = []
         self._is_bulk = False
 
+    def host_key(self) -> str | None:
+        """The one that it was given, or has trusted as the first."""
+        first = (key.export_public_key().decode().strip() for key in self._first_keys)
+        return self._address.host_key or next(first, None)
+
     def for_downloads(self) -> "Dialer":
         """One for other threads, which trusts the same first key."""
         other = Dialer(self._address, self._config, lambda: None)
@@ -359,6 +364,11 @@ class _Login(asyncssh.SSHClient):
             return Fault(Phase.HOST_KEY, f"{cause}; see what `{ssh}` says", lasts=True)
         if isinstance(error, asyncssh.PermissionDenied):
             advice = f"run `{self._typed('ssh-copy-id')}`, or `ssh-add` for a key with a passphrase"
+            if self._is_pinned and (file := self._address.key_file):  # A cloud has installed it.
+                advice = (
+                    f"if {file} was lost or replaced since the machine was rented, put the old one "
+                    "back, or give the machine up with `down --abandon-outputs`"
+                )
             return Fault(Phase.LOGIN, f"no key is accepted for {self._user}; {advice}", lasts=True)
         if "authentication failures" in cause:
             text = "too many keys were tried; name the right one as IdentityFile in ~/.ssh/config"

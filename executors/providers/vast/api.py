@@ -1,5 +1,6 @@
 """Sends one request to Vast.ai, once, and says what its failure means."""
 
+import math
 import os
 import re
 from collections.abc import Mapping
@@ -21,6 +22,8 @@ BILLING_PAGE = "https://cloud.vast.ai/billing/"
 TIMEOUT_S = 30.0
 USER_S = 30.0
 """Between two tries of a call that fails until the user acts."""
+_SPEND_LIMIT = "spend_rate_limit"
+_NO_CREDIT = "insufficient_credit|missing_billing"
 _NOT_SENT = httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError
 
 
@@ -50,7 +53,7 @@ class Api:
     """Safe for threads."""
 
     def __init__(self, url: str, key: str) -> None:
-        self.url, self._key = url.rstrip("/"), key
+        self.url, self.key = url.rstrip("/"), key
         # On a connection that the server has closed meanwhile, the outcome of a create is unknown.
         limits = httpx.Limits(max_keepalive_connections=0)
         self._client = httpx.Client(headers={"Authorization": f"Bearer {key}"}, limits=limits)
@@ -69,8 +72,9 @@ class Api:
         """The answer.  `penalty` is the time to wait after a 429.  Raises ProviderError."""
         try:
             reply = self._client.request(
-                method, self.url + path, json=body, params=query, timeout=timeout
-            )
+                method, self.url + path, json=body, params=query, timeout=timeout,
+                follow_redirects=method == "GET",  # The key is not sent on to another host.
+            )  # fmt: skip
         except httpx.HTTPError as error:
             said = self._shown(str(error) or type(error).__name__)
             if isinstance(error, _NOT_SENT):
@@ -81,7 +85,7 @@ class Api:
         with suppress(ValueError):
             answer = reply.json()
         status = reply.status_code
-        if status == httpx.codes.TOO_MANY_REQUESTS:
+        if status == httpx.codes.TOO_MANY_REQUESTS and _SPEND_LIMIT not in reply.text:
             raise Throttled("Vast.ai limits the rate of requests", retry_after=penalty)
         if reply.is_server_error:
             raise unclear(f"Vast.ai has a fault (HTTP {status})")
@@ -96,8 +100,13 @@ class Api:
         """Only these three fields are shown, because others may hold keys."""
         parts = (answer.get(name) for name in ("error", "msg", "message"))
         words = self._shown(": ".join(part for part in parts if isinstance(part, str) and part))
-        if status == httpx.codes.PAYMENT_REQUIRED or "insufficient_credit" in words:
+        if status == httpx.codes.PAYMENT_REQUIRED or re.search(_NO_CREDIT, words):
             text = f"the account at Vast.ai has no credit; add some at {BILLING_PAGE}"
+        elif _SPEND_LIMIT in words:
+            text = (
+                f"Vast.ai limits what a new account may spend per hour ({_SPEND_LIMIT}); verify "
+                "the account's email address, rent fewer or cheaper machines, or wait a few hours"
+            )
         elif status == httpx.codes.UNAUTHORIZED or re.search("auth_error|(?i:user key)", words):
             advice = f"check api_key and its permissions at {KEYS_PAGE}"
             text = f"Vast.ai does not accept the API key ({words or status}); {advice}"
@@ -113,7 +122,7 @@ class Api:
         return ProviderError(text, retry_after=USER_S, needs_user=True)
 
     def _shown(self, text: str) -> str:
-        return " ".join(text.replace(self._key, "***").split())[:300]
+        return " ".join(text.replace(self.key, "***").split())[:300]
 
 
 def unclear(text: str) -> ProviderError:
@@ -124,15 +133,25 @@ def unclear(text: str) -> ProviderError:
 def rows_of(answer: Row, name: str) -> list[Row]:
     """Raises ProviderError: an answer without its list must not look like an empty list."""
     rows = answer.get(name)
-    if isinstance(rows, list) and all(isinstance(row, dict) and "id" in row for row in rows):
-        return rows
+    if isinstance(rows, list):
+        usable: list[Row] = [
+            row for row in rows if isinstance(row, dict) and text(row, "id").isdecimal()
+        ]
+        if usable or not rows:
+            return usable
     raise unclear(f"the answer of Vast.ai has no list of {name}")
 
 
 def number(row: Row, name: str) -> float | None:
     """Any field may be missing or null."""
     value = row.get(name)
-    return value if isinstance(value, int | float) else None
+    return value if isinstance(value, int | float) and -math.inf < value < math.inf else None
+
+
+def amount(row: Row, name: str) -> float | None:
+    """A price.  One below 0 is as unknown as a missing one."""
+    value = number(row, name)
+    return value if value is not None and value >= 0 else None
 
 
 def text(row: Row, name: str) -> str:

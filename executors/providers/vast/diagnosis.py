@@ -46,17 +46,24 @@ def diagnose(api: Api, market: Market, groups: Sequence[RunNodeGroupSpec]) -> It
     yield _credit(api, per_hour)
 
 
-def _credit(api: Api, per_hour: float) -> Finding:
-    try:
-        user = api.ask("GET", "/api/v0/users/current", penalty=0)
-    except ProviderError:
-        user = {}
+def credit_of(api: Api) -> float:
+    """In US dollars.  Raises ProviderError."""
+    user = api.ask("GET", "/api/v0/users/current/", penalty=0)
     # What was paid in advance is `credit`.  Debts are a `balance` below 0.
     credit, balance = number(user, "credit"), number(user, "balance")
     left = balance if credit is None else credit + min(balance or 0, 0)
     if left is None:
+        raise ProviderError("the answer of Vast.ai lacks it")
+    return left
+
+
+def _credit(api: Api, per_hour: float) -> Finding:
+    try:
+        left = credit_of(api)
+    except ProviderError as error:
+        cause = f"the credit cannot be read: {str(error).partition('; ')[0]}"
         advice = f"give the key the permission user_read, or look at {BILLING_PAGE}"
-        return Finding("credit", "warning", "the credit cannot be read", advice)
+        return Finding("credit", "warning", cause, advice)
     advice = f"add credit at {BILLING_PAGE}; without it, Vast.ai stops all machines"
     if left <= 0:
         return Finding("credit", "error", "the account has no credit", advice)

@@ -1,5 +1,6 @@
 """Says what the rows of a listing mean."""
 
+import math
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -8,16 +9,26 @@ from time import monotonic, time
 from msgspec import Struct
 
 from cluster_reconciler.executors.machines import Machine, SshAddress
-from cluster_reconciler.executors.providers.vast.api import Row, number, text
+from cluster_reconciler.executors.providers.vast.api import Row, amount, number, text
 from cluster_reconciler.executors.providers.vast.label import parse_label
+from cluster_reconciler.executors.providers.vast.wishes import is_port
 
 LOAD_TIMEOUTS_MAX = 6
 """A message that changes for ever is no progress either."""
+_DAY_S = 86400
 _LOADING = {"", "loading", "created", "scheduling"}
 _NO_IMAGE = re.compile(
     "pull access denied|manifest unknown|manifest for .* not found|invalid reference format"
 )
-_NO_START = re.compile("OCI runtime|failed to start container|unresolvable CDI devices")
+_NO_START = re.compile(
+    "OCI runtime|failed to start container|unresolvable CDI devices|nvidia-container-cli: "
+    r"|GPU error|unable to start instance|docker_build(\(\))?:? (error|fail)|^error:"
+    "|Error response from daemon(?!: No such container)|no matching manifest for"
+    "|no space left on device|failed to register layer|failed to solve|exec format error",
+    re.IGNORECASE,
+)
+"""Words such as "error" alone also stand in the names of the packages that a host installs."""
+_RETRY = re.compile("(?i)retrying")
 _WAITS = {
     "frozen": "Vast.ai has paused it",
     "rebooting": "it reboots",
@@ -49,9 +60,11 @@ class Instances:
     def _machine(self, row: Row) -> Machine:
         status, message = text(row, "actual_status"), text(row, "status_msg")[-200:]
         address = self._address(row) if status not in _LOADING else None
-        cause = waiting = ""
+        cause, waiting, waits_at_most = "", "", None
         if status in _LOADING:
             cause = self._why_it_never_starts(row, message)
+            if not cause:
+                waits_at_most = self._deadline(self._loads[text(row, "id")]) - monotonic()
             waiting = "its host loads the image" + f" ({message})" * bool(message)
         elif status == "offline":
             cause = "its host is offline"
@@ -62,8 +75,8 @@ class Instances:
         elif address is None:
             waiting = "its host has not opened a port for SSH"
         is_idle = status in {*_LOADING, "exited", "stopped"}  # Only its disk is billed then.
-        disk_price = 0.0 if status == "offline" else number(row, "storage_total_cost")
-        began = number(row, "start_date")
+        disk_price = 0.0 if status == "offline" else amount(row, "storage_total_cost")
+        began = number(row, "start_date") or 0
         return Machine(
             text(row, "id"),
             *parse_label(text(row, "label")),
@@ -71,18 +84,21 @@ class Instances:
             waiting="" if cause else waiting,
             is_queued=not cause and status in _LOADING,
             cause=cause,
-            address=None if cause else address,
+            address=None if cause and status != "offline" else address,
             host=text(row, "machine_id"),
-            price=number(row, "dph_total"),
+            price=amount(row, "dph_total"),
             price_now=disk_price if is_idle or status == "offline" else None,
-            rented_at=datetime.fromtimestamp(began, UTC) if began else None,
+            rented_at=datetime.fromtimestamp(began, UTC) if 0 < began < time() + _DAY_S else None,
+            waits_at_most=waits_at_most,
+            can_resume=bool(cause) and is_idle and _can_resume(row),
+            is_offline=status == "offline",
         )
 
     def _why_it_never_starts(self, row: Row, message: str) -> str:
         whole = text(row, "status_msg")
         if _NO_IMAGE.search(whole):
             return f"its image cannot be pulled ({message}); check `image`, which must be public"
-        if _NO_START.search(whole):
+        if _cannot_start(row):
             return f"its host cannot start the container ({message})"
         now = monotonic()
         load = self._loads.setdefault(text(row, "id"), _Load(now, now, set()))
@@ -91,20 +107,22 @@ class Instances:
             load.progressed = now
         if text(row, "intended_status") == "stopped" and now > load.began + self._settle_time:
             return _why_stopped(row)
-        if now > min(
-            load.progressed + self._load_timeout,
-            load.began + LOAD_TIMEOUTS_MAX * self._load_timeout,
-        ):
+        if now > self._deadline(load):
             cause = f"its host has not loaded the image in {(now - load.began) / 60:.0f} min"
             return f"{cause} ({message or 'no message'}); raise min_down_mbps or load_timeout"
         return ""
+
+    def _deadline(self, load: _Load) -> float:
+        timeout = self._load_timeout
+        return min(load.progressed + timeout, load.began + LOAD_TIMEOUTS_MAX * timeout)
 
     def _address(self, row: Row) -> SshAddress | None:
         host, table = text(row, "public_ipaddr"), row.get("ports")
         ports = {}
         for name, bindings in table.items() if isinstance(table, dict) else ():
             inner = re.fullmatch("([0-9]+)/tcp", name)
-            if inner and bindings and (outer := text(bindings[0], "HostPort")).isdecimal():
+            first = bindings[0] if isinstance(bindings, list) and bindings else None
+            if inner and isinstance(first, dict) and is_port(outer := text(first, "HostPort")):
                 ports[int(inner[1])] = int(outer)
         if not host or 22 not in ports:
             return None
@@ -114,8 +132,22 @@ class Instances:
         )  # fmt: skip
 
 
+def _cannot_start(row: Row) -> bool:
+    """Only a fault after the last retry counts."""
+    return bool(_NO_START.search(_RETRY.split(text(row, "status_msg"))[-1]))
+
+
+def _has_expired(row: Row) -> bool:
+    return (number(row, "end_date") or math.inf) <= time()
+
+
+def _can_resume(row: Row) -> bool:
+    """The GPUs of an outbid instance are somebody else's."""
+    return not (row.get("is_bid") or _has_expired(row) or _cannot_start(row))
+
+
 def _why_stopped(row: Row) -> str:
-    if (end := number(row, "end_date")) and end <= time():
+    if _has_expired(row):
         return "its rental has reached the end date that its host set; raise min_duration"
     if row.get("is_bid"):
         return "it was outbid, or its container has ended"

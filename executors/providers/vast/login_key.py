@@ -21,6 +21,9 @@ def login_key(given: Path | str | None) -> tuple[str, str]:
     """
     path = expanded(given).absolute() if given else default_state_dir() / "vast-key"
     try:
+        if not given and _is_damaged(path):  # Vast.ai authorises a new one for running machines.
+            with suppress(FileNotFoundError):
+                path.replace(path.with_suffix(".damaged"))
         if not given and not path.exists():
             _create(path)
         try:
@@ -31,6 +34,16 @@ def login_key(given: Path | str | None) -> tuple[str, str]:
         advice = "set ssh_key to a private key, with its .pub beside it if it has a passphrase"
         raise ProviderError(f"the SSH key {path} cannot be used ({error}); {advice}") from None
     return str(path), " ".join(key.export_public_key().decode().split()[:2])
+
+
+def _is_damaged(path: Path) -> bool:
+    try:
+        asyncssh.read_private_key(path)
+    except asyncssh.KeyImportError:
+        return not Path(f"{path}.pub").exists()
+    except FileNotFoundError:
+        pass
+    return False
 
 
 def _create(path: Path) -> None:

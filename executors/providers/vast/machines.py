@@ -1,6 +1,7 @@
 """Vast.ai as a `Machines` that sells."""
 
 import json
+import re
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -18,11 +19,18 @@ from cluster_reconciler.executors.machines import (
 )
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.vast import label, start
-from cluster_reconciler.executors.providers.vast.api import Api, Refused, Row, rows_of, unclear
-from cluster_reconciler.executors.providers.vast.diagnosis import diagnose
+from cluster_reconciler.executors.providers.vast.api import (
+    USER_S,
+    Api,
+    Refused,
+    Row,
+    rows_of,
+    unclear,
+)
+from cluster_reconciler.executors.providers.vast.diagnosis import credit_of, diagnose
 from cluster_reconciler.executors.providers.vast.instances import Instances
 from cluster_reconciler.executors.providers.vast.market import BID, Market
-from cluster_reconciler.executors.providers.vast.wishes import wishes_of
+from cluster_reconciler.executors.providers.vast.wishes import Wishes, wishes_of
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 
@@ -31,10 +39,12 @@ CREATE_S, LIST_S, DESTROY_S, SEARCH_S = 4.55, 1.1, 3.05, 1.0
 PENALTY_S = 12.0
 PAGE_ROWS, PAGES_MAX, PAGE_TRIES = 25, 400, 4
 ATTACH_TIMEOUT_S = 3.0
+REFUSALS_MAX = 3
+"""If so many offers are refused alike, the fault is probably in the request."""
 
 
 class VastMachines:
-    """See `Machines`, `Sells` and `Diagnoses`."""
+    """See `Machines`, `Sells`, `Resumes`, `Prepaid`, `HasAccountKeys` and `Diagnoses`."""
 
     def __init__(
         self,
@@ -44,8 +54,11 @@ class VastMachines:
         rate_factor: float,
         load_timeout: float,
         settle_time: float,
+        key_fault: str = "",
     ) -> None:
-        """`key` is the file of the private key, and the public key.  Times are seconds."""
+        """`key` is the file of the private key, and the public key.  `key_fault`: why it cannot be
+        used, so that nothing may be rented.  Times are seconds."""
+        self._key_fault = key_fault
         self._api, self._public_key, self.settle_time = api, key[1], settle_time
         self._penalty, self.close = PENALTY_S / rate_factor, api.close
         pace = Pace(
@@ -62,10 +75,17 @@ class VastMachines:
         self._listing, self._next_page_at = threading.Lock(), 0.0
         self._attach_at: dict[str, float | None] = {}
         """For each machine that is to get our key, when to try.  None: it is done."""
+        self._found: dict[Wishes, int] = {}
+        self._refused: dict[Wishes, dict[str, str]] = {}
+        """By offer, the words of the refusals since the last rental."""
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
         """See `Sells`."""
-        return self._market.offers(wishes_of(shape))
+        if self._key_fault:
+            raise ProviderError(self._key_fault, retry_after=USER_S, needs_user=True)
+        offers = self._market.offers(wishes := wishes_of(shape))
+        self._found[wishes] = len(offers)
+        return offers
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
         """See `Machines`.  Such a machine has no timer."""
@@ -80,10 +100,24 @@ class VastMachines:
             is_outbid = offer.is_spot and "invalid_price" in refused.words
             if refused.status in {404, 410} or "no_such_ask" in refused.words or is_outbid:
                 raise OfferGone(f"somebody else has taken offer {offer.id}") from None
-            raise
+            raise refused if refused.error.needs_user else self._bad_offer(order, refused) from None
+        self._refused.pop(wishes_of(order.shape), None)
         if not isinstance(made := answer.get("new_contract"), int):
             raise unclear("the answer of Vast.ai names no instance")
         return str(made)
+
+    def _bad_offer(self, order: Order, refused: Refused) -> OfferGone:
+        """The answer does not tell whether the offer or the request is at fault."""
+        wishes, words = wishes_of(order.shape), re.sub("[0-9]+", "", refused.words)
+        earlier = self._refused.setdefault(wishes, {})
+        earlier[order.offer.id] = words
+        alike = [*earlier.values()].count(words)
+        if alike < REFUSALS_MAX and len(earlier) < self._found.get(wishes, REFUSALS_MAX):
+            return OfferGone(f"Vast.ai refuses offer {order.offer.id} ({refused.words})")
+        which = f"{alike} offers alike" if alike >= REFUSALS_MAX else "every offer that fits"
+        advice = "check image, disk and ports, and the account in the console"
+        reason = f"Vast.ai refuses {which} ({refused.words}); {advice}"
+        return OfferGone(reason, retry_after=USER_S, needs_user=True)
 
     def _request(self, order: Order) -> Row:
         shape, wishes = order.shape, wishes_of(order.shape)
@@ -151,7 +185,7 @@ class VastMachines:
         now = monotonic()
         tries = ((self._attach_at.get(one.id), one.id) for one in machines if one.alive)
         due = [(at, machine) for at, machine in tries if at is not None and at <= now]
-        if not due:
+        if not due or self._key_fault:
             return
         machine, body = min(due)[1], {"ssh_key": self._public_key}
         self._attach_at[machine] = now + self._penalty
@@ -177,6 +211,21 @@ class VastMachines:
                 return True
             raise
 
+    def resume(self, machine: str) -> None:
+        """See `Resumes`."""
+        path, body = f"/api/v0/instances/{int(machine)}/", {"state": "running"}
+        self._api.ask("PUT", path, body=body, penalty=self._penalty)
+
+    def credit(self) -> float:
+        """See `Prepaid`."""
+        return credit_of(self._api)
+
+    def account_keys(self) -> Sequence[str]:
+        """See `HasAccountKeys`."""
+        return [self._api.key]
+
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`."""
-        return [*diagnose(self._api, self._market, groups)]
+        cause, _, advice = self._key_fault.rpartition("; ")
+        own = [Finding("ssh_key", "error", cause, advice)] if self._key_fault else []
+        return [*own, *diagnose(self._api, self._market, groups)]

@@ -8,7 +8,15 @@ from time import monotonic
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.vast.api import USER_S, Api, Row, number, rows_of, text
+from cluster_reconciler.executors.providers.vast.api import (
+    USER_S,
+    Api,
+    Row,
+    amount,
+    number,
+    rows_of,
+    text,
+)
 from cluster_reconciler.executors.providers.vast.wishes import Wish, Wishes, spellings
 from cluster_reconciler.executors.renting import Offer
 from cluster_reconciler.messages.money import dollars
@@ -60,7 +68,8 @@ class Market:
         }
         self._count_search()
         answer = self._api.ask("POST", "/api/v0/bundles/", body=query, penalty=self._minute / 5)
-        return [_completed(row, wishes) for row in rows_of(answer, "offers")]
+        rows = (_completed(row, wishes) for row in rows_of(answer, "offers"))
+        return [row for row in rows if row["dph_total"] is not None]
 
     def _count_search(self) -> None:
         """An even `Pace` would delay each group's first machine by a tenth of a minute."""
@@ -86,12 +95,12 @@ class Market:
 
 
 def _disk_price(row: Row, wishes: Wishes) -> float:
-    return (number(row, "storage_cost") or 0) * wishes.disk / _HOURS_A_MONTH
+    return (amount(row, "storage_cost") or 0) * wishes.disk / _HOURS_A_MONTH
 
 
 def _completed(row: Row, wishes: Wishes) -> Row:
     """With the values under the names that the search has for them."""
-    least_bid, price = number(row, "min_bid"), number(row, "dph_total")
+    least_bid, price = amount(row, "min_bid"), amount(row, "dph_total")
     if wishes.is_spot:
         price = None if least_bid is None else max(least_bid, BID_MIN) + _disk_price(row, wishes)
     return {
@@ -109,7 +118,7 @@ def _unmet(row: Row, wishes: Wishes) -> list[Wish]:
 
 def _offer(row: Row, wishes: Wishes) -> Offer:
     price = number(row, "dph_total")
-    down, up = (number(row, f"inet_{way}_cost") or 0 for way in ("down", "up"))
+    down, up = (amount(row, f"inet_{way}_cost") or 0 for way in ("down", "up"))
     details = {
         "reliability": f"{number(row, 'reliability') or 0:.3f}",
         "CUDA": text(row, "cuda_max_good"),
@@ -143,7 +152,7 @@ def _worst_wish(rows: Sequence[Row], wishes: Wishes) -> str:
         return "the market has just changed; try again"
     among = f"{len(rows)} offers" + f" with {wishes.model}" * bool(wishes.model)
     cause = f"{worst.key} excludes {excluded(worst)} of {among}"
-    prices = [row["dph_total"] for row in only_by(worst) if row["dph_total"] is not None]
+    prices = [row["dph_total"] for row in only_by(worst)]
     if prices:
         return f"{cause}; change it: the other wishes can be met from {dollars(min(prices))}/h"
     others = [wish.key for wish in wishes.conditions if wish is not worst and excluded(wish)]

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.provider import BootstrapContext
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.vast.start import with_image_environment
@@ -19,6 +19,7 @@ from cluster_reconciler.messages import (
     EndpointLookup,
     LeaseAbsent,
     LeaseFacts,
+    LogicalNodeSpec,
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.addresses import LOOPBACK
@@ -60,9 +61,14 @@ class VastProvider(MachinesProvider):
         if not rate_factor > 0:
             raise ValueError(f"rate_factor must be above 0, found {rate_factor}")
         key = account_key(api_key)
+        try:
+            login, key_fault = login_key(ssh_key), ""
+        except ProviderError as error:  # Machines can be destroyed without it.
+            login, key_fault = (str(ssh_key or "vast-key"), ""), str(error)
         self._vast = VastMachines(
             Api(url, key),
-            login_key(ssh_key),
+            login,
+            key_fault=key_fault,
             rate_factor=rate_factor,
             load_timeout=duration("load_timeout", load_timeout, above=timedelta(0)).total_seconds(),
             settle_time=duration("settle_time", settle_time).total_seconds(),
@@ -74,6 +80,14 @@ class VastProvider(MachinesProvider):
         """Why this group cannot run here."""
         is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
         return "; ".join(NO_GANG) if is_gang and group.count > 1 else None
+
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """A machine that is only to be ended gets no look-up, but its outputs need a login."""
+        if lease_id is not None:
+            self._vast.let_in(lease_id)
+        super().expect(identity, spec, lease_id)
 
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts

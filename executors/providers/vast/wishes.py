@@ -31,14 +31,23 @@ class Wish(Struct, frozen=True):
     """How the user has written it."""
     field: str
     operator: Literal["eq", "gte", "lte"]
-    value: float
+    value: float | str
 
     def allows(self, found: object) -> bool:
         """Whether an offer with this value in the field fits."""
+        if isinstance(self.value, str):
+            return found in {self.value, None}
         if not isinstance(found, int | float):
             return False
         allowed = {"eq": found == self.value, "gte": found >= self.value}
         return allowed.get(self.operator, found <= self.value)
+
+
+_USUAL = (
+    Wish("gpu without a model (NVIDIA only)", "gpu_arch", "eq", "nvidia"),
+    Wish("gpu without a model (x86-64 only)", "cpu_arch", "eq", "amd64"),
+)
+"""What most images need.  Who names a model has chosen its architectures."""
 
 
 class Wishes(Struct, frozen=True):
@@ -68,8 +77,8 @@ def wishes_of(shape: DesiredNodeShape) -> Wishes:
     disk = max(shape.disk_gb or DISK_GB, DISK_GB_MIN)
     price = _number(shape, MAX_PRICE) or math.inf
     conditions = tuple(_conditions(shape, gpu[1], disk, len(ports), price))
-    is_spot = options.get("spot") == "true"
-    return Wishes(gpu[0] or shape.gpu_name or "", disk, ports, is_spot, price, conditions)
+    is_spot, model = options.get("spot") == "true", gpu[0] or shape.gpu_name or ""
+    return Wishes(model, disk, ports, is_spot, price, conditions + (() if model else _USUAL))
 
 
 def expected_url(text: str) -> str | None:
