@@ -63,7 +63,7 @@ def quote_start(
     if not is_takeover and (why := bill.margin_too_long(spent)):
         raise RequestRefused(why)
     quote = bill.quote(spent)
-    return replace(quote, lines=(*quote.lines, bill.alone(lasts, spent))) if background else quote
+    return replace(quote, lines=(*quote.lines, *bill.alone(lasts, spent))) if background else quote
 
 
 def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
@@ -244,6 +244,8 @@ class _Bill:
         if budget.total is not None and self._rate and budget.total > spent:
             lasts = about((budget.total - spent) / self._rate * 3600)
             text += f"; {'the rest' if spent else 'that'} lasts about {lasts}"
+            if any(need.group.shape.options.get("spot") == "true" for need in self.needs.values()):
+                text += " at the bid limit of the spot machines, and longer while they cost less"
         return text
 
     def _warnings(self, spent: float) -> Iterator[str]:
@@ -289,15 +291,18 @@ class _Bill:
                 text += f", and that lasts about {about(credit / rate * 3600)}"
             yield f"{text}; add credit, because its machines are stopped when none is left"
 
-    def alone(self, lasts: timedelta | None, spent: float) -> str:
+    def alone(self, lasts: timedelta | None, spent: float) -> list[str]:
         """What becomes of the machines of a background run whose reconciler stays away."""
-        lead = "if the reconciler stays away"
+        lead = "if this computer, which runs the reconciler, is off, asleep or offline"
         if lasts is None:
-            return f"{lead}, the machines never end by themselves, and bill until `down`"
+            return [f"{lead}, the machines never end by themselves, and bill until `down`"]
         text = f"{lead}, the machines destroy themselves within {about(lasts.total_seconds())}"
         if self._rate:
             worst, total = self._rate * (lasts / timedelta(hours=1)), self._budget.total
             if total is not None and total - spent < worst:
                 worst, text = max(0.0, total - spent), f"{text}, or when the budget is spent"
             text += f"; that costs at most {dollars(worst)}"
-        return f"{text}, and outputs that were not fetched go with them"
+        remedy = "to be away for longer, raise `unattended` at the top of the file"
+        if any(_lifecycle(need.group).is_job for need in self.needs.values()):
+            remedy += ", or give each job a `time_limit`"
+        return [f"{text}, and outputs that were not fetched go with them", f"  {remedy}"]

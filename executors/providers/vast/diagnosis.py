@@ -69,7 +69,8 @@ def _credit(api: Api, per_hour: float) -> Finding:
         return Finding("credit", "error", "the account has no credit", advice)
     text = dollars(left)
     if per_hour:
-        text += f", which pays these groups for {left / per_hour:.1f} h at {dollars(per_hour)}/h"
+        # The rate of the run, which minds `after`, is in the doctor's own line.
+        text += f", which would pay for all these groups at once for {left / per_hour:.1f} h"
     if left < HOURS_MIN * per_hour:
         return Finding("credit", "warning", text, advice)
     return Finding("credit", "ok", text)
