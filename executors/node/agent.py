@@ -225,6 +225,13 @@ class Agent:
         note_fetched(self._places.folder(request["name"]), request["paths"])
         return {}
 
+    def on_unread(self, request: Message) -> Message:
+        """Pass on the last output of a node that has ended with nobody attached."""
+        for report in unread_output(self._places.folder(request["name"])):
+            report.update(node=request["name"], key=request["key"])
+            self._reconciler.send(encoded(report))
+        return {}
+
     def on_strays(self, request: Message) -> None:
         """See `files.strays`."""
         folder, work = self._places.folder(request["name"]), self._places.work(request["name"])

@@ -93,6 +93,8 @@ class Keeper:
         spec, shell, life = self._spec, self._shell, self._life
         if life is not None and fenced_up_to(spec["folder"]) >= life["number"]:
             raise Over("stopped", None)
+        with suppress(OSError):
+            os.unlink(UNREAD_FILE)  # That of an earlier start.
         if "workdir" not in spec:
             with suppress(OSError):
                 # The record of `files.unpack`.  That module is not sent with a keeper.
@@ -180,7 +182,8 @@ class Keeper:
             finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
         self._enter("ended")
         self.attachment.flush()
-        if self._life is not None and (unread := self.attachment.unread()):
+        may_be_read = self._life is not None or self.attachment.orphan_after > 0
+        if may_be_read and (unread := self.attachment.unread()):
             replace_file(UNREAD_FILE, unread)
 
     def _end_life(self, number: int, over: Over) -> None:

@@ -34,7 +34,7 @@ from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT,
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.archive import Archive, Archives, saved_archive
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
-from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -49,6 +49,8 @@ RECONNECT_S = 3.0
 """How long a stop waits for a connection that is just being made."""
 STARTS_MAX = 3
 """How often a keeper is started for a life that it does not begin."""
+UNREAD_S = 15.0
+"""How long a removal waits for the node's last output."""
 LATER_RELEASE = "a later release has started it; use that release"
 
 
@@ -151,6 +153,10 @@ class Node:
 
     async def remove(self) -> list[str]:
         """End its processes and remove its place.  Returns some files that are lost with it."""
+        is_heard = self.session is not None and (self.session.was_heard or self.session.position)
+        if (unread := self._links.unread) is not None and self._takes_over and not is_heard:
+            with suppress(ProviderError, TimeoutError):  # The removal matters more.
+                await self._read_unread(unread)
         if (done := await self._end("remove", fetched=self._fetched)) is None:
             self.link.abandon(self.name)
             return []
@@ -158,6 +164,20 @@ class Node:
             logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
         self.link.warn_of_kept(done)
         return list(done.get("lost", ()))
+
+    async def _read_unread(self, unread: UnreadSink) -> None:
+        key = uuid.uuid4().hex
+
+        def take(report: Message) -> None:
+            if report.get("key") == key:
+                self._takes_over = False  # A second try of the removal must not repeat the lines.
+                for number, line in enumerate(report["text"].split("\n"), report["number"]):
+                    unread(self._identity, report["stream"], number, line)
+
+        await self._end("stop")  # Its keeper leaves the output when it ends.
+        self.link.listeners[self.name] = take
+        async with asyncio.timeout(UNREAD_S):
+            await self.link.ask("unread", name=self.name, key=key)
 
     async def _end(self, what: str, **fields: object) -> Message | None:
         """The agent's answer.  None: the machine is silent, and nothing runs there any more."""
