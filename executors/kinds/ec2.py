@@ -39,6 +39,26 @@ def _check(findings: Findings, place: Path, value: object) -> None:
             findings.fault(path, expected, quoted(text))
 
 
+_TYPES_WITH = {
+    "T4": {1: "g4dn.xlarge", 4: "g4dn.12xlarge", 8: "g4dn.metal"},
+    "A10G": {1: "g5.xlarge", 4: "g5.12xlarge", 8: "g5.48xlarge"},
+    "L4": {1: "g6.xlarge", 4: "g6.12xlarge", 8: "g6.48xlarge"},
+    "L40S": {1: "g6e.xlarge", 4: "g6e.12xlarge", 8: "g6e.48xlarge"},
+    "A100": {8: "p4d.24xlarge"},
+    "H100": {8: "p5.48xlarge"},
+}
+"""Examples for messages, by the model and the number of their GPUs."""
+
+
+def _example_type(gpu: str) -> str:
+    """An instance type that has this GPU, or at least some GPU if one is wanted."""
+    model, count = cloud.parse_gpu(gpu) or (None, 0)
+    if not (model or count):
+        return "m7i.large"
+    sizes = _TYPES_WITH.get((model or "").upper(), _TYPES_WITH["L4"])
+    return next((name for most, name in sizes.items() if most >= (count or 1)), sizes[8])
+
+
 def _option(name: str, text: str, default: str = "") -> Key:
     return Key(text, to=f"shape.options.{name}", check=_check, default=default)
 
@@ -112,7 +132,9 @@ class _Ec2(cloud.CloudKind):
         for path, group in usage.groups.items():
             given = group.short.get(name, group.shape.options.get(name, usage.settings.get(name)))
             if not (given or findings.was_tried(name, path, usage.place)):
-                hint = f'write one here or in its provider, such as {name} = "m7i.large"'
+                gpu = group.short.get("gpu", usage.settings.get("gpu")) or group.shape.gpu_name
+                example = _example_type(as_text(gpu or ""))
+                hint = f'write one here or in its provider, such as {name} = "{example}"'
                 findings.fault(path, f"an {name}", "none", hint=hint)
 
     def unread(self, part: str) -> str:

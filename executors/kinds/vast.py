@@ -1,5 +1,6 @@
 """The kind `vast`: nodes are containers that are rented at Vast.ai."""
 
+import re
 from datetime import timedelta
 from typing import Annotated, Any, TypedDict
 
@@ -25,6 +26,9 @@ from cluster_reconciler.messages.addresses import group_of, named_node, named_po
 def _check_image(findings: Findings, place: Path, image: str) -> None:
     if image and (image.split() != [image] or len(image) > wishes.IMAGE_MAX):
         findings.fault(place, 'the name of an image, such as "pytorch/pytorch"', quoted(image))
+    elif prefixed := re.fullmatch(r"docker:(?!\d+/)(.*[:/].*)", image):  # "docker:24" is an image.
+        hint = f"write {quoted(prefixed[1])}"
+        findings.fault(place, "the name of an image without `docker:`", quoted(image), hint=hint)
 
 
 def _check_ports(findings: Findings, place: Path, ports: tuple[str, ...]) -> None:

@@ -209,3 +209,30 @@ def test_a_local_file_that_nothing_copies_to_the_rented_machine_is_named(more, w
     said = " ".join(map(str, read(file(f'command = "cat -n shape.toml"\n{more}')).cautions))
 
     assert ("shape.toml is on this machine, and nothing copies it" in said) == warns
+
+
+@pytest.mark.parametrize(
+    ("image", "meant"),
+    [
+        ("docker:python:3.12", "python:3.12"),
+        ("docker:pytorch/pytorch", "pytorch/pytorch"),
+        ("docker:24", None),
+        ("docker:5000/own", None),
+    ],
+)
+def test_an_image_with_the_prefix_of_another_tool_is_refused(image, meant):
+    faults = read(file(f'command = "x"\nimage = "{image}"', kind="vast")).faults
+
+    assert [f'write "{meant}"' in str(fault) for fault in faults] == [True] * bool(meant)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "example"),
+    [("", "m7i.large"), ("L4:1", "g6.xlarge"), ("A10G:2", "g5.12xlarge"), ("1", "g6.xlarge")],
+)
+def test_the_example_of_an_instance_type_has_the_wanted_gpu(gpu, example):
+    group = 'command = "x"\n' + f'gpu = "{gpu}"' * bool(gpu)
+
+    (fault,) = read(file(group, table='region = "us-east-1"', kind="ec2")).faults
+
+    assert f'instance_type = "{example}"' in str(fault)
