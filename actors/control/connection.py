@@ -148,14 +148,17 @@ class Connection:
             return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
+        # The timers of rented machines decide their end, which `billing_text` tells.
+        nodes = "" if run.spend and run.spend.ends_in is not None else f", and its nodes {nodes}"
         if not run.file:
+            them = "them" if nodes else "its nodes"
             return (
-                f"the Python program of run {run.name} has ended, and its nodes {nodes}; "
-                f"start it again, or remove them with {end_hint(self.folder)}"
+                f"the Python program of run {run.name} has ended{nodes}; "
+                f"start it again, or remove {them} with {end_hint(self.folder)}"
             )
         return (
-            f"no reconciler keeps run {run.name}, and its nodes {nodes}; "
-            f"{start_hint(self.folder)} takes over, {self.hint('down')} ends their machines"
+            f"no reconciler keeps run {run.name}{nodes}; {start_hint(self.folder)} takes over, "
+            f"{self.hint('down')} ends {'their machines' if nodes else 'the run'}"
         )
 
 

@@ -5,6 +5,8 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.archive import archive, ended_runs, id_of
 from cluster_reconciler.actors.control.connection import ANSWER_S, POLL_S, Connection
@@ -22,9 +24,11 @@ FETCH_S = 60.0
 
 
 def down(
-    run: Connection, timeout: timedelta | float | None, *, abandon_outputs: bool
-) -> DownReport:
-    """See `Run.down`."""
+    run: Connection, timeout: timedelta | float | None, *, abandon_outputs: bool,
+    replaces: bool = True,
+) -> DownReport:  # fmt: skip
+    """See `Run.down`.  `replaces`: a reconciler whose drain is stuck makes way for one with the
+    environment of this process, which may have the keys that it lacks."""
     folder, record, news = run.folder, run.folder.record(), run.news()
     default = (record.drain_seconds if record else 0) + ANSWER_S
     limit = duration("timeout", default if timeout is None else timeout)
@@ -35,7 +39,11 @@ def down(
     if record and not record.file and folder.pid() is None and not abandon_outputs:
         _refuse_to_forget_outputs(run)
     folder.mark_ending()
-    return _await_end(run, protocol.Down(abandon_outputs), news, limit, grows=timeout is None)
+    request = protocol.Down(abandon_outputs)
+    is_next = False
+    if replaces and folder.pid() is not None:
+        is_next = not _ask_to_end(run, replace(request, replaces=True))
+    return _await_end(run, request, news, limit, grows=timeout is None, is_next=is_next)
 
 
 def _await_end(
@@ -45,8 +53,10 @@ def _await_end(
     limit: timedelta,
     *,
     grows: bool,
+    is_next: bool,
 ) -> DownReport:
-    """`grows`: the limit does, while outputs arrive or machines go."""
+    """`grows`: the limit does, while outputs arrive or machines go.  `is_next`: the reconciler has
+    made way for this process."""
     folder, record = run.folder, run.folder.record()
     deadline, tries, error = time.monotonic() + limit.total_seconds(), 0, None
     asked: int | None = None
@@ -60,7 +70,9 @@ def _await_end(
             events = run.tell(news)
             if grows and any(x.text.startswith(FETCHING) or x.kind == "reaped" for x in events):
                 deadline = max(deadline, time.monotonic() + FETCH_S + ANSWER_S)
-            if pid is None:
+            if pid is None and folder.is_handed_over() and not (is_next and asked is None):
+                pass  # Another `down` starts the next one.
+            elif pid is None:
                 if record and record.error and (tries or asked is not None):
                     return _incomplete(run, record.error)
                 if record and not record.file:
@@ -127,14 +139,17 @@ def _forget(run: Connection) -> DownReport:
     return DownReport(run.name, not left, left, error if left else None)
 
 
-def _ask_to_end(run: Connection, request: protocol.Down) -> None:
+def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
+    """False: the reconciler is gone."""
     try:
         run.ask(request, protocol.Done)
     except NoAnswer as error:
         if run.folder.pid() is not None:
             raise NoAnswer(f"{error}.  The run ends as soon as a reconciler works") from None
+        return False
     except RequestRefused:
         pass  # It has ended.  Or it is of another version, and acts on the mark.
+    return True
 
 
 def complete_ending(run: Connection) -> RunStatus:
@@ -152,7 +167,7 @@ def way_out(folder: RunFolder) -> str:
     """What to do when a drain has left machines that may have outputs."""
     again, abandon = hint(folder, "down"), hint(folder, "down --abandon-outputs")
     first = keeps_trying(folder) or f"{again} tries again"
-    return f"{first}; {abandon} ends the machines without their outputs"
+    return f"{first}\n{abandon} ends the machines without their outputs"
 
 
 def keeps_trying(folder: RunFolder) -> str:
@@ -160,7 +175,7 @@ def keeps_trying(folder: RunFolder) -> str:
     pid, record = folder.pid(), folder.record()
     if not (pid and record and record.keeps_trying):
         return ""
-    return (
-        f"the reconciler keeps trying, and ends when they are gone; {hint(folder, 'down')} waits "
-        f"for that, and after `kill {pid}` it tries with the keys of this terminal"
-    )
+    again = f"{hint(folder, 'down')} tries again, with the keys of the terminal in which you run it"
+    if not record.is_detached:
+        again = f"to give it other keys, restart its service (process {pid})"
+    return f"the reconciler keeps trying, and ends when they are gone\n{again}"

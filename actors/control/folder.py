@@ -33,6 +33,7 @@ from cluster_reconciler.executors.providers.state_dir import default_state_dir
 VERSION = 1
 ENDED_RUNS = "ended-runs"
 """The folder beside that of the runs, to which a run moves at its end."""
+HANDOVER_S = 15.0
 
 
 class Record(Struct, frozen=True):
@@ -76,6 +77,8 @@ class Record(Struct, frozen=True):
     """`run` has made its file, so it is no project's run."""
     keeps_trying: bool = False
     """The reconciler that has written `left` goes on until those machines are gone."""
+    is_detached: bool = False
+    """With `keeps_trying`: a later `down` replaces that reconciler."""
     machines_last: float | None = None
     """The seconds after which its machines destroy themselves without a reconciler."""
 
@@ -189,6 +192,17 @@ class RunFolder:
         with suppress(OSError):
             (self.path / "down").touch(0o600)
 
+    def mark_handed_over(self) -> None:
+        """The reconciler ends for a `down` that starts the next one."""
+        with suppress(OSError):
+            (self.path / "handed-over").touch(0o600)
+
+    def is_handed_over(self) -> bool:
+        """Whether that was so lately that others leave the start to that `down`."""
+        with suppress(OSError):
+            return 0 <= time.time() - (self.path / "handed-over").stat().st_mtime < HANDOVER_S
+        return False
+
     def is_untold(self) -> bool:
         """Whether the command that was to report the results has not got that far."""
         return os.path.exists(self.path / "untold")
@@ -218,12 +232,14 @@ class RunFolder:
         with suppress(OSError):
             alone = max(0.0, time.time() - self.lock.stat().st_mtime)
             left = max(0.0, record.unattended - alone) if pid is None else None
+        spend = stored_spend(self.store, record.machines_last, alone) if pid is None else None
+        if left and spend and spend.ends_in is not None and len(record.providers) == 1:
+            left = min(left, spend.ends_in)  # All nodes end with their rented machines.
         state = "unattended" if pid is None else "stopping" if self.is_ending() else "starting"
         return RunInfo(
             record.name or str(record.run_id), key, str(self.path), state, pid, record.run_id,
             record.file, record.background, record.started_at, record.unattended, left,
-            spend=stored_spend(self.store, record.machines_last, alone) if pid is None else None,
-            left=len(record.left),
+            spend=spend, left=len(record.left),
         )  # fmt: skip
 
     def stored_spend(self) -> SpendView | None:

@@ -99,6 +99,8 @@ class Down(_Message, frozen=True):
     """Begin to end the run."""
 
     abandon_outputs: bool = False
+    replaces: bool = False
+    """A reconciler whose drain is stuck may end without an answer.  The caller starts the next."""
 
 
 class Done(_Message, frozen=True):

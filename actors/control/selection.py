@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Origin, RunFolder, run_folders
-from cluster_reconciler.actors.control.jobs import is_of_jobs
+from cluster_reconciler.actors.control.jobs import is_of_jobs, jobs_of, rerun_command
 from cluster_reconciler.actors.control.projects import (
     PROJECT_FILES,
     declared_name,
@@ -113,12 +113,29 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
         cause = "the run of this directory has ended; `up -d FILE` starts it again"
     else:
         cause = "there is no run on this machine; `up -d FILE` starts one"
+    if last and (way := way_to_continue(last)):
+        cause += f"\na plain `up` runs all jobs anew; {way}"
     if past:
         logs = shlex.join(["logs", *(_naming(name) if name else ())])
         cause += f"\n`{logs}` shows the output of the last run"
     if folders:
         cause += f"\nto choose another run, name it with `-r`: {_listed(folders)}"
     raise (NotUp if name is None or not folders else RequestRefused)(cause)
+
+
+def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
+    """How to keep the work of a run that has ended unfinished.  Empty: it has none to keep."""
+    results = ended.results()
+    if results is None or not results.run.file or ended.origin().is_command:
+        return ""
+    rest = [job for job in jobs_of(results) if job.state != "succeeded"]
+    again = rerun_command(results.run.file, *["-d"] * background)
+    if rest and (done := results.run.succeeded):
+        kept = "the job that has" if done == 1 else f"the {done} jobs that have"
+        return f"{again} keeps {kept} succeeded in the last run, and runs only the rest"
+    if any(job.state == "stopped" and job.outputs for job in rest):
+        return f"{again} gives the jobs of the last run their fetched outputs back"
+    return ""
 
 
 def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from time import monotonic
-from typing import assert_never
+from typing import NoReturn, assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import protocol
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.jobs import FetchProgress, with_counts
+from cluster_reconciler.actors.control.jobs import FETCHING, FetchProgress, with_counts
 from cluster_reconciler.actors.control.journal import Journal
 from cluster_reconciler.actors.control.projects import full_name
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
@@ -42,9 +42,16 @@ class ControlHandler:
     """Safe for threads.  The disk is used only by threads that the cluster does not wait for."""
 
     def __init__(
-        self, run: StoredRun, down: Callable[[], None], watched: str | None, outcome: Outcome
-    ) -> None:
-        """`down` begins the end.  `watched` is the file of `--watch`."""
+        self, run: StoredRun, down: Callable[[], None], watched: str | None, outcome: Outcome,
+        *, is_detached: bool = False,
+    ) -> None:  # fmt: skip
+        """`down` begins the end.  `watched` is the file of `--watch`.  See `ServiceSettings`."""
+        self._is_detached = is_detached
+        self.unread: set[AttemptIdentity] = set()
+        """The attempts whose last output their provider may still read.  See `take_unread`."""
+        self._has_read: set[AttemptIdentity] = set()
+        self._latest: dict[str | None, ClusterEvent] = {}
+        """The last event of each node that is not gone."""
         self.is_ending = self._abandons = False
         self._outcome = outcome
         self._run, self._down, self._watched = run, down, watched and full_name(watched)
@@ -69,6 +76,15 @@ class ControlHandler:
         text = "[any output after the reconciler's end is only in the node's own log files]"
         at, node, attempt = datetime.now(UTC), identity.node, identity.attempt
         event = ClusterEvent(at, EventKind.OUTPUT, node, attempt, text, stream="stderr", line=text)
+        self._journal.add_output(event)
+
+    def take_unread(self, identity: AttemptIdentity, stream: str, number: int, line: str) -> None:
+        """A line that was read from a machine just before its removal."""
+        self._has_read.add(identity)
+        event = ClusterEvent(
+            datetime.now(UTC), EventKind.OUTPUT, identity.node, identity.attempt, line,
+            stream=stream, line_number=number, line=line,
+        )  # fmt: skip
         self._journal.add_output(event)
 
     def begin(self, desired: DesiredShape) -> None:
@@ -97,6 +113,10 @@ class ControlHandler:
         self._started.set()
         for thread in self._threads:
             thread.join(2.0)
+        if self.unread:
+            for identity in self.unread - self._has_read:
+                self.note_unread(identity)
+            self._journal.flush()
         if self._server is not None:
             self._server.close()
 
@@ -104,6 +124,10 @@ class ControlHandler:
         progress, attempts = FetchProgress(), dict[str | None, int | None]()
         for event in events:
             is_news = event.kind is not EventKind.REFUSED and not is_about_output(event)
+            if event.kind is EventKind.REAPED:
+                self._latest.pop(event.node, None)
+            elif is_news and event.node is not None:
+                self._latest[event.node] = event
             is_news = is_news and not self._outcome.is_noise(event)
             if is_news and not progress.is_too_soon(event.node, event.text, event.at):
                 is_same = attempts.get(event.node) == event.attempt
@@ -172,6 +196,26 @@ class ControlHandler:
             self.note("`down` ends the run")
             self._down()
 
+    def _is_stuck(self) -> bool:
+        """Whether the drain fails at rented machines, and no fetch would be lost with it.  At other
+        machines a new reconciler would only begin the wait for a silent host again."""
+        latest, record = self._latest.copy().values(), self._run.record
+        if not self.is_ending or any(event.text.startswith(FETCHING) for event in latest):
+            return False
+        if record is not None and record.keeps_trying:
+            return True
+        spend = self._run.folder.stored_spend()
+        is_rented = spend is not None and bool(spend.machines + spend.unpriced)
+        return is_rented and any(event.kind is EventKind.RETRY for event in latest)
+
+    def _give_way(self) -> NoReturn:
+        """End as if killed, which a drain outlasts.  The caller starts the next reconciler."""
+        self.note("the reconciler cannot remove the machines, and makes way for a new one")
+        self._run.update(error=None, left=(), keeps_trying=False)
+        self._run.folder.mark_handed_over()
+        self._journal.flush()
+        os._exit(1)
+
     def _status(self, *, details: bool) -> RunStatus:
         folder, desired = self._run.folder, self._desired
         if desired is None:
@@ -192,6 +236,8 @@ class ControlHandler:
 
     def _handle(self, request: protocol.Request) -> protocol.Answer:
         if isinstance(request, protocol.Down):
+            if request.replaces and self._is_detached and self._is_stuck():
+                self._give_way()
             self._abandons |= request.abandon_outputs
             self._end()
             return protocol.Done()

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.control.folder import Record, RunFolder, is_comma
 from cluster_reconciler.actors.control.jobs import jobs_of
 from cluster_reconciler.actors.control.projects import full_name
 from cluster_reconciler.actors.control.reports import RunStatus
-from cluster_reconciler.actors.control.selection import hint
+from cluster_reconciler.actors.control.selection import hint, way_to_continue
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.spent_totals import mark_if_spent
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -76,6 +76,13 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, Run
             "raise budget.total"
         )
     return last, results
+
+
+def repeated_work(loaded: LoadedShape, folder: RunFolder, background: bool) -> str:
+    """A warning for a new start that would pay again for work of the last run.  Or empty."""
+    last = _last_run(loaded, folder)
+    way = way_to_continue(last, background=background) if last else ""
+    return way and f"this start runs all jobs anew; {way}"
 
 
 def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:

@@ -1,14 +1,27 @@
 """Which nodes of a shape have a machine already, and how many machines are still to be rented."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.resuming import SHORT_TIMEOUT
+from cluster_reconciler.actors.runtime.takeover import begin_call
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.decider import ClusterState, JobResult
 from cluster_reconciler.decider.state import is_live
-from cluster_reconciler.messages import ClusterShape, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.executors.operations.checked_provider import checked_listing
+from cluster_reconciler.executors.provider import LeaseState, Provider
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    ClusterShape,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+)
 from cluster_reconciler.messages.shape import expand_node_group
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
@@ -40,6 +53,31 @@ class Need(Struct, frozen=True):
     def kept_price(self) -> float:
         """Per hour."""
         return sum(filter(None, self.kept))
+
+
+def as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
+    """With each rented machine as `ending` that a listing does not show alive.  If a provider gives
+    no listing, the store is believed."""
+    run_id = stored.shape.run_id
+    rented = {stored.spec_of(one).provider for one in stored.attempts if one.bill}
+    begin = partial(begin_call, SHORT_TIMEOUT, "a provider", "list its machines")
+    answers = {
+        one.kind: begin(partial(checked_listing, one, run_id))
+        for one in providers
+        if one.kind in rented and not stored.draining
+    }
+    alive = {}
+    for kind, answer in answers.items():
+        with suppress(StartFailed):
+            alive[kind] = {one.identity for one in answer() if one.state is LeaseState.LIVE}
+    attempts = (
+        one
+        if (listed := alive.get(stored.spec_of(one).provider)) is None
+        or AttemptIdentity(run_id, one.node, one.attempt) in listed
+        else replace(one, ending=True)
+        for one in stored.attempts
+    )
+    return replace(stored, attempts=tuple(attempts))
 
 
 def known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[Known]:

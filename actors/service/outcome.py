@@ -183,6 +183,7 @@ class Outcome:
             return
         if event.kind is EventKind.FETCHED:
             self._fetched.add(event.node)
+            self._lost.pop(event.node, None)  # A fetch may succeed after it was given up.
         elif event.kind is EventKind.WARNING and event.text.startswith(lost_outputs("")):
             self._lost[event.node] = event.text
 
@@ -192,6 +193,9 @@ class Outcome:
         if (status := self.status) is None or self._began is None:
             return
         late = _late_results(status, last, self._began)
+        # A fetch that finds no file has no event.
+        arrived = {n for n, one in last.items() if one.life and type(one.life.fetch) is Fetched}
+        losses = {node: text for node, text in self._lost.copy().items() if node not in arrived}
         gangs = {group.group for group in status.groups if group.together}
         places = {group.group: group.outputs_to for group in status.groups}
 
@@ -206,12 +210,12 @@ class Outcome:
                 node = _with_life(replace(node, attempt=seen.attempt), seen.life)
             elif node.state == "stopped" and seen and seen.life and seen.life.fetched_to:
                 node = replace(node, outputs=seen.life.fetched_to)
-            if node.result == "succeeded" and node.node in self._lost:
-                node = replace(node, result="failed", error=self._lost[node.node])
+            if node.result == "succeeded" and node.node in losses:
+                node = replace(node, result="failed", error=losses[node.node])
             is_owed = node.node in left and places.get(node.group) and not node.outputs
             return replace(node, state=node.result) if node.result and not is_owed else node
 
-        lost = (f"{node}: {text}" for node, text in self._lost.items())
+        lost = (f"{node}: {text}" for node, text in losses.items())
         status = replace(status, nodes=tuple(map(settled, status.nodes)))
         jobs = jobs_of(status)
         causes = (

@@ -40,7 +40,7 @@ from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider import Life
-from cluster_reconciler.executors.provider import LeaseState, ProviderError
+from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
 from cluster_reconciler.executors.renting import prices_of
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 
@@ -50,6 +50,8 @@ class ServiceSettings(Struct, frozen=True, kw_only=True):
 
     background: bool = False
     """The nodes outlive this process, so the run must be stored."""
+    is_detached: bool = False
+    """No terminal or service manager waits for this process, so a later `down` may replace it."""
     once: bool = False
     """The run ends as soon as its nodes are running."""
     unattended: timedelta | None = None
@@ -86,6 +88,8 @@ class RunService:
         self._handler: ControlHandler | None = None
         self._has_started = self._finishes = self._is_sealed = False
         self._desired: DesiredShape | None = None
+        self._readers: set[str] = set()
+        """The providers that read a node's last output before they remove it."""
         self.repeats: str | None = None
         """Set by `start` before the cluster starts: why that needs the user's explicit yes."""
         self.machines_last: float | None = None
@@ -108,7 +112,9 @@ class RunService:
             assert loaded is not None, "`finish` needs its folder"
             alone = replace(loaded, unattended=None)  # Nobody could take the nodes over.
             return DesiredShape(start_cluster(alone, None), loaded)
-        handler = self._handler = ControlHandler(run, self._down, settings.watched, self.outcome)
+        handler = self._handler = ControlHandler(
+            run, self._down, settings.watched, self.outcome, is_detached=settings.is_detached
+        )
         if loaded is not None:  # Again, because another start may have come before the lock.
             refuse_other_run(loaded, run.folder, settings.takes_over)
         self._finishes = loaded is None or run.folder.is_ending()
@@ -135,11 +141,20 @@ class RunService:
         if cluster.found:
             self._say(str(cluster.found))
         for one in cluster.leftovers:
-            if one.state is LeaseState.DEAD or self._finishes:
+            if self._finishes and one.lease.provider in self._readers:
+                handler.unread.add(one.identity)
+            elif one.state is LeaseState.DEAD or self._finishes:
                 handler.note_unread(one.identity)
             if one.state is LeaseState.DEAD:
                 handler.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
         return DesiredShape(cluster, file)
+
+    def keep_unread(self, providers: Sequence[Provider]) -> None:
+        """Call it before the cluster starts, so that `logs` gets what nodes have printed alone."""
+        for provider in providers:
+            if self._handler and (send_to := getattr(provider, "send_unread_to", None)):
+                send_to(self._handler.take_unread)
+                self._readers.add(provider.kind)
 
     def _to_start(self, run: StoredRun, loaded: LoadedShape) -> tuple[LoadedShape, LoadedShape]:
         settings, earlier = self._settings, None
@@ -305,7 +320,10 @@ class RunService:
     def keep_trying(self, left: Sequence[object], error: str) -> None:
         """Tell other processes that the drain is late, and goes on."""
         if self._run is not None:
-            self._run.update(left=tuple(map(str, left)), error=error, keeps_trying=True)
+            self._run.update(
+                left=tuple(map(str, left)), error=error, keeps_trying=True,
+                is_detached=self._settings.is_detached,
+            )  # fmt: skip
 
     def leave(self, why: str | None) -> None:
         """Say that the nodes stay."""

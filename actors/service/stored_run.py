@@ -13,9 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.archive import archive
-from cluster_reconciler.actors.control.client import Run
-from cluster_reconciler.actors.control.connection import ANSWER_S, damaged
-from cluster_reconciler.actors.control.ending import way_out
+from cluster_reconciler.actors.control.connection import ANSWER_S, Connection, damaged
+from cluster_reconciler.actors.control.ending import down, way_out
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder, is_command
 from cluster_reconciler.actors.control.projects import (
@@ -216,7 +215,11 @@ def finish_down(folder: RunFolder, say: Callable[[str], None]) -> None:
     is_spent = mark_if_spent(folder)
     if folder.is_ending():
         say("`down` was begun for this run; it is finished first, then the run starts anew")
-        report = Run(folder).down(RETRY_PATIENCE_S if _retrying(folder) else None)
+        folder.mark_told()
+        patience = RETRY_PATIENCE_S if _retrying(folder) else None
+        # One that only keeps trying is followed by this start itself, with the corrected file.
+        run = Connection(folder, None)
+        report = down(run, patience, abandon_outputs=False, replaces=patience is None)
         if is_spent and not report.drained:
             raise ControlError(f"{report.error}\n{way_out(folder)}")
         if not report.drained and (pid := _retrying(folder)):

@@ -51,6 +51,8 @@ class Shop:
 
     def destroy(self, machine):
         name, _ = json.loads((self._folder / f"{machine}.order").read_text())
+        if (key := self._knob("key")) and key not in os.environ:
+            raise ProviderError(f"there is no key; set {key}", needs_user=True)
         if (group := self._knob("undeletable")) and f"-{group}-" in name:
             raise ProviderError("503 Service Unavailable")
         (self._folder / f"{machine}.machine").unlink(missing_ok=True)

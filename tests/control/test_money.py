@@ -109,6 +109,8 @@ def test_a_run_shows_its_price_and_its_spend_from_the_question_to_the_end(user, 
     assert "rents 2 machines; the run costs $1.00 per hour" in shown
     assert "$25.00 in total; that lasts about 25h" in shown
     assert "within 2h; that costs at most $2.00, and outputs that were not fetched" in shown
+    assert "if this computer, which runs the reconciler, is off, asleep or offline" in shown
+    assert "raise `unattended` at the top of the file rent them?" in shown
     assert "cost: $1.00 per hour (at most $2.00) for 2 machines; about $" in user("status")
     assert "$0.50 per hour" in user("status w-0")
     assert "of $25.00" in user("ps")
@@ -168,6 +170,16 @@ def test_what_cannot_start_is_refused_before_renting(user, shop, group, budget, 
 
     assert cause in user("up", 2)
     assert (shop.orders, run_folders()) == (0, [])
+
+
+@slow
+def test_the_question_names_the_bid_limit_and_the_time_limit(shop):
+    shop.write(f"{JOB}\nspot = true", budget="total = 10", timed=True)
+
+    _, shown = shop.asked("up -d", "n")
+
+    assert "that lasts about 10h at the bid limit of the spot machines, and longer" in shown
+    assert "raise `unattended` at the top of the file, or give each job a `time_limit`" in shown
 
 
 @slow
@@ -321,7 +333,7 @@ def test_a_background_run_outlasts_a_service_that_undeletable(user, shop):
     assert "the reconciler keeps trying" in user("down", 1)
     assert "2 left, retrying" in user("ps")
 
-    # and a second `down` waits for it
+    # and so does the one that a second `down` starts
     assert "not all nodes have ended within 1s" in user("down --timeout 1s", 1)
     shop.knobs()
     assert "nothing is left; about $" in user("down")
@@ -364,3 +376,103 @@ def test_machines_from_a_lost_state_directory_are_shown_and_ended_only_when_name
     assert "has a machine nonsense" in user("gc cluster.toml --machine nonsense", 1)
     found = user.json(f"gc cluster.toml --machine {' '.join(lost)}")["of_other_owners"]
     assert ([one["machine"] for one in found if one["removed"]], shop.machines) == (lost, 0)
+
+
+@slow
+@pytest.mark.parametrize("lifecycle", ['restart = "never"', ""], ids=["job", "service"])
+@pytest.mark.parametrize("rest", ["", "; exec sleep 300"], ids=["ended", "running"])
+def test_down_keeps_what_was_printed_without_a_reconciler(user, shop, lifecycle, rest):
+    # given a command that has printed its last lines while no reconciler ran
+    last = "echo accuracy 0.93; echo careful >&2; touch FOLDER/printed"
+    line = f"echo up; until [ -e FOLDER/go ]; do sleep 0.1; done; {last}{rest}"
+    shop.write(f'{lifecycle}\ncommand = "{line}"', count=1)
+    user("up -d")
+    until(lambda: user("logs w-0") == "up\n")
+    user.kill()
+    (shop.folder / "go").touch()
+    until((shop.folder / "printed").exists)
+
+    # when its machine is destroyed, then each line is kept, and once
+    user("down")
+    assert shop.machines == 0
+    assert sorted(user("logs w-0").splitlines()) == ["accuracy 0.93", "careful", "up"]
+
+
+@slow
+def test_each_way_to_a_new_start_names_the_one_that_keeps_finished_work(user, shop):
+    # given a run that has ended with one of its two jobs done
+    shop.write(CHECKPOINTS, count=1)
+    user("up -d")
+    until(lambda: "succeeded" in user("events quick"))
+    user("down")
+
+    # then all that leads to a new start says how to keep that job
+    way = "`up -d --failed` keeps the job that has succeeded in the last run"
+    assert way in user("status")
+    assert way in user("apply --yes", 2)
+    assert f"warning: this start runs all jobs anew; {way}" in shop.asked("up -d", "n")[1]
+    assert "anew" not in shop.asked("up -d --failed", "n")[1]
+
+
+@slow
+@pytest.mark.parametrize("is_late", [False, True], ids=["in its drain", "after its drain"])
+def test_a_later_down_tries_with_its_own_keys(user, shop, monkeypatch, is_late):
+    # given a reconciler whose environment lacks the key
+    user("up -d" + " --drain-timeout 1s" * is_late)
+    shop.knobs(key="SHOP_KEY")
+    said = user("down" + " --timeout 1s" * (not is_late), 1)
+    assert ("`down` tries again, with the keys of the terminal" in said) == is_late
+    until(lambda: "there is no key" in user("events"))
+
+    # when `down` is given where the key is set, then the machines go
+    monkeypatch.setenv("SHOP_KEY", "fake")
+    assert "nothing is left" in user("down --timeout 30s")
+    assert (shop.machines, run_folders()) == (0, [])
+
+
+@slow
+def test_down_does_not_replace_a_service_whose_manager_would_rent_again(user, shop):
+    service = shop.command("up --service --drain-timeout 1s")
+    until(lambda: shop.machines == 2 and connect().status(details=False).converged)
+    shop.knobs(undeletable="w")
+    assert "restart its service" in user("down", 1)
+
+    user("down --timeout 1s", 1)
+
+    assert run_folders()[0].pid() == service.process.pid
+    shop.knobs()
+    user("down")
+
+
+@slow
+def test_a_takeover_asks_before_it_replaces_machines_that_are_gone(user, shop):
+    shop.write(timed=True)
+    user("up -d")
+    user.kill()
+    next(shop.folder.glob("*.machine")).unlink()
+
+    code, shown = shop.asked("up -d", "n")
+
+    assert "w: 1 machine rented already, for $0.50 per hour w: 1 new machine" in shown
+    assert (code, shop.orders) == (2, 2)
+    user("down")
+
+
+@slow
+def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, shop):
+    # given a total that lasts for far less than `unattended`
+    shop.write(JOB, count=1, budget='total = 6, margin = "1s"', timed=True)
+    shop.knobs(price=DOLLAR_A_SECOND)
+    user("up -d")
+    user.kill()
+    assert user.json("ps")["runs"][0]["unattended_left"] <= 6
+
+    # when the timers have ended the machine
+    until(lambda: user.json("ps")["runs"][0]["spend"]["ends_in"] == 0, seconds=20)
+
+    # then all figures and words agree
+    run = user.json("ps")["runs"][0]
+    assert (run["spend"]["total"], run["unattended_left"]) == (pytest.approx(6), 0)
+    said = user("status", 1)
+    assert "should have destroyed themselves by now" in said
+    assert "its nodes" not in said

@@ -47,6 +47,23 @@ def test_on_an_ssh_host(user, monkeypatch):
         lose_and_find(user, settings, lambda: host.processes("sleep"))
 
 
+@pytest.mark.slow
+def test_down_reads_the_last_lines_from_an_ssh_host(user, monkeypatch):
+    monkeypatch.setenv("HOME", str(user.folder))
+    monkeypatch.setenv("SSH_AUTH_SOCK", "")
+    settings = 'kind = "ssh"\nhosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
+    command = "trap 'echo last; exit' TERM; echo up; while true; do sleep 1 & wait; done"
+    user.write(count=1, command=command, more=f'provider = "far"\n[providers.far]\n{settings}')
+    with Lab(user.folder / "lab") as lab:
+        lab.host()
+        user("up -d")
+        user.kill()
+
+        user("down")
+
+        assert user("logs w-0") == "up\nlast\n"
+
+
 def test_in_docker_also_from_a_terminal_with_another_engine(user, monkeypatch):
     monkeypatch.setenv("DOCKER_CONFIG", str(user.folder))
     monkeypatch.delenv("DOCKER_CONTEXT", raising=False)

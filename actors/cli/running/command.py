@@ -22,7 +22,9 @@ from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.costs import cost_line, is_priced, spent_text
 from cluster_reconciler.actors.control.ending import keeps_trying
 from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
+from cluster_reconciler.actors.control.jobs import is_spent
 from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
+from cluster_reconciler.actors.control.selection import way_to_continue
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages.money import OF_ANOTHER_OWNER
 
@@ -69,6 +71,8 @@ def status(options: Options, output: Output) -> int:
         elif news != shown:
             output.data(as_json(found) if options.json else text + "\n" * options.watch)
         if found.run.state == "ended":
+            if not options.json:
+                _tell_way_on(run, found, output)
             return DONE
         if not options.watch:
             return LEFT_OR_DIED if found.run.pid is None else DONE
@@ -79,6 +83,11 @@ def status(options: Options, output: Output) -> int:
         except RequestRefused as ended:
             output.say(printable(str(ended)))
             return DONE
+
+
+def _tell_way_on(run: Run, results: RunStatus, output: Output) -> None:
+    if way := way_to_continue(run._run.readable(), background=results.run.background):
+        output.say(printable("raise budget.total; " * is_spent(results) + way))
 
 
 @reported
@@ -232,8 +241,8 @@ def down(options: Options, output: Output) -> int:
             retries = keeps_trying(run._run.folder) or f"{run.hint('down')} tries again"
             again = "" if run.has_ended() else f"; {retries}"
             if any("outputs" in lease for lease in report.left):
-                again += f", {run.hint('down --abandon-outputs')} gives their outputs up"
-            output.say(printable(f"machines may be left{again}"))
+                again += f"\n{run.hint('down --abandon-outputs')} gives their outputs up"
+            output.say("\n".join(map(printable, f"machines may be left{again}".split("\n"))))
             if report.spend and is_priced(report.spend):
                 output.say(cost_line(report.spend))
         elif not options.json and not options.quiet:

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output
@@ -14,7 +15,13 @@ from cluster_reconciler.actors.control.archive import ended_runs
 from cluster_reconciler.actors.control.client import Run
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder, run_folders
-from cluster_reconciler.actors.control.selection import current_project, find_run, is_called
+from cluster_reconciler.actors.control.projects import full_name
+from cluster_reconciler.actors.control.selection import (
+    current_project,
+    find_run,
+    is_called,
+    way_to_continue,
+)
 
 
 def chosen(
@@ -89,7 +96,11 @@ def _run_to_apply(file: str) -> RunFolder:
     if own is not None:
         raise foreign_run(file, folder)
     faults = "\n".join(map(str, load(file).faults))
-    raise RequestRefused(faults or f"{file} is not up; `up -d {shlex.quote(file)}` starts it")
+    cause = f"{file} is not up; `up -d {shlex.quote(file)}` starts it"
+    past = (one for one in ended_runs() if Path(full_name(file)) in one.origin().files)
+    if (last := next(past, None)) and (way := way_to_continue(last)):
+        cause += f"\na plain `up` runs all jobs anew; {way}"
+    raise RequestRefused(faults or cause)
 
 
 def may_have_moved() -> bool:

@@ -89,7 +89,7 @@ class UpSession:
             background=options.service, once=options.once, unattended=options.unattended,
             watched=options.file if options.watch else None, finish=options.finish,
             takes_over=options.run, ends_with_jobs=True, keep=options.keep,
-            only_failed=options.failed,
+            only_failed=options.failed, is_detached=options.report_to is not None,
         )  # fmt: skip
         self._service = RunService(settings, self._screen.warn, down)
         self._start_report = StartReport(options.report_to)

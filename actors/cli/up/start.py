@@ -15,11 +15,13 @@ from cluster_reconciler.actors.cli.log import (
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.up.account import Account
 from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.launch import StartReport
 from cluster_reconciler.actors.runtime import errors
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.service.earlier_results import repeated_work
+from cluster_reconciler.actors.service.needs import as_listed
 from cluster_reconciler.actors.service.quotes import quote_start
 from cluster_reconciler.actors.service.run_service import RunService
 from cluster_reconciler.actors.service.spent_totals import stored_in
@@ -90,14 +92,24 @@ class Start:
     ) -> None:
         """Show the price, and ask.  Raises RequestRefused."""
         options, service = self._options, self._service
+        service.keep_unread(providers)
         stored = stored_in(folder) if folder else None
         self.has_worked = bool(stored and stored.resting) and not options.failed
-        quote = quote_start(
-            loaded, providers, stored, reruns=options.failed, background=options.service
-        )
+        stored = stored and as_listed(stored, providers)
+        try:
+            quote = quote_start(
+                loaded, providers, stored, reruns=options.failed, background=options.service
+            )
+        except RequestRefused as refused:
+            if not service.repeats:
+                raise
+            # Only this exit code keeps a service manager from trying again and again.
+            raise BudgetUsedUp(f"{service.repeats}; change budget.total\n{refused}") from None
         if quote is None:
             return
         quote = replace(quote, repeats=service.repeats)
+        if folder and not stored and (again := repeated_work(loaded, folder, options.service)):
+            quote = replace(quote, warnings=(*quote.warnings, again))
         self._account.note(quote=quote)
         if not options.once:
             self._screen.line(quote)
