@@ -55,11 +55,14 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
         before = self.cost(now) + self.price * (unseen / HOUR)
         return replace(self, price=max(self.price, rate), rate=rate, since=now, before=before)
 
-    def after_absence(self, now: datetime, lasts: timedelta | None) -> "Bill":
+    def after_absence(
+        self, now: datetime, lasts: timedelta | None, *, keeps_rate: bool = False
+    ) -> "Bill":
         """Nobody has watched the machine since `since`.  `lasts`: it has ended within this time."""
         hours = hours_between(self.since, now)
         hours = hours if lasts is None else min(hours, lasts / HOUR)
-        return replace(self, rate=self.price, since=now, before=self.before + self.price * hours)
+        rate = self.rate if keeps_rate else self.price
+        return replace(self, rate=rate, since=now, before=self.before + rate * hours)
 
 
 class Share(Struct, frozen=True, gc=False):

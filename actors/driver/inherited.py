@@ -45,6 +45,8 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     """As of the last moment that the earlier process has stored."""
     lasts: timedelta | None = None
     """Its machine is not listed as live, and can have lasted only so long after that moment."""
+    keeps_rate: bool = False
+    """It is not live now, and was past its boot then, so its rate has not risen."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -66,7 +68,9 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
         spec = wanted if wanted is not None and wanted == one.spec else one.spec
         node = _first_node(one, spec, now, retry)
         if one.bill is not None:
-            node = replace(node, bill=one.bill.after_absence(now, one.lasts))
+            node = replace(
+                node, bill=one.bill.after_absence(now, one.lasts, keeps_rate=one.keeps_rate)
+            )
             account = account.changed(spec.group_id, None, node.bill, now)
         driver.state.nodes[node_id] = node
     driver.state = replace(driver.state, account=account)

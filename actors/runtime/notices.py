@@ -16,6 +16,9 @@ from cluster_reconciler.actors.system.describe import one_line
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.messages import AttemptIdentity
 
+_POLLS = ("the next look", "the next try", "its machine, op(", "the address of its machine, op(")
+"""The driver's waits that end with the next question to the provider, not with the answer."""
+
 
 class ProviderNotices:
     """See `executors.provider.Notices`.  Safe for threads."""
@@ -55,6 +58,8 @@ class ProviderNotices:
             if node.attempt is None or (node.node, node.attempt) not in waits:
                 return node
             (wait, since), until = waits[node.node, node.attempt], node.until
+            if (node.waits_for or "").startswith(_POLLS):
+                until = None
             if wait.seconds is not None:
                 until = status.at + timedelta(seconds=wait.seconds) - (now - since)
             return replace(node, waits_for=wait.what, until=until, unreachable=wait.unreachable)

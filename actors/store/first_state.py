@@ -84,6 +84,8 @@ class Earlier(Struct, frozen=True, gc=False):
     node: InheritedNode
     lease: LeaseFacts | None
     is_listed: bool = False
+    has_stopped: bool = False
+    """It is a rented machine that is listed as dead."""
 
 
 class FirstState(Struct, frozen=True):
@@ -174,7 +176,8 @@ def _fate(one: Earlier, listing: Listing | None, wanted: LogicalNodeSpec | None)
         return "removed"
     stays = change_between(one.node.spec, wanted) in {SpecChange.NONE, SpecChange.IN_PLACE}
     has_result = one.node.life is not None and one.node.life.result is not None
-    return "kept" if stays and (has_result or not one.node.ending) else "replaced"
+    goes_on = has_result or not (one.node.ending or one.has_stopped)
+    return "kept" if stays and goes_on else "replaced"
 
 
 def _earlier(
@@ -194,13 +197,11 @@ def _earlier(
             known = replace(entry, lease=None, ending=True)  # The id is another machine's now.
         elif stored.draining:
             known = replace(entry, ending=True)
-        listing = listings.get(spec.provider)
         if known.life is not None and known.life.runs and not known.life.is_setup:
             life = replace(known.life, peers=stored.peers.get(spec.group_id, ()))
             known = replace(known, life=life)
-        yield _with_end(
-            _joined(identity, spec, known, machines, listing), stored, listing, machines
-        )
+        own = listings.get(spec.provider)
+        yield _with_end(_joined(identity, spec, known, machines, own), stored, own, entry, machines)
     for entry in stored.resting:
         identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
         spec = stored.spec_of(entry)
@@ -212,14 +213,20 @@ def _earlier(
 
 
 def _with_end(
-    one: Earlier, stored: Stored, listing: Listing | None, machines: list[ListedLease]
+    one: Earlier,
+    stored: Stored,
+    listing: Listing | None,
+    entry: StoredAttempt,
+    machines: list[ListedLease],
 ) -> Earlier:
-    """A machine that is gone or has stopped can have cost money only until its timer."""
+    """A machine that is gone or has stopped can have cost money only until its timer.  One that had
+    stopped before the file was written has cost no more than it did then."""
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
     if one.node.bill is None or listing is None or listing.leases is None or is_live:
         return one
     lasts = stored.lasts(listing.ends_after(one.node.spec))
-    return replace(one, node=replace(one.node, lasts=lasts))
+    node = replace(one.node, lasts=lasts, keeps_rate=entry.ending or entry.ready)
+    return replace(one, node=node, has_stopped=bool(machines))
 
 
 def _only_listed(

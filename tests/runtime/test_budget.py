@@ -44,6 +44,20 @@ def test_the_spend_survives_a_takeover_and_counts_the_absence(tmp_path, has_ende
         assert cluster.wait_converged(10).spend.total == pytest.approx(cost, abs=0.01)
 
 
+def test_a_machine_that_had_stopped_before_the_absence_is_not_counted_at_its_full_price(tmp_path):
+    provider, store, one = renting(), RunStore(tmp_path / "store"), shape(group("g", 1))
+    cluster = Cluster.start(one, providers=[provider], store=store)
+    cluster.wait_converged(10)
+    provider.spending.costs(*provider.world.live, 0.01)
+    cluster.status()
+    cluster.close(drain=False)
+    age(store, 10 * HOUR)
+    provider.remove(*provider.world.live)
+
+    with Cluster.start(one, providers=[provider], store=store) as cluster:
+        assert cluster.wait_converged(10).spend.total == pytest.approx(0.1, abs=0.01)
+
+
 def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_path):
     provider, store = renting(lasts=HOUR), RunStore(tmp_path / "store")
     one = replace(shape(group("g", 1)), budget=Budget(total=0.25))
