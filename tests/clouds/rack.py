@@ -180,7 +180,7 @@ class Box:
         for name in ("poweroff", "shutdown", "halt", "reboot", "systemctl", "telinit"):
             for folder in {os.path.realpath(one) for one in PATH.split(":")}:
                 self._write(f"{folder[1:]}/{name}", STAND_IN, 0o755)
-        self._write("usr/local/bin/python3", f'#!/bin/sh\nexec {_python()} "$@"\n', 0o755)
+        self._write("usr/local/bin/python3", f'#!/bin/sh\nexec {box_python()} "$@"\n', 0o755)
         users = "root:*:0:0::/root:/bin/sh\nsshd:*:100:65534::/run/sshd:/bin/false\n"
         if self.user != "root":
             users += f"{self.user}:*:1000:1000::/{self._home}:/bin/sh\n"
@@ -215,7 +215,7 @@ class Box:
             self._init = init = _start((
                 "nsenter", "--net", "--mount", "-t", str(self._holder.pid),
                 "unshare", "--mount", "--pid", "--uts", "--ipc", "--kill-child",
-                "sh", "-c", MOUNT, "box", self._folder, str(uuid.uuid4()), str(_python().parents[1]),
+                "sh", "-c", MOUNT, "box", self._folder, str(uuid.uuid4()), str(box_python().parents[1]),
                 *WITHOUT_POWER, "sh", "-c", INIT,
             ))  # fmt: skip
             said = init.stdout.readline()
@@ -280,7 +280,7 @@ class Box:
         return done.stdout
 
 
-def _python():
+def box_python():
     return Path(os.environ.get("KEEPER_PYTHONS", "").split(":")[0] or sys.executable).resolve()
 
 

@@ -2,16 +2,12 @@
 
 import shlex
 import socket
-import sys
 import threading
 from contextlib import suppress
-from pathlib import Path
 
-from tests.clouds.rack import PATH
+from tests.clouds.rack import PATH, box_python
 
-PYTHON = Path(sys.executable).resolve()
-
-LOGIN_SHELL = f"""#!{PYTHON} -IS
+LOGIN_SHELL = f"""#!{box_python()} -IS
 import ctypes, os, struct, sys
 unshare = {{"x86_64": 272, "aarch64": 97}}[os.uname().machine]
 rules = (0x20, 0, 0, 0), (0x15, 0, 1, unshare), (6, 0, 0, 0x50001), (6, 0, 0, 0x7FFF0000)
