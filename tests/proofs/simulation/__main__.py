@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from tests.driver.planning_counts import Compared
 from tests.proofs.command_line import parser_of
 from tests.proofs.simulation.acts import ACTS
-from tests.proofs.simulation.budget import Rented, draw_rented
+from tests.proofs.simulation.budget import LAWS, Rented, draw_rented
 from tests.proofs.simulation.faults import every_kind
 from tests.proofs.simulation.jobs import world as jobs_world
 from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
@@ -103,7 +103,11 @@ def _live(asked, keep, seed_and_mode):
 
 
 def _report(asked, outcomes, keep=None):
-    totals, begun, interrupted = Totals(jobs=asked.jobs), time.monotonic(), False
+    totals, begun, interrupted = (
+        Totals(jobs=asked.jobs, budget=asked.budget),
+        time.monotonic(),
+        False,
+    )
     try:
         for outcome in outcomes:
             totals.add(outcome)
@@ -123,8 +127,8 @@ def _report(asked, outcomes, keep=None):
 
 
 class Totals:
-    def __init__(self, *, jobs=False):
-        self._jobs = jobs
+    def __init__(self, *, jobs=False, budget=False):
+        self._jobs, self._budget = jobs, budget
         self.lives, self.counts, self.claims = Counter(), Counter(), Counter()
         self.failed, self.found, self.digests = [], [], []
         self.moves = self.messages = self.virtual_seconds = 0
@@ -150,6 +154,10 @@ class Totals:
         """The kinds of faults and moves that were never seen in many lives."""
         if min(self.lives.values(), default=0) < ENOUGH:
             return []
+        if (
+            self._budget
+        ):  # Most of its lives end too early for the rare faults, which `--jobs` meets.
+            return [law for law in LAWS if self.counts[law] == 0]
         kinds, moves = (jobs_world.every_kind(), KINDS) if self._jobs else (every_kind(), ACTS)
         moves = [f"move: {kind}" for kind in dict.fromkeys(moves)]
         return [kind for kind in (*kinds, *moves) if self.counts[kind] == 0]

@@ -22,6 +22,7 @@ from tests.proofs.simulation.jobs.world import JobsWorld
 from tests.proofs.simulation.liveness import Found, stop_faults
 
 CENT_PART = 1e-6
+LAWS = ("law: per_hour", "law: total")
 KEPT = "the budget is kept, and a drain leaves nothing"
 
 
@@ -111,7 +112,7 @@ class RentedWorld(JobsWorld):
         if driver.draining and not self.drained:
             self.drained = True
             self.laws.wants(driver.desired.shape)
-            self.laws.seen["law: total"] += 1
+            self.laws.seen["law: total"] += driver.state.account.used_up > 0
         leases = (node.record.lease for node in driver.state.nodes.values())
         self._seen |= {lease.lease_id for lease in leases if lease}
         estimate, cost = driver.state.account.spent(self.now), self._cost
