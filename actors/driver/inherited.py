@@ -46,7 +46,9 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     lasts: timedelta | None = None
     """Its machine is not listed as live, and can have lasted only so long after that moment."""
     keeps_rate: bool = False
-    """It is not live now, and was past its boot then, so its rate has not risen."""
+    """It is not listed as live, and was past its boot then, so its rate has not risen."""
+    costs_nothing: bool = False
+    """From now on, because it is gone.  To confirm that can take minutes."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -68,9 +70,8 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
         spec = wanted if wanted is not None and wanted == one.spec else one.spec
         node = _first_node(one, spec, now, retry)
         if one.bill is not None:
-            node = replace(
-                node, bill=one.bill.after_absence(now, one.lasts, keeps_rate=one.keeps_rate)
-            )
+            bill = one.bill.after_absence(now, one.lasts, keeps_rate=one.keeps_rate)
+            node = replace(node, bill=replace(bill, rate=0.0) if one.costs_nothing else bill)
             account = account.changed(spec.group_id, None, node.bill, now)
         driver.state.nodes[node_id] = node
     driver.state = replace(driver.state, account=account)

@@ -222,10 +222,15 @@ def _with_end(
     """A machine that is gone or has stopped can have cost money only until its timer.  One that had
     stopped before the file was written has cost no more than it did then."""
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
-    if one.node.bill is None or listing is None or listing.leases is None or is_live:
+    if one.node.bill is None or listing is None or is_live:
         return one
-    lasts = stored.lasts(listing.ends_after(one.node.spec))
-    node = replace(one.node, lasts=lasts, keeps_rate=entry.ending or entry.ready)
+    node = replace(one.node, keeps_rate=entry.ending or entry.ready)
+    if listing.leases is not None:
+        # A new machine may not be listed yet, and an empty listing is doubted.
+        was_used = entry.ready or (entry.life is not None and entry.life.has_run)
+        has_ended = was_used and bool(listing.leases) and not machines
+        lasts = stored.lasts(listing.ends_after(node.spec))
+        node = replace(node, lasts=lasts, costs_nothing=has_ended)
     return replace(one, node=node, has_stopped=bool(machines))
 
 

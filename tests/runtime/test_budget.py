@@ -1,15 +1,18 @@
 """A real `Cluster` on rented machines: its spend across takeovers and sleep, and its budget."""
 
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Budget, BudgetSpent, Cluster, ShapeRefused
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.runtime import lease_check, wall_time
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.testing.words import group, shape
+from cluster_reconciler.actors.store.first_state import Listing, first_state
+from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.decider.lives_kit import job
 from tests.decider.renting import HOUR, RentingProvider
@@ -56,6 +59,25 @@ def test_a_machine_that_had_stopped_before_the_absence_is_not_counted_at_its_ful
 
     with Cluster.start(one, providers=[provider], store=store) as cluster:
         assert cluster.wait_converged(10).spend.total == pytest.approx(0.1, abs=0.01)
+
+
+@pytest.mark.parametrize(("is_listed", "rate"), [(True, 0.0), (False, 0.01)])
+def test_a_machine_that_is_gone_or_stopped_does_not_return_to_its_full_price(
+    tmp_path, is_listed, rate
+):
+    provider, store, two = renting(), RunStore(tmp_path / "store"), shape(group("g", 2))
+    cluster = Cluster.start(two, providers=[provider], store=store)
+    cluster.wait_converged(10)
+    provider.spending.costs(stopped := min(provider.world.live), 0.01)
+    cluster.status()
+    cluster.close(drain=False)
+    provider.remove(stopped)
+    leases = provider.list_leases(two.run_id) if is_listed else None
+    first = first_state(store.read(), {"memory": Listing(leases, HOUR)}, two)
+
+    inherit(driver := Driver(two, NO_JITTER), first.inherited, datetime.now(UTC), NO_JITTER)
+
+    assert [driver.state.nodes[name].bill.rate for name in ("g-0", "g-1")] == [rate, 1.0]
 
 
 def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_path):
