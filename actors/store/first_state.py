@@ -39,6 +39,9 @@ RESERVED_IDS = 1_000
 ATTACH_MAX = timedelta(hours=1)
 """However long `unattended` is, a node that cannot be attached is replaced after this."""
 
+LISTED_WITHIN = timedelta(minutes=5)
+"""An older machine that a listing lacks is left out of the rate.  This destroys nothing."""
+
 
 class Listing(Struct, frozen=True):
     """What one provider says at the start."""
@@ -222,13 +225,14 @@ def _with_end(
     """A machine that is gone or has stopped can have cost money only until its timer.  One that had
     stopped before the file was written has cost no more than it did then."""
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
-    if one.node.bill is None or listing is None or is_live:
+    if (bill := one.node.bill) is None or listing is None or is_live:
         return one
     node = replace(one.node, keeps_rate=entry.ending or entry.ready)
     if listing.leases is not None:
         # A new machine may not be listed yet, and an empty listing is doubted.
+        is_old = entry.started_at is not None and bill.since - entry.started_at >= LISTED_WITHIN
         was_used = entry.ready or (entry.life is not None and entry.life.has_run)
-        has_ended = was_used and bool(listing.leases) and not machines
+        has_ended = is_old and was_used and bool(listing.leases) and not machines
         lasts = stored.lasts(listing.ends_after(node.spec))
         node = replace(node, lasts=lasts, costs_nothing=has_ended)
     return replace(one, node=node, has_stopped=bool(machines))

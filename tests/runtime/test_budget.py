@@ -73,7 +73,9 @@ def test_a_machine_that_is_gone_or_stopped_does_not_return_to_its_full_price(
     cluster.close(drain=False)
     provider.remove(stopped)
     leases = provider.list_leases(two.run_id) if is_listed else None
-    first = first_state(store.read(), {"memory": Listing(leases, HOUR)}, two)
+    stored = store.read()
+    old = tuple(replace(one, started_at=one.started_at - HOUR) for one in stored.attempts)
+    first = first_state(replace(stored, attempts=old), {"memory": Listing(leases, HOUR)}, two)
 
     inherit(driver := Driver(two, NO_JITTER), first.inherited, datetime.now(UTC), NO_JITTER)
 
