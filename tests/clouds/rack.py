@@ -65,7 +65,7 @@ mount -o bind,ro proc/sys proc/sys
 mount -t sysfs -o ro sys sys
 echo "$2" >run/boot_id
 mount --bind run/boot_id proc/sys/kernel/random/boot_id
-case "$3" in /root/*|/home/*|/tmp/*|/var/lib/*) mkdir -p ".$3"; mount -o bind,ro "$3" ".$3";; esac
+case "$3" in ~root/*|/home/*|/tmp/*|/var/lib/*) mkdir -p ".$3"; mount -o bind,ro "$3" ".$3";; esac
 pivot_root . run/old
 cd /
 umount -l /run/old

@@ -70,7 +70,7 @@ def test_a_spot_service_outlasts_a_preemption_and_down_finds_it_from_any_termina
     project.up()
     project.until(lambda: "| started" in project.said(), "the node runs")
     [first] = cloud.billing()
-    places = "/root/.aws /home /tmp /run /var/lib /var/log /etc/rack /proc/[0-9]*/environ"
+    places = "~root/.aws /home /tmp /run /var/lib /var/log /etc/rack /proc/[0-9]*/environ"
     for secret in (KEY_ID, SECRET, "OPENSSH PRIVATE KEY"):
         assert first.box.run(f"grep -rls '{secret}' {places}", check=False) == ""
         assert secret not in str(first.user_data)

@@ -3,17 +3,17 @@
 import shlex
 
 ONSTART_MAX = 4048
-_FOLDER = "/root/.cluster-reconciler"
+_FOLDER = "~root/.cluster-reconciler"
 _WAIT_S = 20
 
 _ONSTART = """{script}
-mkdir -p {folder} /root/.ssh
-touch /root/.no_auto_tmux
+mkdir -p {folder} ~root/.ssh
+touch ~root/.no_auto_tmux
 (umask 077; sh -c 'unset CONTAINER_API_KEY JUPYTER_TOKEN HOME PWD OLDPWD SHLVL _; export -p' \
 >{folder}/new) && mv {folder}/new {folder}/env
-k=/root/.ssh/authorized_keys
+k=~root/.ssh/authorized_keys
 grep -qsF {key} $k || printf '\\n%s\\n' {key} >>$k
-chown root /root /root/.ssh $k; chmod go-w /root /root/.ssh $k
+chown root ~root ~root/.ssh $k; chmod go-w ~root ~root/.ssh $k
 """
 
 _LOGIN = f"""n=0
