@@ -1,0 +1,73 @@
+"""Optional methods of a provider that has a list of hosts, on which the verb `hosts` is built."""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, Protocol, runtime_checkable
+
+from msgspec import Struct
+
+from cluster_reconciler.messages import AttemptIdentity, RunId
+
+HostMark = Literal["drained", "gone"]
+"""What a person has declared.  Either keeps new nodes off the host.  "gone" also says that nothing
+runs there any more, so nobody waits for its answer."""
+
+HostState = Literal["up", "connecting", "unreachable", "draining", "drained", "gone", "removed"]
+"""A drained host is "draining" while it has nodes of the run.  A "removed" one has left the list,
+and is shown until its nodes have."""
+
+
+class HostGpu(Struct, frozen=True):
+    """One device of a host."""
+
+    index: int
+    model: str
+    used_by: str = ""
+    """A node of the run, "another run" or "another process".  Empty: it is free."""
+
+
+class HostReport(Struct, frozen=True):
+    """One host, as it was last seen."""
+
+    name: str
+    """As `hosts` has it, and as the `host` in the `provider_metadata` of its leases."""
+    state: HostState
+    cause: str = ""
+    """Why it does not answer, whatever its state is.  Empty: it answers."""
+    address: str = ""
+    """Where other nodes reach it.  Empty: not known yet."""
+    labels: tuple[str, ...] = ()
+    slots: int = 0
+    nodes: tuple[AttemptIdentity, ...] = ()
+    """Those of the run that have a place there."""
+    kept_for: tuple[str, ...] = ()
+    """Nodes of the run that are restarting, and whose places wait for them."""
+    others: int = 0
+    """How many places other runs hold."""
+    gpus: tuple[HostGpu, ...] = ()
+
+
+@runtime_checkable
+class HasHosts(Protocol):
+    """Optional: a provider whose hosts can be shown, and taken out of use.
+
+    The provider stores the marks of each run, so they outlast the reconciler and `down`.  Its
+    methods may run beside any other call, and also in a process that has not locked the run.
+    """
+
+    def list_hosts(self, run_id: RunId) -> Sequence[HostReport]:
+        """In the order of the list.  A silent host delays the answer by a few seconds at most."""
+
+    def mark_host(self, run_id: RunId, host: str, mark: HostMark | None) -> Sequence[str]:
+        """Set the mark of each host that matches this name, pattern or label; None puts them back
+        in use.  Returns their names.  It moves no node.
+
+        Raises ProviderError if no host matches.
+        """
+
+
+@runtime_checkable
+class ChangesSettings(Protocol):
+    """Optional: a provider that takes some settings while it runs.  See `Key.is_live`."""
+
+    def change_settings(self, settings: Mapping[str, object]) -> None:
+        """Gets all such settings that the file has.  Return at once."""
