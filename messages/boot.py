@@ -1,5 +1,6 @@
 """What runs on a node, when it counts as ready, and how long it may take to stop."""
 
+import re
 from collections.abc import Iterator
 from datetime import timedelta
 
@@ -20,6 +21,25 @@ TIMES = frozenset({
 })  # fmt: skip
 """The fields that are durations."""
 PORT_MAX = 65_535
+STOP_SIGNALS = (
+    "TERM",
+    "INT",
+    "QUIT",
+    "HUP",
+    "USR1",
+    "USR2",
+    "WINCH",
+    "PWR",
+    "ALRM",
+    "ABRT",
+    "KILL",
+)
+"""Only names are allowed, because the numbers differ between machines."""
+URL_MAX = 2000
+_LOCAL_URL = (
+    r"(?ai:http(?P<tls>s)?://(?:[^/?#@\[\]]*@)?(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\]))"
+    r"(?::(?P<port>[0-9]{1,5}))?(?:[/?#].*)?"
+)
 
 
 class ProviderMount(Struct, frozen=True, gc=False):
@@ -31,7 +51,7 @@ class ProviderMount(Struct, frozen=True, gc=False):
 
 
 class ReadyCheck(Struct, frozen=True, gc=False):
-    """When a node counts as ready.  Give exactly one of `port`, `command` and `output`."""
+    """When a node counts as ready.  Give one of `port`, `http`, `command` and `output`."""
 
     port: int | None = None
     """It accepts connections on localhost.  A port that is taken before the start is an error."""
@@ -46,7 +66,9 @@ class ReadyCheck(Struct, frozen=True, gc=False):
     failures: int = 3
     """A ready node that fails so many checks in a row is restarted."""
     check_time: timedelta = timedelta(seconds=30)
-    """The limit of one run of `command`."""
+    """The limit of one run of `command`, or of one request."""
+    http: str = ""
+    """A GET of this URL on the node's localhost is answered with a status from 200 to 399."""
 
 
 class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
@@ -80,6 +102,9 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     """What runs the command lines, such as "bash" or "bash -l"; it gets `-c`.  Default: /bin/sh."""
     lifecycle: Lifecycle | None = None
     """None: whenever the command ends, the node restarts on a new machine."""
+    stop_signal: str = ""
+    """Such as "SIGQUIT" or "INT".  The command's main process gets it, and the other processes get
+    TERM when that has ended.  Default: all get TERM at once."""
 
     def __eq__(self, other: object) -> bool:
         """Compare the values as they are, so that what is stored and summed keeps its order."""
@@ -105,9 +130,42 @@ def time_to_get_ready(boot: BootSpec) -> timedelta:
 
 
 def signs_of(ready: ReadyCheck) -> list[str]:
-    """Which of `port`, `command` and `output` are given."""
-    given = {"port": ready.port is not None, "command": ready.command, "output": ready.output}
-    return [name for name, value in given.items() if value]
+    """Which of `port`, `http`, `command` and `output` are given."""
+    signs = ("port", "http", "command", "output")
+    return [name for name in signs if getattr(ready, name) not in {None, ""}]
+
+
+def port_of(ready: ReadyCheck) -> int | None:
+    """The port of localhost that the check uses, by its number or in its URL."""
+    if url := re.fullmatch(_LOCAL_URL, ready.http):
+        return int(url["port"] or (443 if url["tls"] else 80))
+    return ready.port
+
+
+def expected_url(url: str) -> str | None:
+    """What `ready.http` should be, if this text is not allowed."""
+    if len(url) > URL_MAX:
+        return f"a URL of at most {URL_MAX} characters"
+    if " " in url or not url.isprintable():
+        return "a URL without spaces and control characters"
+    port = port_of(ReadyCheck(http=url))
+    if url and port is None:
+        return 'a URL on the node\'s localhost, such as "http://localhost:8000/health"'
+    return (
+        None if port is None or 1 <= port <= PORT_MAX else f"a URL with a port from 1 to {PORT_MAX}"
+    )
+
+
+def signal_name(text: str) -> str:
+    """One spelling for each signal: "QUIT" for "SIGQUIT" and "quit"."""
+    return text.upper().removeprefix("SIG")
+
+
+def expected_signal(text: str) -> str | None:
+    """What `stop_signal` should be, if this text is not allowed."""
+    if not text or signal_name(text) in STOP_SIGNALS:
+        return None
+    return f"the name of a signal ({', '.join(STOP_SIGNALS)})"
 
 
 def expected_time(field: str, value: timedelta) -> str | None:
@@ -124,6 +182,8 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
         for field, value in asdict(table).items() if table else ():
             if isinstance(value, timedelta) and (expected := expected_time(field, value)):
                 yield f"{prefix}{field} must be {expected}, found {value.total_seconds():g} s"
+    if expected := expected_signal(boot.stop_signal):
+        yield f"stop_signal must be {expected}, found {boot.stop_signal!r}"
     if lifecycle is not None:
         yield from faults_of_lifecycle(lifecycle)
     if ready is not None:
@@ -133,15 +193,17 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
 def _faults_of_ready(ready: ReadyCheck) -> Iterator[str]:
     if len(signs := signs_of(ready)) != 1:
         found = " and ".join(signs) or "none"
-        yield f"ready needs exactly one of port, command and output, found {found}"
+        yield f"ready needs exactly one of port, http, command and output, found {found}"
     if ready.port is not None and not 1 <= ready.port <= PORT_MAX:
         yield f"ready.port must be from 1 to {PORT_MAX}, found {ready.port}"
+    if expected := expected_url(ready.http):  # Not quoted: it may have a password.
+        yield f"ready.http must be {expected}"
     if ready.command.isspace():
         yield "ready.command is blank, so it would always succeed; give a command"
     if ready.failures < 1:
         yield f"ready.failures must be at least 1, found {ready.failures}"
     if ready.output and ready.every is not None:
-        yield "ready.every cannot repeat a check of the output; use port or command"
+        yield "ready.every cannot repeat a check of the output; use port, http or command"
     if "\n" in ready.output or "\r" in ready.output:
         yield "ready.output has a line break, so no line can contain it; give a part of one line"
     for field in ("command", "output"):

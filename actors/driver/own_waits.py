@@ -4,6 +4,7 @@ The state holds only the decider's deadlines, which are later.  When a wait bega
 from them.
 """
 
+import re
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -62,6 +63,9 @@ def _end(
 def _sign_of(ready: ReadyCheck) -> str:
     if ready.port is not None:
         return f"port {ready.port} to accept connections"
+    if ready.http:
+        url = re.sub(r"(?<=//)[^/?#]*@|[?#].*", "", ready.http)  # These parts may be secret.
+        return f"{without_secrets(url)} to answer with success"
     if ready.command:
         return "its ready command to succeed"
     return f"the output {without_secrets(ready.output)!r}"

@@ -21,7 +21,7 @@ from cluster_reconciler.messages import (
     ReadyCheck,
     SwarmJoinTemplate,
 )
-from cluster_reconciler.messages.boot import expected_time
+from cluster_reconciler.messages.boot import expected_signal, expected_time
 from cluster_reconciler.messages.lifecycle import RestartPlace, RestartPolicy
 
 VERIFY_TIME = timedelta(minutes=30)
@@ -30,7 +30,10 @@ VERIFY_TIME = timedelta(minutes=30)
 OUTPUTS_TO = "outputs"
 """The default of `outputs_to`."""
 
-READY_HINT = 'such as ready = { port = 8000 }, { command = "..." } or { output = "listening" }'
+READY_HINT = (
+    'such as ready = { port = 8000 }, { http = "http://localhost:8000/health" }, '
+    '{ command = "..." } or { output = "listening" }'
+)
 
 _Table = Mapping[str, object]
 
@@ -91,7 +94,7 @@ class GroupKeys(TypedDict, total=False):
     ready: Annotated[
         ReadyCheck | _Table | None,
         Key(
-            "When a node counts as running: exactly one of port, command and output.",
+            "When a node counts as running: exactly one of port, http, command and output.",
             to="boot.ready",
             hint=READY_HINT,
         ),
@@ -102,6 +105,16 @@ class GroupKeys(TypedDict, total=False):
             "How long a node may take to end after TERM.  Default: 10s.",
             to="boot.stop_time",
             expected=partial(expected_time, "stop_time"),
+        ),
+    ]
+    stop_signal: Annotated[
+        str,
+        Key(
+            'The signal for the main process of the command, such as "SIGQUIT"; the others get '
+            "TERM when that has ended.  Default: TERM for all at once.",
+            to="boot.stop_signal",
+            expected=expected_signal,
+            hint='such as stop_signal = "SIGINT"',
         ),
     ]
     verify_time: Annotated[

@@ -21,6 +21,7 @@ from cluster_reconciler.executors.kinds.key import Key, Keys, as_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_mount, full_path, full_reference
 from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
+from cluster_reconciler.messages.boot import signal_name
 
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
@@ -41,6 +42,7 @@ def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGro
     # Without verify lines the limit means nothing, so writing it must replace no node.
     verify_time = (boot.verify_time or VERIFY_TIME) if boot.verify_commands else None
     env = {name: full_reference(file, value) for name, value in boot.env.items()}
+    boot = replace(boot, stop_signal=signal_name(boot.stop_signal))
     return replace(
         spec,
         role=spec.role or spec.group_id,

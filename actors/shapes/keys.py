@@ -12,7 +12,7 @@ from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, LIFECYCLE_KE
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import FROM_ONE, Key, Keys, above_zero, declared
 from cluster_reconciler.messages import RunNodeGroupSpec
-from cluster_reconciler.messages.boot import PORT_MAX, expected_time
+from cluster_reconciler.messages.boot import PORT_MAX, expected_time, expected_url
 from cluster_reconciler.messages.money import Budget, expected_dollars
 
 OWN_KEY = re.compile(r"^(x-|\$schema$)")
@@ -78,8 +78,13 @@ _IN_MESSAGES: dict[type, Keys] = {
         "port": Key(
             "Ready when this port of localhost accepts connections.",
             bounds=(1, PORT_MAX),
-            hint="for a computed port or a URL use ready.command, such as "
+            hint="for a URL use ready.http, and for a computed port ready.command, such as "
             '"curl -sf http://localhost:$((8000 + CLUSTER_RECONCILER_INDEX))/"',
+        ),
+        "http": Key(
+            "Ready when a GET of this URL on localhost is answered with a status from 200 to 399.",
+            expected=expected_url,
+            hint='such as http = "http://localhost:8000/health"',
         ),
         "command": Key("Ready when this shell command line exits with 0."),
         "output": Key("Ready when a line of output contains this plain text."),
@@ -96,7 +101,7 @@ _IN_MESSAGES: dict[type, Keys] = {
             bounds=FROM_ONE,
         ),
         "check_time": Key(
-            "The time limit of one run of the command.  Default: 30s.",
+            "The time limit of one run of the command, or of one request.  Default: 30s.",
             expected=partial(expected_time, "check_time"),
         ),
     },

@@ -28,6 +28,7 @@ NAMES = TABLES | _by_word({
     "ready": "readiness probes livenessProbe liveness_probe",
     "stop_time": "stop_grace_period terminationGracePeriodSeconds stopwaitsecs kill_timeout "
                  "TimeoutStopSec stop_duration stop_timeout",
+    "stop_signal": "stopsignal stopSignal StopSignal STOPSIGNAL KillSignal kill_signal",
     "image": "image_id container_image",
     "mounts": "volumes volume volumeMounts",
     "memory": "mem_limit mem ram",
@@ -112,8 +113,8 @@ HINTS_IN: dict[type, dict[str, str]] = {
     RunNodeGroupSpec: _by_word({PROVIDER_HINT: "kind"}),
     RetryPolicy: _by_word({_RESTARTS: "on_events duration retries max_retries max_attempts"}),
     ReadyCheck: _by_word({
-        'use ready.command, such as "curl -sf http://localhost:8000/"':
-            "http https httpGet http_get url path",
+        'give the whole URL in ready.http, such as "http://localhost:8000/health"':
+            "https httpGet http_get url path",
         "checks begin at once, and may fail until ready.timeout; remove this key":
             "initialDelaySeconds initial_delay_seconds initial_delay",
     }),

@@ -8,11 +8,12 @@ from cluster_reconciler.actors.shapes.group_keys import READY_HINT
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.executors.text import quoted
-from cluster_reconciler.messages.boot import ReadyCheck, signs_of
+from cluster_reconciler.messages.boot import ReadyCheck, port_of, signs_of
 
 _EVERY_LEAST = timedelta(milliseconds=100)
-_ONE = "exactly one of port, command and output"
+_ONE = "exactly one of port, http, command and output"
 _OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER_RECONCILER_INDEX"
 
 
@@ -28,21 +29,22 @@ def judge_readiness(document: Document, checked: Checked) -> None:
         if "join_after" in group.shape.options:
             text = "this has no effect beside ready; remove it"
             document.caution((*path, "shape", "options", "join_after"), text)
-        if ready.port is None or not group.count:
+        if (port := port_of(ready)) is None or not group.count:
             continue
+        place = (*place, "http" if ready.http else "port")
         provider = checked.providers[group.provider]
         if not provider.local_address():
             if kind_of(provider.kind).shares_ports(provider.settings, group):
-                text = f"nodes on the same host cannot all have port {ready.port}"
-                document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
+                text = f"nodes on the same host cannot all have port {port}"
+                document.caution(place, f"{text}; {_OWN_PORT}")
             continue
-        first = ports.setdefault(ready.port, group)
+        first = ports.setdefault(port, group)
         if group.at_once > 1:
-            text = f"{group.at_once} nodes on this machine cannot all have port {ready.port}"
-            document.caution((*place, "port"), f"{text}; {_OWN_PORT}")
+            text = f"{group.at_once} nodes on this machine cannot all have port {port}"
+            document.caution(place, f"{text}; {_OWN_PORT}")
         elif first is not group and not _take_turns(first, group):
-            text = f"group {quoted(first.group_id)} has port {ready.port} on this machine too"
-            document.caution((*place, "port"), f"{text}; choose another one")
+            text = f"group {quoted(first.group_id)} has port {port} on this machine too"
+            document.caution(place, f"{text}; choose another one")
 
 
 def _take_turns(one: GroupTable, other: GroupTable) -> bool:
@@ -61,16 +63,19 @@ def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:
         document.fault((*place, "command"), "a command", "a blank text")
     if "\n" in ready.output or "\r" in ready.output:
         document.fault((*place, "output"), "a part of one line", "a text with a line break")
+    if without_secrets(ready.http) != ready.http:
+        text = "this seems to have a secret in plain text; ready.command can take it from env"
+        document.caution((*place, "http"), text)
     if signs == ["output"] and ready.every is not None:
         hint = "the output is awaited only once, so remove every"
-        document.fault((*place, "every"), "port or command beside it", "output", hint=hint)
+        document.fault((*place, "every"), "port, http or command beside it", "output", hint=hint)
     if not is_whole:
         return
     if ready.every is None and (*place, "failures") in document.places:
         advice = "remove it" if ready.output else 'add every = "10s" to go on checking a ready node'
         document.caution((*place, "failures"), f"this has no effect without every; {advice}")
-    if not ready.command and (*place, "check_time") in document.places:
-        text = "this has no effect without ready.command; remove it, or use timeout"
+    if not (ready.command or ready.http) and (*place, "check_time") in document.places:
+        text = "this has no effect without ready.command or ready.http; remove it, or use timeout"
         document.caution((*place, "check_time"), text)
     if ready.every is not None and ready.every < _EVERY_LEAST:
         text = 'checks less than 100ms apart keep the machine busy; give more, such as "10s"'

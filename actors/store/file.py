@@ -33,8 +33,8 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import Addresses
 
-VERSION = 2
-"""Of files with lives or a budget.  The others are version 1, which every release reads."""
+VERSION = 3
+"""The latest.  A file gets the lowest version that can express it: see `_version_of`."""
 
 
 class StoreRefused(PicklableError):
@@ -143,10 +143,15 @@ class _File(_Versioned):
 def encoded(stored: Stored) -> bytes:
     """The content of the file."""
     run = msgspec.json.encode(stored)
+    return msgspec.json.encode(_File(_version_of(stored), crc32(run), msgspec.Raw(run))) + b"\n"
+
+
+def _version_of(stored: Stored) -> int:
+    """An older release ignores the fields that it does not know, so it must refuse such a file."""
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
-    is_new = stored.shape.budget or any(boot.lifecycle or boot.shell for boot in boots)
-    version = VERSION if is_new else 1
-    return msgspec.json.encode(_File(version, crc32(run), msgspec.Raw(run))) + b"\n"
+    if any(boot.stop_signal or (boot.ready and boot.ready.http) for boot in boots):
+        return 3
+    return 2 if stored.shape.budget or any(boot.lifecycle or boot.shell for boot in boots) else 1
 
 
 def decoded(content: bytes, name: object) -> Stored:

@@ -38,6 +38,7 @@ from cluster_reconciler.messages import (
     NodeRecord,
     NodeStage,
     PlannedEffect,
+    ReadyCheck,
     StartBootstrap,
 )
 
@@ -82,9 +83,19 @@ _SummedBoot = msgspec.defstruct(
 )
 """Older traces know only the fields before `ready`.  The others count only where they are set."""
 
+_HTTP = ReadyCheck.__struct_fields__.index("http")
+_ReadyWithoutHttp = msgspec.defstruct(
+    "_ReadyWithoutHttp", ReadyCheck.__struct_fields__[:_HTTP], gc=False
+)
+"""As older traces know it."""
+
 
 def _summed_boot(boot: BootSpec) -> Struct:
-    summed = replace(_SummedBoot(*astuple(boot)), shell=boot.shell or None)
+    summed = replace(
+        _SummedBoot(*astuple(boot)), shell=boot.shell or None, stop_signal=boot.stop_signal or None
+    )
+    if boot.ready is not None and not boot.ready.http:
+        summed = replace(summed, ready=_ReadyWithoutHttp(*astuple(boot.ready)[:_HTTP]))
     # msgspec omits a default by its identity, which a copied duration has lost.
     return replace(summed, stop_time=None) if boot.stop_time == DEFAULT_STOP_TIME else summed
 

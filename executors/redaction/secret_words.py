@@ -87,7 +87,7 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
 
 def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
     """What looks like a secret in the commands and arguments."""
-    check = boot.ready.command if boot.ready is not None else ""
+    check = (boot.ready.command or boot.ready.http) if boot.ready is not None else ""
     setup = boot.lifecycle.setup if boot.lifecycle is not None else ""
     commands = (*boot.verify_commands, boot.start_swactor_command, check, setup)
     told = [

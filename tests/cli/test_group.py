@@ -73,7 +73,7 @@ def test_a_group_has_the_spec_and_the_digests_of_the_same_group_in_a_file(keys, 
     [
         ({"cuont": 2}, 'cuont: expected a known key, found "cuont" (did you mean "count"?)'),
         ({"count": True}, "count: expected an integer from 0 to 1000000, found true"),
-        ({"ready": {}}, "ready: expected exactly one of port, command and output"),
+        ({"ready": {}}, "ready: expected exactly one of port, http, command and output"),
         ({"args": "a b"}, "args: expected a list"),
         ({"args": {"a"}}, "args: expected a list"),
         ({"image": "a"}, "image: expected a key for kind process"),

@@ -26,7 +26,7 @@ def shape_of(**boot):
 @pytest.mark.parametrize(
     ("text", "place", "words"),
     [
-        ("ready = {}", "3:1", "one of port, command and output, found none"),
+        ("ready = {}", "3:1", "one of port, http, command and output, found none"),
         ("ready = 8000", "3:1", "such as ready = { port = 8000 }"),
         ('ready = { port = 1, output = "a" }', "3:1", "found port and output"),
         ("ready = { port = 0 }", "3:11", "from 1 to 65535"),
