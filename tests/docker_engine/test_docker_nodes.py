@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import Cluster, ProviderError, ProviderMount, ReadyCheck
 from cluster_reconciler.executors.provider import LeaseState
-from cluster_reconciler.executors.providers.docker import provider as provider_module
+from cluster_reconciler.executors.providers.docker import watches
 from cluster_reconciler.messages import Disposition
 from tests.docker_engine.docker_kit import IDLE, Node, free_port, seconds, shape
 from tests.docker_engine.engines import root_files, until
@@ -170,7 +170,7 @@ def test_a_daemon_gets_term_and_the_time_to_finish(make, engine, shell):
 
 def test_what_ignores_term_is_killed_with_a_warning(make, monkeypatch):
     warned = []
-    monkeypatch.setattr(provider_module, "warn_killed", lambda *said: warned.append(said))
+    monkeypatch.setattr(watches, "warn_killed", lambda *said: warned.append(said))
     node = Node(make(), f"trap '' TERM; echo on; {IDLE}", stop_time=seconds(0.2))
 
     node.start().prints("on").destroy()

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
-from cluster_reconciler.executors.providers.docker import life_scripts, scripts, settings
+from cluster_reconciler.executors.providers.docker import devices, life_scripts, scripts, settings
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json
 from cluster_reconciler.messages import LogicalNodeSpec
 from cluster_reconciler.messages.spec_changes import COPY
@@ -108,20 +108,8 @@ def _resources(values: Mapping[str, str]) -> Json:
     if text := values["shm_size"]:
         found["ShmSize"] = settings.size(text)
     if gpus := settings.gpus(values["gpus"] or "0"):
-        key = "Count" if isinstance(gpus, int) else "DeviceIDs"
-        found["DeviceRequests"] = [{key: gpus, "Capabilities": [["gpu"]]}]
+        found["DeviceRequests"] = [devices.gpu_request(gpus)]
     return found
-
-
-def for_engine(request: Json, engine: Engine) -> Json:
-    """Podman ignores Docker's request for GPUs without a word.  It takes them as devices."""
-    config = dict(request["HostConfig"])
-    gpus = config.pop("DeviceRequests", None)
-    if not gpus or "Podman" not in str(engine.call("GET /version").get("Components")):
-        return request
-    names = gpus[0].get("DeviceIDs") or range(gpus[0]["Count"]) or ["all"]
-    config["Devices"] = [{"PathOnHost": f"nvidia.com/gpu={name}"} for name in names]
-    return request | {"HostConfig": config}
 
 
 def with_folder(request: Json, engine: Engine) -> Json:

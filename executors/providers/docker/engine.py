@@ -1,12 +1,15 @@
 """Calls the HTTP API of an engine, and turns its failures into two errors."""
 
 import json
+import re
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from http.client import HTTPException, HTTPResponse
 from time import monotonic
 from typing import Any
+
+from msgspec import Struct
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection, Location
@@ -31,6 +34,27 @@ class Refused(ProviderError):
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
         self.status = status
+
+
+class Version(Struct, frozen=True):
+    """What an engine says of itself."""
+
+    is_podman: bool
+    text: str
+    system: str
+    architecture: str
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        """Such as (4, 3, 1)."""
+        return _numbers(self.text)
+
+    def __str__(self) -> str:
+        return f"{'Podman' if self.is_podman else 'Docker'} {self.text}"
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", version)[:3]))
 
 
 class Engine:
@@ -63,6 +87,19 @@ class Engine:
             if refused.status == 404:
                 return None
             raise
+
+    def image(self, name: str) -> Json | None:
+        """None if the engine does not have it."""
+        try:
+            return dict(self.call(f"GET /images/{name}/json", seconds=2 * ANSWER_S))
+        except Refused:
+            return None
+
+    def version(self) -> Version:
+        """It is asked each time, because an engine may be upgraded under a run."""
+        said = self.call("GET /version", seconds=ANSWER_S)
+        is_podman = "Podman" in str(said.get("Components"))
+        return Version(is_podman, said.get("Version", ""), said.get("Os", ""), said.get("Arch", ""))
 
     def signal(self, container: str, name: str) -> None:
         """Signal its first process, if that still runs."""

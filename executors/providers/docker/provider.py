@@ -12,11 +12,10 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import cache, partial
+from functools import cache
 from time import monotonic
 from urllib.parse import quote
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
@@ -37,17 +36,13 @@ from cluster_reconciler.executors.providers.docker import checks, containers, li
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
-from cluster_reconciler.executors.providers.docker.guard import Guard
 from cluster_reconciler.executors.providers.docker.life_session import LifeSession
-from cluster_reconciler.executors.providers.docker.life_watch import LifeWatch
+from cluster_reconciler.executors.providers.docker.making import Making
 from cluster_reconciler.executors.providers.docker.output import has_exited
 from cluster_reconciler.executors.providers.docker.outputs import Outputs, is_glob
-from cluster_reconciler.executors.providers.docker.pull import Pull
-from cluster_reconciler.executors.providers.docker.session import Session
 from cluster_reconciler.executors.providers.docker.sessions import session_for
 from cluster_reconciler.executors.providers.docker.settings import check
-from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_killed
-from cluster_reconciler.executors.providers.docker.watch import Watch
+from cluster_reconciler.executors.providers.docker.watches import Watches
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.renting import Finding
@@ -71,15 +66,6 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 from cluster_reconciler.messages.shape import expand_node_group
-
-CLOSE_S = 1.5
-
-
-class _Pending(Struct, frozen=True):
-    """A lease that waits for its image."""
-
-    request: Json
-    pull: Pull
 
 
 class DockerProvider:
@@ -111,24 +97,20 @@ class DockerProvider:
         values = {"image": image, "gpus": gpus, "memory": memory, "network": network, "user": user}
         values |= {"shm_size": shm_size, "cpus": "" if cpus is None else str(cpus)}
         check(values | {"host": host, "address": address}, {"mounts": mounts, "ports": ports})
-        self._lost_after = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
+        silence = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
         self._unattended = duration("unattended", unattended).total_seconds()
-        self._alone_max = max(self._lost_after, self._unattended)
         require("docker")
         self._kind, self._address, self._run_name = ProviderKind(kind), address, run_name
         self._settings = values, tuple(mounts), tuple(ports)
         self._ownership = Ownership(kind, owner)
         self._engine = Engine(locate(host), self._heard)
         self._engine_host = cache(self._engine.location.host)
-        self._guard, self._stops = Guard(self._engine), Stops(self._engine)
         self._notices: Notices = NoNotices()
         self._lock = threading.Lock()
         self._fault: str | None = None
-        self._pulls: dict[str, Pull] = {}
-        self._pending: dict[AttemptIdentity, _Pending] = {}
-        self._watches: dict[AttemptIdentity, Watch] = {}
+        self._making = Making(self._engine, self._ownership, lambda: self._notices)
+        self._watches = Watches(self._engine, silence, self._unattended, self._waits)
         self._outputs, self._lost_files = Outputs(), LostFiles()
-        self._closed = False
 
     @property
     def kind(self) -> ProviderKind:
@@ -143,7 +125,7 @@ class DockerProvider:
     @property
     def unattended(self) -> timedelta:
         """See `KeepsNodes`.  A container that outlives us also waits for `lost_after`."""
-        return timedelta(seconds=self._unattended and self._alone_max)
+        return timedelta(seconds=self._unattended and self._watches.alone_max)
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
@@ -196,18 +178,13 @@ class DockerProvider:
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Start the container, or begin to pull its image."""
         tags = self._ownership.tags(identity) | {DIGEST: digest_of(spec)}
-        request = containers.describe(spec, *self._settings, tags, self._alone_max)
-        image = request["Image"]
-        try:
-            self._engine.call(f"GET /images/{image}/json")
-        except Refused:
-            with self._lock:
-                if image not in self._pulls or not self._pulls[image].thread.is_alive():
-                    self._pulls[image] = Pull(self._engine, image, self._notices.progress)
-                self._pending[identity] = _Pending(request, self._pulls[image])
+        request = containers.describe(spec, *self._settings, tags, self._watches.alone_max)
+        if not self._making.has_image(request):
+            self._making.pull(identity, request)
             return LeaseCreated(self._lease(identity))
         try:
-            self._make(identity, request)
+            if not self._making.make(identity, request):
+                return LeaseCreated(self._lease(identity))
             return LeaseCreated(self._lease(identity), self._start(identity))
         except NoAnswer as error:
             raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
@@ -216,18 +193,6 @@ class DockerProvider:
             with suppress(ProviderError):
                 outcome = Disposition.DEFINITE if self._remove(identity) else outcome
             raise ProviderError(containers.why_refused(str(refused)), outcome) from refused
-
-    def _make(self, identity: AttemptIdentity, request: Json) -> None:
-        try:
-            name, engine = self._ownership.name(identity), self._engine
-            request = containers.with_folder(containers.for_engine(request, engine), engine)
-            self._engine.call(f"POST /containers/create?name={name}", request)
-        except Refused as refused:
-            # The name may be taken by an earlier request of ours, which may still be at work.
-            if self._inspect(identity) is None:
-                if refused.status == 409:
-                    raise ProviderError(str(refused), Disposition.AMBIGUOUS) from refused
-                raise
 
     def _start(self, identity: AttemptIdentity) -> HostEndpoint | None:
         """Start the container if it is new, and keep it running.  None: it does not exist."""
@@ -242,7 +207,7 @@ class DockerProvider:
                 found = self._revived(found)
         if found is None:
             return None
-        self._watch(identity, found)
+        self._watches.watch(identity, found)
         machine = self._engine.location.name()  # A lease that version 0.2.0 stored lacks it.
         return HostEndpoint(self._host_of(found), machine, containers.published_ports(found))
 
@@ -259,18 +224,6 @@ class DockerProvider:
     def _host_of(self, found: Json) -> str:
         return self._address or containers.own_address(found) or self._engine_host()
 
-    def _watch(self, identity: AttemptIdentity, found: Json) -> Watch:
-        with self._lock:
-            if self._closed:
-                raise NoAnswer("the Docker provider is closed; make another one")
-            if identity not in self._watches:
-                if not self._unattended:
-                    self._guard.hold(found["Id"])
-                times, waits = (self._lost_after, self._alone_max), partial(self._waits, identity)
-                kind = LifeWatch if containers.has_lives(found) else Watch
-                self._watches[identity] = kind(self._engine, found, *times, waits)
-            return self._watches[identity]
-
     def _inspect(self, identity: AttemptIdentity) -> Json | None:
         return self._engine.inspect(self._ownership.name(identity))
 
@@ -280,7 +233,7 @@ class DockerProvider:
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Without an endpoint, so that `lookup_endpoint` finishes a start that was interrupted."""
-        exists = identity in self._pending or self._inspect(identity)
+        exists = identity in self._making.pending() or self._inspect(identity)
         return LeaseCreated(self._lease(identity)) if exists else None
 
     def lookup_endpoint(
@@ -290,16 +243,8 @@ class DockerProvider:
     ) -> EndpointLookup | LeaseAbsent:
         """Start the container once its image is there."""
         try:
-            if pending := self._pending.get(identity):
-                if pending.pull.thread.is_alive():
-                    what = f"the image {pending.request['Image']}: {pending.pull.state}"
-                    self._waits(identity, Wait(what))
-                    return EndpointLookup()
-                self._waits(identity, None)
-                if pending.pull.fault:
-                    raise ProviderError(pending.pull.fault, Disposition.ATTEMPT_ENDING)
-                self._make(identity, pending.request)
-                del self._pending[identity]
+            if not self._making.go_on(identity):
+                return EndpointLookup()
             endpoint = self._start(identity)
         except Refused as refused:
             reason = containers.why_refused(str(refused))
@@ -313,13 +258,12 @@ class DockerProvider:
     ) -> bool:
         """Stop the node, and remove its container with its unnamed volumes.  One with outputs that
         were not fetched is kept."""
-        if self._pending.pop(identity, None):
-            self._waits(identity, None)
+        self._making.cancel(identity)
         self._outputs.cancel(identity)
         found, kept, left = self._inspect(identity), None, []
         if found and containers.has_lives(found) and found["State"]["Status"] != "removing":
             disk = Disk(self._engine, found)
-            self._halt(identity, disk, 0)
+            self._watches.halt(identity, disk, 0)
             if self._outputs.are_owed(identity, disk):
                 kept = disk
             else:
@@ -328,7 +272,7 @@ class DockerProvider:
                 end = latest.as_end() if (latest := record.read(disk)) else None
                 kept, left = (disk, []) if end and end.is_success else (None, left)
         self._stop(identity)
-        self._watches.pop(identity, None)
+        self._watches.forget(identity)
         if kept:
             lives.keep(kept, identity.node)
         is_gone = self._remove(identity)
@@ -348,10 +292,8 @@ class DockerProvider:
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """The run's containers, and the leases that wait for an image."""
         listed = {
-            identity: self._listed(
-                identity, pending.request, LeaseState.LIVE, "its image is pulled"
-            )
-            for identity, pending in self._pending.copy().items()
+            identity: self._listed(identity, request, LeaseState.LIVE, "it has no container yet")
+            for identity, request in self._making.pending().items()
             if identity.run_id == run_id
         }
         labels = [f"{key}={value}" for key, value in self._ownership.tags_of_run(run_id).items()]
@@ -372,7 +314,7 @@ class DockerProvider:
         if containers.LIVES in one["Labels"]:
             found = self._engine.inspect(one["Id"])
             return found is not None and record.read(Disk(self._engine, found)) is not None
-        is_unseen = self._unattended and self._session(identity) is None
+        is_unseen = self._unattended and self._watches.session(identity) is None
         return bool(is_unseen) and has_exited(self._engine, one["Id"])
 
     def _listed(self, who: AttemptIdentity, one: Json, state: LeaseState, text: str) -> ListedLease:
@@ -382,7 +324,7 @@ class DockerProvider:
         """See `DescribesNodes`."""
         name, url = self._ownership.name(identity), self._engine.location.url
         described = {"container": name, "logs": shlex.join(("docker", "-H", url, "logs", name))}
-        if (session := self._session(identity)) and session.life is None:
+        if (session := self._watches.session(identity)) and session.life is None:
             described |= {"code": session.supply.fingerprint} if session.supply.fingerprint else {}
         return described
 
@@ -399,19 +341,19 @@ class DockerProvider:
             )
         if session.life is not None:
             found = self._for_life(identity, found, session)
-        elif self._session(identity) is not None:
+        elif self._watches.session(identity) is not None:
             found = self._start_again(identity, found)
             if self._start(identity) != session.endpoint:
                 raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
         disk, host = Disk(self._engine, found), self._host_of(found)
-        self._watch(identity, found).begin(
+        self._watches.watch(identity, found).begin(
             session_for(disk, session, context, self._run_name, host)
         )
 
     def _for_life(self, identity: AttemptIdentity, found: Json, new: BootstrapSessionSpec) -> Json:
         """The container, which runs if the life is still to begin."""
         assert new.life is not None
-        if isinstance(earlier := self._session(identity), LifeSession):
+        if isinstance(earlier := self._watches.session(identity), LifeSession):
             earlier.let_go()
             earlier.finish()
         self._outputs.forget(identity)
@@ -432,17 +374,13 @@ class DockerProvider:
         if containers.runs(found):
             raise ProviderError(f"the command of {identity} still runs: cancel its session first")
         self._stop(identity)
-        del self._watches[identity]
+        self._watches.forget(identity)
         self._engine.call(f"POST /containers/{found['Id']}/start")
         return self._inspect(identity) or found
 
-    def _session(self, identity: AttemptIdentity) -> Session | None:
-        watch = self._watches.get(identity)
-        return watch.session if watch else None
-
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
         """Only sessions of this object.  `start_bootstrap` attaches to those of another."""
-        if (session := self._session(identity)) is None:
+        if (session := self._watches.session(identity)) is None:
             return None
         session.repeat()
         return session.context.session_id
@@ -454,7 +392,9 @@ class DockerProvider:
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
         """Stop the container, or only the life if it has lives."""
-        if (session := self._session(identity)) and session.context.session_id == session_id:
+        if (
+            session := self._watches.session(identity)
+        ) and session.context.session_id == session_id:
             if session.life is None:
                 self._stop(identity)
             else:
@@ -467,8 +407,7 @@ class DockerProvider:
         life: int,
     ) -> LifeEnd | None:
         """See `RunsLives`."""
-        if isinstance(watch := self._watches.get(identity), LifeWatch):
-            watch.let_go()  # A copy would hold up the engine's answers.
+        self._watches.let_go(identity)  # A copy would hold up the engine's answers.
         found = self._inspect(identity)
         if found is None or found["State"]["Status"] == "removing":
             return None
@@ -476,21 +415,13 @@ class DockerProvider:
             self._stop(identity)
             return None
         disk = Disk(self._engine, found)
-        self._halt(identity, disk, life)
+        self._watches.halt(identity, disk, life)
         if (latest := record.read(disk)) is None:
             return None
-        session = self._session(identity)
+        session = self._watches.session(identity)
         if isinstance(session, LifeSession) and session.spec["life"]["digest"] == latest.digest:
             return session.end_in(latest, found)
         return latest.as_end()
-
-    def _halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
-        if isinstance(watch := self._watches.get(identity), LifeWatch):
-            watch.let_go()
-        lives.halt(disk, self._stops, identity.node, fence)
-        if isinstance(session := self._session(identity), LifeSession):
-            session.finish()
-            self._warn_if_killed(session)
 
     def fetch_outputs(
         self,
@@ -505,46 +436,24 @@ class DockerProvider:
             found = self._inspect(identity)
             if found and containers.has_lives(found) and any(map(is_glob, paths)):
                 found = self._revived(found, Disposition.DEFINITE)
-                self._watch(identity, found)
+                self._watches.watch(identity, found)
             return Disk(self._engine, found) if found else None
 
         return self._outputs.poll(identity, paths, folder, find)
 
     def _stop(self, identity: AttemptIdentity) -> None:
-        watch, session = self._watches.get(identity), self._session(identity)
-        if watch:
-            watch.stop()
-        if (found := self._inspect(identity)) and containers.runs(found):
-            self._stops.end(identity.node, found, session.spec if session else None)
-        if watch:
-            self._guard.release(watch.container)
-            watch.thread.join(CLOSE_S)
-        if session:
-            session.finish()
-            self._warn_if_killed(session)
-
-    def _warn_if_killed(self, session: Session) -> None:
-        if session.output.was_killed:
-            session.output.was_killed = False
-            warn_killed(session.context.identity.node, session.spec["stop_time"], "stop_time")
+        self._watches.stop(identity, self._ownership.name(identity))
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
         """See `LimitsStopTime`."""
-        self._stops.limit(limit.total_seconds(), setting)
+        self._watches.stops.limit(limit.total_seconds(), setting)
 
     def close(self) -> None:
         """Release threads and connections.  Without `unattended`, running containers are killed."""
-        with self._lock:
-            self._closed = True
-            watches, pulls = list(self._watches.values()), list(self._pulls.values())
-        for watch in watches:
-            watch.stop()
-        self._guard.close(CLOSE_S)
+        self._watches.close()
         self._engine.close()
         self._outputs.close()
         end = monotonic() + 0.2
-        for thread in [watch.thread for watch in watches] + [pull.thread for pull in pulls]:
+        self._watches.join(end)
+        for thread in self._making.threads():
             thread.join(max(0.0, end - monotonic()))
-        for watch in watches:
-            if watch.session:
-                watch.session.output.stop(max(0.0, end - monotonic()))
