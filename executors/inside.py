@@ -1,0 +1,174 @@
+"""Visits to a node: a command in it, a port on its loopback, and files from it or to it.
+
+A provider with `OpensNodes` answers a request with a socket that carries `node/frames.py`.  That
+socket may be passed on or relayed unread.  Whoever has its end wraps it in a `Visit`:
+
+    with Visit(provider.open_node(identity, Run((b"nvidia-smi",)))) as visit:
+        visit.end_input()
+        for is_error, data in visit.output():
+            ...
+        print(visit.code)
+
+Arguments and paths are bytes, as for the kernel: JSON cannot carry a name that is not UTF-8.
+"""
+
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Protocol, Self, runtime_checkable
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.node.frames import SIZE, Kind, framed, frames_of
+from cluster_reconciler.executors.picklable import PicklableError
+from cluster_reconciler.messages import AttemptIdentity
+
+BROKEN = "the connection to the node has ended; see `status`"
+
+
+class Terminal(Struct, frozen=True):
+    """The client's terminal."""
+
+    rows: int = 24
+    columns: int = 80
+    name: str = "xterm"
+    """Its TERM."""
+
+
+class Run(Struct, frozen=True, tag="run"):
+    """Run a program in the node's folder and environment.  It ends, with all that it has started,
+    when the client leaves or the node's command ends."""
+
+    words: tuple[bytes, ...] = ()
+    """The program and its arguments, which no shell splits or expands.  Empty: a shell."""
+    terminal: Terminal | None = None
+    """With one, standard error is part of standard output."""
+
+
+class Connect(Struct, frozen=True, tag="connect"):
+    """Connect to a TCP port on the node's own loopback."""
+
+    port: int
+
+
+class Read(Struct, frozen=True, tag="read"):
+    """Send a file or folder; see `Visit.receive_files`.  A relative path begins in the node's
+    folder, and `~/` in its user's home."""
+
+    path: bytes
+
+
+class Write(Struct, frozen=True, tag="write"):
+    """Take a file or folder; see `Visit.send_files`.  It goes into `path` if that is a folder, and
+    otherwise gets that name."""
+
+    path: bytes
+
+
+Request = Run | Connect | Read | Write
+
+
+@runtime_checkable
+class OpensNodes(Protocol):
+    """Optional: a provider whose nodes `exec`, `cp` and `port-forward` can reach."""
+
+    def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
+        """Begin a visit, and return a blocking Unix socket that the caller closes.
+
+        This may run beside any other call, and whenever the lease exists.  Return at once: raise
+        ProviderError for what is known already, and send later faults as a frame.  A visit must
+        never fail the node or delay its end, however slow the client is.
+        """
+
+
+class VisitFailed(PicklableError):
+    """The text gives the cause, then what to do."""
+
+
+class Visit:
+    """The client's end.  One thread reads; any thread may send or close.
+
+    Sending blocks while the node takes nothing, and never raises: the reader learns of each end.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.code: int | None = None
+        """The exit code, once `output` has ended; 128 + N after signal N."""
+        self._connection, self._sending = connection, threading.Lock()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def send(self, data: bytes) -> bool:
+        """Give it input.  False: the visit is over."""
+        return self._send(Kind.DATA, data)
+
+    def end_input(self) -> None:
+        """No more input follows."""
+        self._send(Kind.END)
+
+    def resize(self, rows: int, columns: int) -> None:
+        """The terminal has another size."""
+        self._send(Kind.RESIZE, SIZE.pack(rows, columns))
+
+    def signal(self, name: str) -> None:
+        """Signal the command, by a name such as "INT".  This waits behind unread input."""
+        self._send(Kind.SIGNAL, name.encode())
+
+    def output(self) -> Iterator[tuple[bool, bytes]]:
+        """Each piece until the end, and whether it is of standard error.  Raises VisitFailed."""
+        for kind, data in frames_of(self._connection):
+            if kind in {Kind.DATA, Kind.STDERR}:
+                yield kind == Kind.STDERR, data
+            elif kind == Kind.EXIT and data:
+                self.code = data[0]
+                return
+            elif kind == Kind.FAILED:
+                raise VisitFailed(data.decode("utf-8", "replace"))
+        raise VisitFailed(BROKEN)
+
+    def receive_files(
+        self, path: str | os.PathLike[str], progress: Callable[[int], object] = int
+    ) -> tuple[int, int]:
+        """After a `Read`: put what comes at this path, by the rule of `Write`.  Returns the number
+        of files and their bytes; `progress` gets the bytes so far.  Raises VisitFailed."""
+        from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - `exec` starts faster
+
+        try:
+            return copies.unpack((data for _, data in self.output()), os.fspath(path), progress)
+        except OSError as error:
+            raise VisitFailed(copies.why(error)) from error
+
+    def send_files(
+        self, path: str | os.PathLike[str], progress: Callable[[int], object] = int
+    ) -> tuple[int, int]:
+        """After a `Write`: send this file or folder, or with `FOLDER/.` what is in it.  Otherwise
+        like `receive_files`."""
+        from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - as above
+
+        try:
+            packed = copies.Packed(os.fspath(path), progress)
+            if all(map(self.send, packed)):
+                self.end_input()
+        except OSError as error:
+            raise VisitFailed(copies.why(error)) from error
+        for _ in self.output():
+            pass
+        return packed.files, packed.size
+
+    def close(self) -> None:
+        """Hang up.  May be called again."""
+        with suppress(OSError):
+            self._connection.shutdown(socket.SHUT_RDWR)  # This wakes the other threads.
+        self._connection.close()
+
+    def _send(self, kind: Kind, data: bytes = b"") -> bool:
+        with self._sending, suppress(OSError):
+            self._connection.sendall(framed(kind, data), getattr(socket, "MSG_NOSIGNAL", 0))
+            return True
+        return False
