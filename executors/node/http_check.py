@@ -1,0 +1,165 @@
+"""The request of `ready.http`, with the rules of a probe in Kubernetes.
+
+A status from 200 to 399 passes.  Redirects are followed while they stay on the same host, the
+certificate of https is not verified, and no proxy is used.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Callable, NoReturn
+
+if TYPE_CHECKING:
+    from urllib.parse import SplitResult
+
+    from cluster_reconciler.executors.node.containment import Processes
+
+Connect = Callable[[str, int], socket.socket]
+"""Opens a connection to a host and port of the node.  Raises OSError."""
+
+LOOPBACKS = ("127.0.0.1", "::1")
+PORTS = {"http": 80, "https": 443}
+REDIRECTS = (301, 302, 303, 307, 308)
+REDIRECTS_MAX = 10
+BODY_BYTES = 10 * 1024
+"""So much of an answer is read: servers log an error for a client that leaves before that."""
+FAULT_MAX = 200
+
+
+def fault_of(url: str, connect: Connect) -> str | None:
+    """Ask, and return what is wrong.  It blocks until the server answers or the socket is shut."""
+    from urllib.parse import urljoin, urlsplit  # noqa: PLC0415 - see `fault_in_child`
+
+    first = target = urlsplit(url)
+    try:
+        for _ in range(REDIRECTS_MAX + 1):
+            status, reason, location = _get(target, first, connect)
+            if status not in REDIRECTS or not location:
+                return None if 200 <= status < 400 else _printable(f"{status} {reason}")
+            target = urlsplit(urljoin(target.geturl(), location))
+            if target.hostname != first.hostname or target.scheme not in PORTS:
+                return None
+    except (OSError, ValueError, ImportError) as error:
+        return _printable(_in_words(error))
+    return f"more than {REDIRECTS_MAX} redirects"
+
+
+def fault_in_child(
+    url: str,
+    seconds: float,
+    processes: Processes,
+    wait: Callable[[Callable[[], bool], float], bool],
+) -> str | None:
+    """`fault_of` for a keeper, whose loop goes on meanwhile, and whose memory stays free of the
+    modules for HTTP and TLS.  `wait` is like `Loop.run_until`.  Raises OSError."""
+    codes: list[int] = []
+    answer, out = os.pipe()
+    with open(answer, "rb", buffering=0) as pipe:
+        try:
+            if (pid := os.fork()) == 0:
+                _ask_and_exit(url, out)
+        finally:
+            os.close(out)
+        processes.on_end(pid, codes.append)
+        try:
+            if not wait(lambda: bool(codes), seconds):
+                return no_answer(seconds)
+        finally:
+            if not codes:
+                os.kill(pid, signal.SIGKILL)
+        return None if codes == [0] else pipe.read().decode() or "the check was killed"
+
+
+def no_answer(seconds: float) -> str:
+    """The fault of a request that was cut short."""
+    return f"no answer within {round(seconds, 1):g} s"
+
+
+def _ask_and_exit(url: str, out: int) -> NoReturn:
+    try:
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        os.dup2(out, 1)
+        # The keeper's lock and connections must end with the keeper.
+        for descriptor in {int(name) for name in os.listdir("/dev/fd")} - {0, 1, 2}:
+            os.closerange(descriptor, descriptor + 1)
+        if (fault := fault_of(url, _connect)) is None:
+            os._exit(0)
+        os.write(1, fault.encode())
+    finally:
+        os._exit(1)
+
+
+def _connect(host: str, port: int) -> socket.socket:
+    """No name is looked up: /etc/hosts may give localhost only one of its addresses."""
+    errors = []
+    for address in {"localhost": LOOPBACKS, "0.0.0.0": LOOPBACKS[:1]}.get(host, (host,)):  # noqa: S104
+        try:
+            with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as tried:
+                tried.connect((address, port))
+                return tried.dup()
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, str, str]:
+    """The status, its words and the location.  Only the first URL's port gets its credentials."""
+    host, port = url.hostname or "", url.port or PORTS[url.scheme]
+    with ExitStack() as stack:
+        channel = stack.enter_context(connect(host, port))
+        # Only now: most checks of a starting node are refused, and these take 30 ms to import.
+        from base64 import b64encode  # noqa: PLC0415
+        from http.client import HTTPConnection, HTTPException, RemoteDisconnected  # noqa: PLC0415
+        from urllib.parse import quote, unquote_to_bytes  # noqa: PLC0415
+
+        if url.scheme == "https":
+            channel = stack.enter_context(_with_tls(channel, host))
+        headers = {
+            "Host": url.netloc.rpartition("@")[2], "Accept": "*/*", "Connection": "close",
+            "User-Agent": "cluster-reconciler",
+        }  # fmt: skip
+        if first.username is not None and port == (first.port or PORTS[first.scheme]):
+            login = unquote_to_bytes(f"{first.username}:{first.password or ''}")
+            headers["Authorization"] = f"Basic {b64encode(login).decode()}"
+        path = (url.path or "/") + (f"?{url.query}" if url.query else "")
+        connection = HTTPConnection(host, port)
+        connection.sock = channel
+        try:
+            connection.request("GET", quote(path, safe="%/?:@!$&'()*+,;=[]"), headers=headers)
+            answer = stack.enter_context(connection.getresponse())
+            if answer.length is not None:  # Otherwise it may be a stream without an end.
+                answer.read(BODY_BYTES)
+        except RemoteDisconnected:
+            raise ValueError("connection closed without an answer") from None
+        except HTTPException:
+            raise ValueError("the answer is not HTTP") from None
+        return answer.status, answer.reason, answer.getheader("Location", "")
+
+
+def _with_tls(channel: socket.socket, host: str) -> socket.socket:
+    """A server's certificate is for its public name, not for localhost."""
+    import ssl  # noqa: PLC0415 - some builds of Python lack it
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        return context.wrap_socket(channel, server_hostname=host)
+    except ssl.SSLError as error:
+        cause = (error.reason or "no answer").replace("_", " ").lower()
+        raise ValueError(f"TLS failed ({cause}); if the server has none, write http://") from None
+
+
+def _in_words(error: Exception) -> str:
+    if isinstance(error, ImportError):
+        return f"the node's Python lacks the module {error.name}; use ready.command"
+    words = getattr(error, "strerror", None)
+    return words[0].lower() + words[1:] if words else str(error)
+
+
+def _printable(text: str) -> str:
+    """A server's words end up on a terminal."""
+    return "".join(filter(str.isprintable, text[:FAULT_MAX])).strip()

@@ -1,0 +1,101 @@
+"""Sends a group's `stop_signal` to the main process of its command, and to no other.
+
+A shell passes no signal on.  So the main process is the program that the command's shells wait for,
+as in `cd site && nginx` or `./train.sh | tee log`, unless one of them has a `trap` for the signal.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from contextlib import suppress
+from typing import Callable
+
+from cluster_reconciler.executors.node.loop import NEVER, Loop
+from cluster_reconciler.executors.node.machine import children, read, stat
+
+SHELLS = (b"sh", b"ash", b"dash", b"bash", b"ksh", b"mksh", b"zsh", b"fish", b"csh", b"tcsh")
+SCRIPT_DESCRIPTORS = (10, 255)
+"""Where dash and bash keep the script that they run."""
+SCRIPT_BYTES_MAX = 1 << 20
+LOOK_S = 0.02
+"""The main process need not be the keeper's child, so no signal tells of its end."""
+READERS_S = 1.0
+"""How long the rest of its pipeline may take to read its last output."""
+
+
+def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
+    """Send the signal, such as "QUIT", and let the loop call `then` when the process has ended.
+    The shells above it are paused, so that they do not go on to their next command."""
+    number = getattr(signal, f"SIG{name}", signal.SIGTERM)  # Only Linux has PWR.
+    main = command
+    readers: list[int] = []
+    while _is_shell(main) and not _traps(main, name, number):
+        _send(main, signal.SIGSTOP)
+        started = [pid for pid in children(main) if _runs(pid)]
+        pipes = {_pipe_of(pid, 1) for pid in started} - {_pipe_of(main, 1)}
+        readers += [pid for pid in started if _pipe_of(pid, 0) in pipes]
+        if not (programs := [pid for pid in started if pid not in readers]):
+            then()
+            return
+        main = programs[-1]  # Those before it run in the background.
+    _send(main, number)
+    _send(main, signal.SIGCONT)  # A stopped process cannot act on a signal.
+    ended_at = NEVER
+
+    def look(now: float) -> float:
+        nonlocal ended_at
+        if ended_at == NEVER and not _runs(main):
+            ended_at = now
+        if now < ended_at or (now < ended_at + READERS_S and any(map(_runs, readers))):
+            return LOOK_S
+        loop.ticks.remove(look)
+        then()
+        return NEVER
+
+    loop.ticks.append(look)
+
+
+def _is_shell(pid: int) -> bool:
+    return os.path.basename(read(pid, "cmdline").partition(b"\0")[0]) in SHELLS
+
+
+def _traps(shell: int, name: str, number: int) -> bool:
+    """A handler alone proves nothing: shells have one for INT, and bash for all if EXIT has a trap."""
+    caught = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
+    if caught is None or not int(caught[1], 16) >> (number - 1) & 1:
+        return False
+    code = read(shell, "cmdline")
+    for descriptor in SCRIPT_DESCRIPTORS:
+        if os.path.isfile(path := f"/proc/{shell}/fd/{descriptor}"):
+            with suppress(OSError), open(path, "rb") as script:
+                code += script.read(SCRIPT_BYTES_MAX)
+    after_trap = b"".join(re.split(rb"\btrap\s", code, maxsplit=1)[1:])
+    last_words = rb"""\s['"]?((?i:(SIG)?%b)|%d)['"]?( +\w+)* *([;&|)#\n\0]|$)"""
+    return re.search(last_words % (name.encode(), number), after_trap) is not None
+
+
+def _pipe_of(pid: int, descriptor: int) -> object:
+    """Equal for both ends of a pipe, and for nothing else."""
+    with suppress(OSError):
+        if (target := os.readlink(f"/proc/{pid}/fd/{descriptor}")).startswith("pipe:"):
+            return target
+    return object()
+
+
+def _runs(pid: int) -> bool:
+    """A paused shell does not collect its children, so they stay as zombies."""
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        pass
+    fields = stat(pid)
+    return fields[:1] != [b"Z"] or int(fields[17]) > 1  # Its first thread may end before others.
+
+
+def _send(pid: int, number: int) -> None:
+    with suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)
