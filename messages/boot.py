@@ -48,6 +48,8 @@ class ProviderMount(Struct, frozen=True, gc=False):
     host_path: str
     container_path: str
     readonly: bool = False
+    options: tuple[str, ...] = ()
+    """Further words of `docker run -v`, such as "z"."""
 
 
 class ReadyCheck(Struct, frozen=True, gc=False):

@@ -115,4 +115,5 @@ def _with(table: Any, path: Sequence[str], value: object) -> Any:  # noqa: ANN40
 
 def _mount(file: str, text: str) -> ProviderMount:
     source, inside, *mode = full_mount(file, text).split(":")
-    return ProviderMount(source, inside, readonly=mode == ["ro"])
+    words = set("".join(mode).split(","))
+    return ProviderMount(source, inside, "ro" in words, tuple(sorted(words - {"", "ro", "rw"})))

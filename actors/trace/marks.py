@@ -11,7 +11,7 @@ nobody forges a trace to deceive a replay, and a stronger checksum would slow do
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import lru_cache
+from functools import cache, lru_cache
 from zlib import crc32
 
 import msgspec
@@ -38,7 +38,6 @@ from cluster_reconciler.messages import (
     NodeRecord,
     NodeStage,
     PlannedEffect,
-    ReadyCheck,
     StartBootstrap,
 )
 
@@ -83,19 +82,27 @@ _SummedBoot = msgspec.defstruct(
 )
 """Older traces know only the fields before `ready`.  The others count only where they are set."""
 
-_HTTP = ReadyCheck.__struct_fields__.index("http")
-_ReadyWithoutHttp = msgspec.defstruct(
-    "_ReadyWithoutHttp", ReadyCheck.__struct_fields__[:_HTTP], gc=False
-)
-"""As older traces know it."""
+
+@cache
+def _older_type(table: type[Struct], field: str) -> type[Struct]:
+    fields = table.__struct_fields__
+    return msgspec.defstruct(table.__name__, fields[: fields.index(field)], gc=False)
+
+
+def _unless_set(value: Struct, field: str) -> Struct:
+    """The value without its last field, which older traces do not know, unless that is set."""
+    return value if getattr(value, field) else _older_type(type(value), field)(*astuple(value)[:-1])
 
 
 def _summed_boot(boot: BootSpec) -> Struct:
     summed = replace(
         _SummedBoot(*astuple(boot)), shell=boot.shell or None, stop_signal=boot.stop_signal or None
     )
-    if boot.ready is not None and not boot.ready.http:
-        summed = replace(summed, ready=_ReadyWithoutHttp(*astuple(boot.ready)[:_HTTP]))
+    if boot.ready or boot.mounts:
+        mounts = [_unless_set(mount, "options") for mount in boot.mounts]
+        summed = replace(
+            summed, ready=boot.ready and _unless_set(boot.ready, "http"), mounts=mounts
+        )
     # msgspec omits a default by its identity, which a copied duration has lost.
     return replace(summed, stop_time=None) if boot.stop_time == DEFAULT_STOP_TIME else summed
 

@@ -97,8 +97,9 @@ def _connect(host: str, port: int) -> socket.socket:
     """No name is looked up: /etc/hosts may give localhost only one of its addresses."""
     errors = []
     for address in {"localhost": LOOPBACKS, "0.0.0.0": LOOPBACKS[:1]}.get(host, (host,)):  # noqa: S104
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
-            with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as tried:
+            with socket.socket(family) as tried:
                 tried.connect((address, port))
                 return tried.dup()
         except OSError as error:

@@ -62,7 +62,7 @@ def _is_shell(pid: int) -> bool:
 
 
 def _traps(shell: int, name: str, number: int) -> bool:
-    """A handler alone proves nothing: shells have one for INT, and bash for all if EXIT has a trap."""
+    """A handler proves nothing: shells have one for INT, and bash for all if EXIT has a trap."""
     caught = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
     if caught is None or not int(caught[1], 16) >> (number - 1) & 1:
         return False
