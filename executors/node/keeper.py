@@ -25,6 +25,7 @@ from cluster_reconciler.executors.node.life import UNREAD_FILE, aged, fenced_up_
 from cluster_reconciler.executors.node.logs import STREAMS, Logs, encoded, replace_file
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, how_it_ended
+from cluster_reconciler.executors.node.main_process import stop_main_first
 from cluster_reconciler.executors.node.network import interface_of
 from cluster_reconciler.executors.node.readiness import Readiness
 from cluster_reconciler.executors.node.streams import Lines, Mask, Tail
@@ -170,7 +171,8 @@ class Keeper:
         if not processes.adopts:
             self._loop.ticks.append(lambda _now: 0.1)  # No signal tells of the end of an orphan.
         if not self._loop.run_until(lambda: processes.have_ended() or self._must_hurry(), seconds):
-            killed = f"killed {seconds:g} s after TERM; if it needs longer, raise stop_time"
+            first = self._spec.get("stop_signal", "TERM")
+            killed = f"killed {seconds:g} s after {first}; if it needs longer, raise stop_time"
             self._logs.note(killed)
             self._warn(killed)
         self._clean = processes.kill()
@@ -211,6 +213,13 @@ class Keeper:
         return command.with_details(command.cause())
 
     def _terminate(self) -> None:
+        name, command = self._spec.get("stop_signal"), self._command
+        if name and command is not None and not command.has_ended():
+            stop_main_first(self._loop, command.pid, name, then=self._terminate_all)
+        else:
+            self._terminate_all()
+
+    def _terminate_all(self) -> None:
         self._processes.send(signal.SIGTERM)
         self._processes.send(signal.SIGCONT)  # A stopped process cannot act on TERM.
 

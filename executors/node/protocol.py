@@ -35,7 +35,12 @@ Cause = Literal["exit", "check", "time_limit", "start", "lost", "stopped", "orph
 """See `messages.EndCause`."""
 
 
-class Ready(TypedDict):
+class _ReadyOptions(TypedDict, total=False):
+    http: str
+    """`port` is that of this URL."""
+
+
+class Ready(_ReadyOptions):
     """When the node is ready; see `messages.ReadyCheck`."""
 
     port: int | None
@@ -92,6 +97,8 @@ class _SpecOptions(TypedDict, total=False):
     far ahead until the command has ended; see `timer.py`."""
     shell: list[str]
     """The program that gets `-c` and a command line, with its own arguments."""
+    stop_signal: str
+    """Such as "QUIT"; see `main_process.py`."""
     workdir: str
     """Commands start here instead of in `work`."""
 

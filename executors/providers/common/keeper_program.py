@@ -13,7 +13,8 @@ from importlib.resources import files
 PACKAGE = "cluster_reconciler.executors.node"
 MODULES = (
     "loop", "machine", "containment", "streams", "recent_output", "logs", "connections",
-    "command", "readiness", "swarm_client", "life", "network", "timer", "keeper", "main",
+    "command", "http_check", "readiness", "main_process",
+    "swarm_client", "life", "network", "timer", "keeper", "main",
 )  # fmt: skip
 """Each imports only those before it."""
 

@@ -23,6 +23,7 @@ from cluster_reconciler.messages import (
     LifeSpec,
     ReadyCheck,
 )
+from cluster_reconciler.messages.boot import port_of, signal_name
 
 JOIN_AFTER = timedelta(seconds=1)
 VERIFY_TIMEOUT = timedelta(seconds=60)
@@ -80,6 +81,8 @@ def node_spec(
     }
     if shell:
         spec["shell"] = shell
+    if boot.stop_signal and not (life and life.is_setup):
+        spec["stop_signal"] = signal_name(boot.stop_signal)
     if life is not None:
         lifecycle = boot.lifecycle or Lifecycle()
         spec["life"] = _life(life, lifecycle, life_digest(session))
@@ -121,7 +124,8 @@ def _own_variables(identity: AttemptIdentity, run_name: str) -> dict[str, str]:
 
 def _ready(check: ReadyCheck) -> Ready:
     return {
-        "port": check.port,
+        "port": port_of(check),
+        "http": check.http,
         "command": check.command,
         "output": check.output,
         "timeout": check.timeout.total_seconds(),
