@@ -22,6 +22,9 @@ VERBS_ELSEWHERE = {
     **dict.fromkeys(("rm", "delete", "destroy", "kill"), "`down` ends a run, `stop` a node"),
     **dict.fromkeys(("check", "diagnose"), "`doctor` checks the providers, `validate` the file"),
     **dict.fromkeys(("search", "prices", "show-gpus"), "`offers` lists machines with prices"),
+    **dict.fromkeys(("ssh", "shell", "attach"), "`exec NODE` opens a shell in a node"),
+    **dict.fromkeys(("scp", "copy", "rsync"), "`cp` copies files to or from a node"),
+    **dict.fromkeys(("forward", "tunnel", "port"), "`port-forward NODE PORT` reaches a port"),
     "prune": "`gc` finds machines that no run knows",
 }
 """Verbs of other tools, and what to use here."""
@@ -53,17 +56,25 @@ class Parser(argparse.ArgumentParser):
     """Set only for the program's parser."""
     color: bool
     """Read by argparse from Python 3.14 on."""
+    takes_command = False
+    """All words after the first `--` are `command`.  argparse would drop further ones."""
 
     def parse_known_args(  # type: ignore[override]  # what is unknown is refused here
         self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
         """Refuse unknown arguments here, so that a verb's parser suggests its own options."""
+        command: Sequence[str] = ()
+        if self.takes_command and args and "--" in args:
+            args, command = args[: args.index("--")], args[args.index("--") + 1 :]
         found, unknown = super().parse_known_args(args, namespace)
+        if self.takes_command:
+            found.command = list(command)
         if hasattr(found, "names"):  # argparse takes no names after an option between them.
             found.names = [*found.names, *(word for word in unknown if word[:1] != "-")]
             unknown = [word for word in unknown if word[:1] == "-"]
         if unknown:
-            self.error(f"unrecognized arguments: {' '.join(unknown)}")
+            advice = "; put `--` before the command" * (self.takes_command and not command)
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
         return found, unknown
 
     def error(self, message: str) -> NoReturn:

@@ -1,7 +1,7 @@
 """What goes over a run's socket, as lines of JSON: a `Hello`, one request, one answer.
 
 The server speaks first.  So a client that gives up on a paused reconciler has sent nothing that
-could be carried out later.
+could be carried out later.  The answer to `Open` carries a descriptor.
 """
 
 import os
@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster_reconciler.actors.control.reports import Quote, RunPlan, RunStatus
+from cluster_reconciler.executors import inside
 
 VERSION = 1
 """Goes up only for a change that the other side would misread.  New fields need none."""
@@ -103,6 +104,26 @@ class Down(_Message, frozen=True):
     """A reconciler whose drain is stuck may end without an answer.  The caller starts the next."""
 
 
+class Resolve(_Message, frozen=True):
+    """Which nodes does the name of this node or group stand for?  The answer is `Members`."""
+
+    name: str
+
+
+class Open(_Message, frozen=True):
+    """Begin a visit.  `Done` comes with its socket, so no stream passes through this one."""
+
+    node: str
+    request: inside.Request
+
+
+class Members(_Message, frozen=True):
+    """`idle`: the state of each further node, which is not meant to have a machine now."""
+
+    nodes: tuple[str, ...]
+    idle: dict[str, str] = {}
+
+
 class Done(_Message, frozen=True):
     """The request is accepted."""
 
@@ -114,8 +135,9 @@ class Failed(_Message, frozen=True):
     refused: bool = True
 
 
-Request = Status | Plan | Apply | Scale | Price | Restart | Rerun | Stop | Start | Down
-Answer = RunStatus | RunPlan | Quote | Done | Failed
+_Look = Status | Plan | Price | Resolve | Open
+Request = _Look | Apply | Scale | Restart | Rerun | Stop | Start | Down
+Answer = RunStatus | RunPlan | Quote | Members | Done | Failed
 
 
 @contextmanager

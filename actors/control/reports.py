@@ -254,6 +254,58 @@ class RunList(Struct, frozen=True, tag_field="type", tag="runs"):
     runs: tuple[RunInfo, ...]
 
 
+class ExecResult(Struct, frozen=True):
+    """A command on one node.  Bytes of its output that are not UTF-8 become U+FFFD."""
+
+    node: str
+    exit_code: int | None
+    """128 + N after signal N.  None: see `error`."""
+    stdout: str = ""
+    stderr: str = ""
+    error: str | None = None
+    """Why it has not run, or why its end is not known."""
+    timed_out: bool = False
+
+    @property
+    def ok(self) -> bool:
+        """Whether it has succeeded."""
+        return self.exit_code == 0
+
+
+class ExecReport(Struct, frozen=True, tag_field="type", tag="exec"):
+    """What `exec --json` prints.  `skipped`: the state of each node that has no machine."""
+
+    results: tuple[ExecResult, ...]
+    exit_code: int
+    skipped: dict[str, str] = {}
+
+
+class CopyResult(Struct, frozen=True):
+    """A copy to or from one node.  `size` is in bytes."""
+
+    node: str
+    files: int = 0
+    size: int = 0
+    error: str | None = None
+
+
+class CopyReport(Struct, frozen=True, tag_field="type", tag="cp"):
+    """What `cp --json` prints.  See `ExecReport`."""
+
+    results: tuple[CopyResult, ...]
+    exit_code: int
+    skipped: dict[str, str] = {}
+
+
+class ForwardReport(Struct, frozen=True, tag_field="type", tag="port_forward"):
+    """What `port-forward --json` prints for each port, once it listens."""
+
+    node: str
+    port: int
+    local_host: str
+    local_port: int
+
+
 class ErrorReport(Struct, frozen=True, tag_field="type", tag="error"):
     """What `--json` prints for a `ControlError`."""
 
