@@ -5,7 +5,7 @@ import os
 import re
 from typing import Annotated
 
-from cluster_reconciler.executors.kinds import folders, login
+from cluster_reconciler.executors.kinds import gpu, login
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, as_text, declared
 from cluster_reconciler.executors.kinds.kind import Usage
 from cluster_reconciler.executors.kinds.paths import full_path
@@ -14,11 +14,6 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.money import MAX_PRICE, expected_dollars
 
 _FILE, _WORDS_MAX = re.compile(r"[\w.][\w./-]*\.\w+"), 100
-
-
-def _expected_gpu(value: str | int) -> str | None:
-    is_allowed = value == "" or parse_gpu(as_text(value))  # "" undoes the provider's default.
-    return None if is_allowed else 'a model, a number or both, such as "A100:2"'
 
 
 def _expected_price(text: str) -> str | None:
@@ -34,23 +29,14 @@ def _expected_spot(text: str) -> str | None:
 
 def _check(findings: Findings, place: Path, value: object) -> None:
     """For the long forms, which are texts."""
-    expected = {"gpu": _expected_gpu, MAX_PRICE: _expected_price, "spot": _expected_spot}
+    expected = {MAX_PRICE: _expected_price, "spot": _expected_spot}
     if wanted := expected[str(place[-1])](text := as_text(value)):
         findings.fault(place, wanted, quoted(text))
 
 
-class GroupKeys(folders.GroupKeys, total=False):
+class GroupKeys(gpu.GroupKeys, total=False):
     """The keys that every cloud adds to a group."""
 
-    gpu: Annotated[
-        str | int | None,
-        Key(
-            'The GPUs of each machine, such as "RTX 4090:1", "A100" or 2.',
-            to="shape.options.gpu",
-            expected=_expected_gpu,
-            check=_check,
-        ),
-    ]
     max_price: Annotated[
         float | None,
         Key(

@@ -1,0 +1,33 @@
+"""The key `gpu`, which means the same on every built-in kind.  It imports no provider."""
+
+from typing import Annotated
+
+from cluster_reconciler.executors.kinds import folders
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, as_text
+from cluster_reconciler.executors.providers.common.gpu import EXPECTED, parse_gpu
+from cluster_reconciler.executors.text import quoted
+
+
+def _expected(value: str | int) -> str | None:
+    is_allowed = value == "" or parse_gpu(as_text(value))  # "" undoes the provider's default.
+    return None if is_allowed else EXPECTED
+
+
+def _check(findings: Findings, place: Path, value: object) -> None:
+    """For the long form, which is a text."""
+    if wanted := _expected(text := as_text(value)):
+        findings.fault(place, wanted, quoted(text))
+
+
+class GroupKeys(folders.GroupKeys, total=False):
+    """The keys that every built-in kind adds to a group."""
+
+    gpu: Annotated[
+        str | int | None,
+        Key(
+            'The GPUs of each node, such as "RTX 4090:1", "A100" or 2.',
+            to="shape.options.gpu",
+            expected=_expected,
+            check=_check,
+        ),
+    ]

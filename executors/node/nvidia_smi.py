@@ -1,0 +1,102 @@
+"""Asks `nvidia-smi` which GPUs a machine has, and who computes on them."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from contextlib import suppress
+from typing import TYPE_CHECKING, Callable, Tuple
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.gpus import Device, Survey
+
+Ask = Callable[[str], Tuple[int, str]]
+"""Runs `nvidia-smi` with this query and `FORMAT`, and returns its exit code and all its output.
+Raises OSError, or TimeoutError."""
+
+FORMAT = "--format=csv,noheader,nounits"
+ANSWER_S = 30.0
+"""Without persistence mode, a healthy machine takes a second or two for each device."""
+IDLE_MIB, DESKTOP_SHARE = 1024, 0.25
+"""So much memory may be used on a free device: the driver takes some, and a desktop more."""
+
+_DEVICES = "--query-gpu=uuid,index,memory.total,memory.used,display_active,compute_mode,{},name"
+_PROCESSES = "--query-compute-apps=gpu_uuid,pid,process_name"
+_UUID = re.compile(r"GPU-[0-9a-fA-F-]{1,64}")
+_BROKEN = re.compile(r"\[(GPU is lost|GPU requires reset|Unknown Error)\]|ERR!")
+_NO_HANDLE = "Unable to determine the device handle"
+_WRONG_ARGUMENT = 2
+
+
+def ask_here(query: str) -> tuple[int, str]:
+    """The `Ask` of this machine."""
+    import subprocess  # noqa: PLC0415 - each keeper would carry it
+
+    child = subprocess.Popen(
+        ["nvidia-smi", query, FORMAT],
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        start_new_session=True,
+    )  # fmt: skip
+    try:
+        output = child.communicate(timeout=ANSWER_S)[0]
+    except subprocess.TimeoutExpired:
+        with suppress(OSError):
+            os.killpg(child.pid, signal.SIGKILL)
+        with suppress(subprocess.TimeoutExpired):  # In a hung driver it does not even end by KILL.
+            child.communicate(timeout=1)
+        raise TimeoutError from None
+    return child.returncode, output.decode("utf-8", "replace")
+
+
+def read(ask: Ask) -> Survey:
+    """The devices, without their holders.  It may block for a minute."""
+    try:
+        code, listed = ask(_DEVICES.format("mig.mode.current"))
+        if code == _WRONG_ARGUMENT:  # The driver is older than MIG.  Any other column will do.
+            code, listed = ask(_DEVICES.format("pstate"))
+        devices = [_device(*row) for row in _rows(listed, 8) if row[1].isdecimal()]
+        if not devices:
+            said = " ".join(listed.split())[:200] or f"exit code {code}"
+            return _failed(f"nvidia-smi lists no GPU: {said}")
+        processes = _rows(ask(_PROCESSES)[1], 3)
+    except TimeoutError:
+        return _failed(f"nvidia-smi has not answered for {ANSWER_S:.0f}s", lasts=False)
+    except FileNotFoundError:
+        return _failed("nvidia-smi is not on the PATH")
+    except OSError as error:
+        return _failed(f"nvidia-smi cannot be run: {error}")
+    by_uuid = {device["uuid"]: device for device in devices}
+    for uuid, pid, program in reversed(processes):
+        if uuid in by_uuid:
+            name = "" if program.startswith("[") else f" ({os.path.basename(program)[:40]})"
+            by_uuid[uuid]["user"] = f"process {pid}{name}"
+    is_plain = _NO_HANDLE not in listed and not any(device["fault"] for device in devices)
+    return {"devices": devices, "fault": "", "lasts": False, "limit": None, "is_plain": is_plain}
+
+
+def _rows(output: str, columns: int) -> list[list[str]]:
+    """Warnings stand between the rows, and only the last column may contain a comma."""
+    rows = ([cell.strip() for cell in line.split(",", columns - 1)] for line in output.splitlines())
+    return [row for row in rows if len(row) == columns and _UUID.fullmatch(row[0])]
+
+
+def _device(*row: str) -> Device:
+    uuid, index, total, used, display, mode, mig, name = row
+    memory, in_use = (int(text) if text.isdecimal() else 0 for text in (total, used))
+    fault = ""
+    if broken := _BROKEN.search(" ".join(row)):
+        fault = f"broken: {broken[1] or broken[0]}"
+    elif mig == "Enabled":
+        fault = "split by MIG"
+    elif mode == "Prohibited":
+        fault = "in the compute mode Prohibited"
+    idle = max(IDLE_MIB, memory * DESKTOP_SHARE if display == "Enabled" else 0)
+    return {
+        "uuid": uuid, "index": int(index), "name": name, "memory": memory, "fault": fault,
+        "user": f"{in_use} MiB in use" if in_use > idle else "", "holder": None,
+    }  # fmt: skip
+
+
+def _failed(fault: str, *, lasts: bool = True) -> Survey:
+    return {"devices": [], "fault": fault, "lasts": lasts, "limit": None, "is_plain": False}
