@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Callable
 
 from cluster_reconciler.executors.node.command import Command, Shell
+from cluster_reconciler.executors.node.http_check import fault_in_child
 from cluster_reconciler.executors.node.streams import ESCAPE, Lines
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ class Readiness:
     def _check(self, seconds: float) -> str | None:
         """Check once, within this time.  Returns what is wrong."""
         port, output = self._ready["port"], self._ready["output"]
+        if url := self._ready.get("http"):
+            return self._request(url, min(seconds, self._ready["check_time"]))
         if port is not None:
             return None if accepts(port) else f"port {port} accepts no connection on localhost"
         if not output:
@@ -108,6 +111,13 @@ class Readiness:
         if self._wait(lambda: self._printed, seconds):
             return None
         return f"it did not print {output!r}, or has not flushed its output"
+
+    def _request(self, url: str, seconds: float) -> str | None:
+        try:
+            fault = fault_in_child(url, seconds, self._shell.processes, self._wait)
+        except OSError as error:
+            fault = f"the check cannot be started: {error.strerror}"
+        return fault and f"`ready.http`: {fault}"
 
     def _run(self, seconds: float) -> str | None:
         shell = self._shell
