@@ -83,8 +83,10 @@ class Agent:
 
     def on_begin(self, request: Message) -> Message:
         """Take the settings, and say what this machine is."""
-        self._places = Places(request["state_dir"])
-        self._places.root = request["root"] or self._places.root  # It may have been renamed.
+        known = request.get("alias", ""), request.get("known", ())
+        self._places = Places(request["state_dir"], *known)
+        found = self._places.root  # The search also brings the host's record up to date.
+        self._places.root = request["root"] or found
         self._reconciler.silence = request["silence"]
         self._after_hang_up = request["after_hang_up"]
         address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])

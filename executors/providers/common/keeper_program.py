@@ -48,7 +48,7 @@ def keeper_program(*, compiled: bool) -> bytes:
 @cache
 def agent_program() -> bytes:
     """The same for the agent, which starts the keepers of another machine."""
-    return _packed((*MODULES, "files", "places", "agent"), compiled=False)
+    return _packed((*MODULES, "identity", "files", "places", "agent"), compiled=False)
 
 
 def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
