@@ -32,18 +32,18 @@ from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life, unread_output
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
+from cluster_reconciler.executors.node.machine import OF_THE_LOGIN
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
 from cluster_reconciler.executors.node.places import START_FILE, Places
 from cluster_reconciler.executors.node.timer import find_timer, renew
+from cluster_reconciler.executors.node.tunnels import Tunnels, become_visitor
 
 Message = Dict[str, Any]
 
 LINE_BYTES_MAX = 16 * 1024 * 1024
 UNSENT_BYTES_MAX = 256 * 1024
 """With so much unsent, keepers are not read.  Their output waits with them."""
-OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")
-"""Variables that are wrong for a node, which outlives the login and has another folder."""
 MANIFEST, FAILED = b"outputs: ", "cannot send: "
 """They begin the line before a tar stream, and the line on standard error after a fault."""
 
@@ -69,6 +69,9 @@ class Agent:
         self._after_hang_up: float | None = None
         self._pinged_at = 0.0
         self._timer: int | None = None
+        self._tunnels = Tunnels(
+            self._loop, self._reconciler, lambda: _fork(become_visitor), self._answer
+        )
         self._loop.ticks.append(self._tick)
 
     def serve(self) -> None:
@@ -157,7 +160,7 @@ class Agent:
         self._places.write(name, START_FILE, request["start"])
         logs = [path for paths in spec["sources"].values() for path in paths]
         note_start(spec["folder"], request["outputs"], is_setup=request["is_setup"], logs=logs)
-        keeper = self._relay(name, _fork(keeper_main), request["start"]["key"])
+        keeper = self._relay(name, _fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
 
@@ -239,6 +242,10 @@ class Agent:
         folder, work = self._places.folder(request["name"]), self._places.work(request["name"])
         self._in_child(request, lambda: {"files": strays(folder, work)})
 
+    def on_tunnel(self, request: Message) -> None:
+        """See `tunnels.py`."""
+        self._tunnels.take(request)
+
     def on_send(self, request: Message) -> NoReturn:
         """Write a line that describes the outputs, then their tar stream from `skip` on."""
         self._places.root, name = request["root"], request["name"]
@@ -266,7 +273,13 @@ class Agent:
         name, seconds = request["name"], request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:
             keeper.send(encoded({"t": "stop"}))
-        return lambda: self._places.stop(name, seconds, has_term=keeper is not None)
+        await_visitors = self._tunnels.end(name, is_removed=request["t"] == "remove")
+
+        def stop() -> None:
+            await_visitors()
+            self._places.stop(name, seconds, has_term=keeper is not None)
+
+        return stop
 
     def _carry_out(self, _connection: Connection, request: Message) -> None:
         if time.monotonic() > self._pinged_at + self._reconciler.silence / 10:
@@ -314,12 +327,12 @@ class Agent:
         def done(connection: Connection, answer: Message) -> None:
             self._answer(self._awaited.pop(connection, None), answer)
 
-        self._awaited[self._connect(_fork(child), done)] = request
+        self._awaited[self._connect(_fork(child)[1], done)] = request
 
     def _tick(self, _now: float) -> float:
         with suppress(ChildProcessError):
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
+            while pid := os.waitpid(-1, os.WNOHANG)[0]:
+                self._tunnels.collected(pid)
         for ended in [one for one in self._awaited if not one.is_open]:
             self._answer(self._awaited.pop(ended), {"error": "a process ended without an answer"})
         for name, keeper in list(self._keepers.items()):
@@ -362,13 +375,13 @@ def _send_outputs(folder: str, work: str, request: Message) -> None:
         write(piece)
 
 
-def _fork(work: Callable[[], object]) -> int:
-    """Do the work in a child, and return the socket that is its standard input and output.  A fork
-    is much cheaper than a new Python."""
+def _fork(work: Callable[[], object]) -> tuple[int, int]:
+    """Do the work in a child.  Returns its pid, and the socket that is its standard input and
+    output.  A fork is much cheaper than a new Python."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        if os.fork():
-            return ours.detach()
+        if pid := os.fork():
+            return pid, ours.detach()
         try:
             signal.set_wakeup_fd(-1)
             for number in (signal.SIGCHLD, *STOP_SIGNALS):

@@ -17,6 +17,12 @@ MODULES = (
     "swarm_client", "life", "network", "timer", "keeper", "main",
 )  # fmt: skip
 """Each imports only those before it."""
+_COPYING = (*MODULES[: MODULES.index("logs") + 1], "life", "files"), ("tar_stream", "copies")
+_VISITOR_NEEDS = {
+    "run": (("loop", "machine", "containment"), ("visit_command",)),
+    "read": _COPYING,
+    "write": _COPYING,
+}
 
 ARGUMENTS = ("-I", "-S", "-c", "exec(eval(open(0,'rb',0,closefd=False).readline()))", "keeper")
 """They read one line byte by byte, and run it.  The last word is for people who read `ps`."""
@@ -48,7 +54,15 @@ def keeper_program(*, compiled: bool) -> bytes:
 @cache
 def agent_program() -> bytes:
     """The same for the agent, which starts the keepers of another machine."""
-    return _packed((*MODULES, "identity", "files", "places", "agent"), compiled=False)
+    return _packed((*MODULES, "identity", "files", "places", "tunnels", "agent"), compiled=False)
+
+
+@cache
+def visitor_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
+    """The same for a visitor with this kind of order.  Unless it is local, it is a child of the
+    agent, and has that one's modules."""
+    shared, own = _VISITOR_NEEDS.get(order, ((), ()))
+    return _packed((*(shared if is_local else ()), "frames", *own, "visit"), compiled=compiled)
 
 
 def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
