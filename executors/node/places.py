@@ -1,5 +1,6 @@
 """The places of nodes on one machine.  A place is a folder, and it is the only record of its node.
 
+    ROOT/host.json        which host it belongs to; see `identity.py`
     ROOT/lock             locked while a place is taken, so two reconcilers cannot get the same
     ROOT/NAME/place.json  its tags and slot
     ROOT/NAME/start.json  which start its keeper belongs to
@@ -25,11 +26,13 @@ import socket
 import struct
 import time
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Iterator
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Collection, Iterator
 
 from cluster_reconciler.executors.node.connections import SOCKET
 from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.files import has_unfetched, left_behind
+from cluster_reconciler.executors.node.identity import host_folder
 from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.life import LIFE_FILE
 from cluster_reconciler.executors.node.logs import encoded, write_file
@@ -49,13 +52,18 @@ KEPT_S = 7 * 24 * 3600
 class Places:
     """All places of this user on this machine.  Methods raise OSError."""
 
-    def __init__(self, state_dir: str | None) -> None:
+    def __init__(self, state_dir: str | None, alias: str = "", known: Collection[str] = ()) -> None:
+        """For the last two see `host_folder`."""
         base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
         base = os.path.expanduser(state_dir or os.path.join(base, "cluster-reconciler"))
-        # The hosts of a lab often share their home folders.
-        self.root = os.path.realpath(os.path.join(base, f"host-{socket.gethostname()}"))
+        self._find_root = partial(host_folder, base, alias, known)
         self._held: dict[str, int] = {}
         self._lock_s = LOCK_S
+
+    @cached_property
+    def root(self) -> str:
+        """This host's folder.  The hosts of a lab often share their home folders."""
+        return self._find_root()
 
     def folder(self, name: str) -> str:
         """The path of a place."""

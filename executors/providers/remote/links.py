@@ -3,13 +3,14 @@
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from time import monotonic
 from typing import Any, TypeVar
 
 from cluster_reconciler.executors.machines import Address
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
+from cluster_reconciler.executors.providers.remote.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.channel import Phase
 from cluster_reconciler.executors.providers.remote.link import Link, Settings
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
@@ -72,9 +73,17 @@ class Links:
     def take(self, address: Address) -> Link:
         """The link to this address.  It lives until all who took it have given it back."""
         if address not in self._links:
-            self._links[address] = Link(address, self._settings, self._changed)
+            self._links[address] = link = Link(address, self._settings, self._changed)
+            if self._are_booted:  # A rented machine ends with its place.
+                link.abandoned = Abandoned(self._settings, link.name)
         self._users[address] += 1
         return self._links[address]
+
+    def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
+        """`Link.abandon`, for a place in which a node may have run."""
+        if isinstance(link.abandoned, Abandoned):
+            link.abandoned.store(name, tags)
+        link.abandon(name)
 
     async def give_back(self, link: Link) -> None:
         """See `take`."""
@@ -96,6 +105,8 @@ class Links:
     def _changed(self, link: Link) -> None:
         """One warning for each phase: during an outage the cause changes from try to try."""
         if link.fault is None:
+            if isinstance(link.abandoned, Abandoned):
+                link.abandoned.reload()
             if self._warned.pop(link, None):
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")

@@ -1,7 +1,8 @@
 """One node on a machine: starts it or attaches to it, follows it through outages, and ends it.
 
 A node never runs twice.  While its machine is silent, it is given up only when its keeper, which
-hears nothing either, has certainly stopped it.  The same holds for each life of a node.
+hears nothing either, has certainly stopped it, or when the user wants no such wait.  The same holds
+for each life of a node.
 
 On a machine with a timer, a job may use its whole time limit alone.  It is given up as early as any
 other node, but no stop is confirmed, so the reconciler destroys the machine before it goes on.
@@ -9,7 +10,7 @@ other node, but no stop is confirmed, so the reconciler destroys the machine bef
 
 import asyncio
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from time import monotonic
@@ -22,6 +23,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.places import KEPT
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
+from cluster_reconciler.executors.outages import Silence
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.keeper_reports import (
     KeeperReports,
@@ -100,6 +102,8 @@ class Node:
         self.code = ""
         """The fingerprint of the code that it was given."""
         self.title, self.is_forgotten = identity.node, False
+        self.claim_fields: Callable[[], Mapping[str, object]] = dict
+        """What the claim of its place has beside name, tags and slots, or in their place."""
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
         self._archives, self._may_run = archives, earlier is not None
         self._stop_time = earlier.stop_time if earlier else 0.0
@@ -108,7 +112,9 @@ class Node:
         self._is_inherited = earlier is not None
         self._following: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
-        self._detached = asyncio.Event()
+        self._detached, self._given_up = asyncio.Event(), asyncio.Event()
+        self._given_up_outage: float | None = None
+        """The link's `down_since` when it was given up, which holds for that outage only."""
         self._refusal: str | None = None
         self._fence, self._has_lived, self._has_stopped = 0, False, False
         self._fetched: Sequence[str] = ()
@@ -158,7 +164,7 @@ class Node:
             with suppress(ProviderError, TimeoutError):  # The removal matters more.
                 await self._read_unread(unread)
         if (done := await self._end("remove", fetched=self._fetched)) is None:
-            self.link.abandon(self.name)
+            self._links.abandon(self.link, self.name, self._tags)
             return []
         if "left" in done:
             logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
@@ -246,6 +252,20 @@ class Node:
             if self.session is not None:
                 self.session.fail("its machine has stopped")
 
+    async def host_is_gone(self) -> None:
+        """Wait no longer for its machine, although it may still run there."""
+        if not self.link.up.is_set():
+            self._given_up_outage = self.link.down_since
+            self._given_up.set()
+
+    def silence(self) -> Silence | None:
+        """None: nothing waits for its machine.  For any thread."""
+        link, now = self.link, monotonic()
+        is_needed = self._may_run or self._has_lived  # The latter may have outputs.
+        if link.up.is_set() or link.fault is None or not is_needed or now >= self._stopped_at():
+            return None
+        return Silence(link.name, now - link.down_since)
+
     def waits(self, wait: Wait | None) -> None:
         """Show this in its status."""
         self._links.notices.waits(self._identity, wait)
@@ -257,6 +277,9 @@ class Node:
     def _lost_at(self) -> float:
         """The same, unless it is a job that holds its machine.  First the agent, and then the
         keeper has to notice the silence."""
+        if self._given_up_outage == self.link.down_since:
+            # The host may have returned, and a new process may just be logging in.
+            return self.link.down_since + RECONNECT_S * (self.link.fault is None)
         orphaned_at = self.link.down_since + 2 * self.link.silence + self._orphan_after
         return orphaned_at + self._stop_time + KILL_TIME.total_seconds()
 
@@ -301,7 +324,14 @@ class Node:
 
     async def _await_machine(self) -> None:
         while not self.link.up.is_set():
-            await happens(self.link.up, await self.show_silence())
+            self._given_up.clear()
+            seconds = await self.show_silence()
+            news = [asyncio.create_task(one.wait()) for one in (self.link.up, self._given_up)]
+            try:
+                await asyncio.wait(news, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for task in news:
+                    task.cancel()
 
     async def show_silence(self) -> float:
         """Show it as unreachable, and return the seconds left.  Raises when it is given up."""
@@ -309,6 +339,7 @@ class Node:
         until = self._lost_at() if self._may_run else link.down_since + link.silence
         if (seconds := until - monotonic()) <= 0:
             silent = f"{link.name} has not answered for {_time(monotonic() - link.down_since)}"
+            silent += ", and is given up" * (self._given_up_outage == link.down_since)
             raise ProviderError(f"{silent}: {link.fault or 'no login'}", Disposition.ATTEMPT_ENDING)
         self.waits(Wait(f"an answer of {link.name}", seconds, unreachable=True))
         return seconds
@@ -365,7 +396,8 @@ class Node:
     async def _begin(self, session: Session, found: Message) -> None:
         link, spec, life = self.link, session.spec, session.asked.life
         # Again, because a place without a keeper is free while the connection is broken.
-        slot = (await link.ask("claim", name=self.name, tags=self._tags, slots=self._slots))["slot"]
+        claim = {"name": self.name, "tags": self._tags, "slots": self._slots, **self.claim_fields()}
+        slot = (await link.ask("claim", **claim))["slot"]
         if slot is None:
             session.fail("another run has taken its place")
             return

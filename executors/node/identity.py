@@ -1,0 +1,195 @@
+"""Finds this host's own folder in a state directory that other hosts may share.
+
+No single fact tells a host from the others.  It may be renamed, copies of one image have one name
+and one machine id, and a reboot changes all that the kernel has drawn.  So each folder records the
+facts of its host, and a host takes the folder that agrees with it best.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import json
+import os
+import socket
+import struct
+from contextlib import suppress
+from typing import Any, Collection, Dict
+
+from cluster_reconciler.executors.node.machine import marked
+
+Facts = Dict[str, Any]
+
+HOST_FILE, PREFIX = "host.json", "host-"
+ALIASES_MAX = 8
+_SAME_BOOT = 3
+_SIOCGIFHWADDR = 0x8927
+_COMMON_ADDRESSES = ("000000000000", "0242", "525400123456")
+"""No address, those that Docker derives from a private IP address, and QEMU's default."""
+
+
+def host_folder(base: str, alias: str = "", places: Collection[str] = ()) -> str:
+    """The folder in `base`.  It is made if that is possible; otherwise its first use fails.
+
+    `alias`: the name by which the caller has reached this host.  `places`: some that the caller
+    knows to be here.
+    """
+    own = _facts(alias)
+    named = os.path.join(base, PREFIX + own["name"])
+    with suppress(OSError):
+        if _agreement(record := _record_in(named), own) == _SAME_BOOT:
+            return _updated(named, record, own)
+        os.makedirs(base, 0o700, exist_ok=True)
+        folders = (os.path.join(base, one) for one in os.listdir(base) if one.startswith(PREFIX))
+        records = {folder: _record_in(folder) for folder in sorted(folders)}
+        best = max(records, key=lambda one: _agreement(records[one], own), default=None)
+        if best is not None and _agreement(records[best], own):
+            return _updated(best, records[best], own)
+        for folder, record in records.items():
+            if _runs_here(folder, own) or (not record and _was_here(folder, named, own, places)):
+                _take(folder, own)  # Two hosts of one name may both have nodes in it.
+                return os.path.realpath(folder)
+        for folder in itertools.chain([named], (f"{named}-{n}" for n in itertools.count(2))):
+            is_another_hosts = folder != named and records.get(folder) == {}
+            if not is_another_hosts and _take(folder, own):
+                return os.path.realpath(folder)
+    return os.path.realpath(named)
+
+
+def boot_id() -> str:
+    """Empty if the machine has none."""
+    return _text_of("/proc/sys/kernel/random/boot_id")
+
+
+def hardware_address() -> str:
+    """That of the interface with the default route, or else of the first.  Empty if it tells
+    nothing.  Unlike /sys, the calls used here answer for the present network namespace."""
+    routes = (line.split() for line in _text_of("/proc/net/route").splitlines())
+    names = [route[0] for route in routes if route[1:2] == ["00000000"]]
+    with suppress(OSError), socket.socket() as probe:
+        for name in [*names, *(name for _, name in sorted(socket.if_nameindex()))]:
+            answer = fcntl.ioctl(probe, _SIOCGIFHWADDR, struct.pack("40s", os.fsencode(name)))
+            if any(address := answer[18:24]):
+                return "" if address.hex().startswith(_COMMON_ADDRESSES) else address.hex()
+    return ""
+
+
+def _facts(alias: str) -> Facts:
+    import zlib  # noqa: PLC0415 - each keeper would carry it
+
+    network = ""
+    with suppress(OSError):  # Containers share their kernel's boot.
+        network = os.readlink("/proc/self/ns/net")
+    # The machine id is confidential, and others may read a shared home.
+    machine = zlib.crc32(_text_of("/etc/machine-id").encode())
+    return {
+        "name": socket.gethostname(), "boot": boot_id(), "network": network, "machine": machine,
+        "hardware": hardware_address(), "aliases": [alias] * bool(alias),
+    }  # fmt: skip
+
+
+def _agreement(record: Facts, own: Facts) -> int:
+    """How sure it is that the record is of this host.  0: it is of another."""
+    same = {key for key in own if record.get(key) == own[key]}
+    has_other_hardware = own["hardware"] and record.get("hardware") and "hardware" not in same
+    # The kernel gives the number of a network namespace that has ended to the next.
+    if own["boot"] and same >= {"boot", "network"} and ("name" in same or not has_other_hardware):
+        return _SAME_BOOT
+    if own["hardware"] and "hardware" in same and same & {"machine", "name"}:
+        return 2
+    is_reached_alike = any(alias in record.get("aliases", ()) for alias in own["aliases"])
+    cannot_differ = not own["aliases"] and not has_other_hardware
+    return int(same >= {"machine", "name"} and (is_reached_alike or cannot_differ))
+
+
+def _runs_here(folder: str, own: Facts) -> bool:
+    """Whether a process of this host belongs to a place in the folder."""
+    places = _started_in(os.path.realpath(folder), own)
+    return bool(places and marked(places))
+
+
+def _was_here(folder: str, named: str, own: Facts, places: Collection[str]) -> bool:
+    """For a folder without a record: an earlier release has named it after its host."""
+    if any(os.path.isdir(os.path.join(folder, place)) for place in places):
+        return True
+    return not os.path.isdir(named) and any(map(_is_idle, _started_in(folder, own)))
+
+
+def _is_idle(place: str) -> bool:
+    """False: its keeper runs, although this host does not see it."""
+    try:
+        with open(os.path.join(place, "lock"), "r+b") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+    return True
+
+
+def _started_in(folder: str, own: Facts) -> list[str]:
+    """Its places whose commands were started since the boot of this kernel."""
+    with suppress(OSError):
+        places = [os.path.join(folder, name) for name in os.listdir(folder)]
+        return [one for one in places if _read(one, "start.json").get("boot") == own["boot"] != ""]
+    return []
+
+
+def _record_in(folder: str) -> Facts:
+    return _read(folder, HOST_FILE)
+
+
+def _take(folder: str, own: Facts) -> bool:
+    """False: another host has it.  Two of them may try in the same moment."""
+    with suppress(OSError):
+        os.makedirs(folder, 0o700, exist_ok=True)
+        path = os.path.join(folder, HOST_FILE)
+        draft = _draft(path, own)
+        try:
+            os.link(draft, path)
+        except FileExistsError:
+            record = _record_in(folder)
+            if record:
+                return bool(_agreement(record, own))
+            os.replace(draft, path)  # It is damaged.
+        except OSError:  # Some file systems have no hard links.
+            os.replace(draft, path)
+        finally:
+            with suppress(FileNotFoundError):
+                os.unlink(draft)
+    return True
+
+
+def _updated(folder: str, record: Facts, own: Facts) -> str:
+    aliases = [*dict.fromkeys([*record.get("aliases", ()), *own["aliases"]])][-ALIASES_MAX:]
+    if (new := {**own, "aliases": aliases}) != record:
+        with suppress(OSError):
+            path = os.path.join(folder, HOST_FILE)
+            os.replace(_draft(path, new), path)
+    return os.path.realpath(folder)
+
+
+def _draft(path: str, record: Facts) -> str:
+    """It is synced, because the record must outlast a power cut."""
+    draft = f"{path}.{os.urandom(6).hex()}"
+    try:
+        with open(draft, "w") as file:
+            json.dump(record, file)
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError:
+        with suppress(OSError):
+            os.unlink(draft)
+        raise
+    return draft
+
+
+def _read(folder: str, name: str) -> Facts:
+    with suppress(ValueError):
+        found = json.loads(_text_of(os.path.join(folder, name)))
+        return found if isinstance(found, dict) else {}
+    return {}
+
+
+def _text_of(path: str) -> str:
+    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        return (file.read() or b"").decode("utf-8", "replace").strip()
+    return ""
