@@ -133,14 +133,15 @@ class Visit:
         raise VisitFailed(BROKEN)
 
     def receive_files(
-        self, path: str | os.PathLike[str], progress: Callable[[int], object] = int
+        self, source: bytes, path: str | os.PathLike[str], progress: Callable[[int], object] = int
     ) -> tuple[int, int]:
-        """After a `Read`: put what comes at this path, by the rule of `Write`.  Returns the number
-        of files and their bytes; `progress` gets the bytes so far.  Raises VisitFailed."""
+        """After `Read(source)`: put what comes at this path, by the rule of `Write`.  Returns the
+        number of files and their bytes; `progress` gets the bytes so far.  Raises VisitFailed."""
         from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - `exec` starts faster
 
+        pieces, name = (data for _, data in self.output()), copies.name_of(os.fsdecode(source))
         try:
-            return copies.unpack((data for _, data in self.output()), os.fspath(path), progress)
+            return copies.unpack(pieces, os.fspath(path), name, progress)
         except OSError as error:
             raise VisitFailed(copies.why(error)) from error
 

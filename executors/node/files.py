@@ -145,18 +145,20 @@ def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
     """The outputs as a tar stream, in small pieces.  Equal `Outputs` give the same stream, so a
     broken transfer goes on by skipping the bytes that have arrived."""
     for entry in outputs.entries:
-        header = _header(entry)
+        header = header_of(entry)
         yield header[skip:]
         skip = max(0, skip - len(header))
         if skip < entry.size:
-            yield from _content(os.path.join(outputs.work, entry.path), skip, entry.size)
+            with open(os.path.join(outputs.work, entry.path), "rb", buffering=0) as file:
+                yield from content_of(file, skip, entry.size)
         skip, padding = max(0, skip - entry.size), -entry.size % BLOCK
         yield bytes(padding)[skip:]
         skip = max(0, skip - padding)
     yield bytes(2 * BLOCK)[skip:]
 
 
-def _header(entry: Entry) -> bytes:
+def header_of(entry: Entry) -> bytes:
+    """What comes before its content in a tar stream."""
     import tarfile  # noqa: PLC0415 - each keeper would carry it
 
     member = tarfile.TarInfo(entry.path)
@@ -168,15 +170,15 @@ def _header(entry: Entry) -> bytes:
     return member.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape")
 
 
-def _content(path: str, start: int, end: int) -> Iterator[bytes]:
-    with open(path, "rb", buffering=0) as file:
-        file.seek(start)
-        while start < end:
-            piece = file.read(min(PIECE_BYTES, end - start))
-            if not piece:
-                raise OSError(f"{path} has shrunk while it was read")
-            start += len(piece)
-            yield piece
+def content_of(file: IO[bytes], start: int, end: int) -> Iterator[bytes]:
+    """Exactly these bytes, in small pieces."""
+    file.seek(start)
+    while start < end:
+        piece = file.read(min(PIECE_BYTES, end - start))
+        if not piece:
+            raise OSError(f"{file.name} has shrunk while it was read")
+        start += len(piece)
+        yield piece
 
 
 def note_start(

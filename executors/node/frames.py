@@ -14,6 +14,7 @@ HEADER = struct.Struct("!BI")
 SIZE = struct.Struct("!HH")
 """Of a terminal: rows and columns."""
 DATA_BYTES_MAX = 256 * 1024
+NODE_ENDED = "the node's command has ended or restarts, and this has ended with it; see `status`"
 LOOK_S = 0.2
 """How often somebody who waits for something else looks whether the client is still there."""
 

@@ -10,6 +10,8 @@ from typing import Collection
 
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The mark of a node's processes, which inherit it.  Its value is the node's folder."""
+OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")
+"""Variables that are wrong for a node, which outlives the login and has another folder."""
 LINUX_SIGRTMIN = 34
 _LINUX_SIGNALS = (
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP "

@@ -27,8 +27,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import NAMED_MAX, PIECE_BYTES, parts_of
+from cluster_reconciler.executors.node.tar_stream import BadStream, TarStream
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.tar_stream import BadStream, TarStream
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching
 
 POLL_S = 1.0

@@ -54,6 +54,8 @@ class Session(KeeperReports):
         self.is_left = False
         self.clean = False
         """Whether it is known that no process of the node is left."""
+        self.namespace: int | None = None
+        """The pid of its keeper, once that is known to run in namespaces of its own."""
         self._buffer = b""
         self._pids: dict[str, int] = {}
 
@@ -95,6 +97,8 @@ class Session(KeeperReports):
         if state["stage"] in STAGES and state["pids"] != self._pids:
             self._pids, keeper = state["pids"], self.keeper
             parts = parts_of(keeper.process.pid, self._pids, has_namespace=keeper.has_namespace)
+            if keeper.has_namespace and "keeper" in parts:
+                self.namespace = parts["keeper"][0]
             replace_file(os.path.join(self.directory, PROCESSES_FILE), encoded(parts))
         super().take_state(state)
 

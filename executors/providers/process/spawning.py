@@ -169,6 +169,7 @@ class Launcher:
             )
         self._containment = containment and Containment(containment)
         self._python, self.program = _python_and_program()
+        self.is_own_python = _has_own_python()
         self._prefix: tuple[str, ...] | None = None
         self._lock = threading.Lock()
         """One start at a time, because each needs several more descriptors for a moment."""
@@ -202,10 +203,26 @@ class Launcher:
             on_failure.pop_all()
             return KeeperProcess(process, ours, owner, has_namespace=bool(self._prefix))
 
+    def start_visitor(self, connection: socket.socket) -> subprocess.Popen[bytes]:
+        """Start a Python that waits for a visitor's program on this socket.  Raises OSError."""
+        return subprocess.Popen(
+            [self._python, *ARGUMENTS[:-1], "visitor"],
+            stdin=connection.fileno(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            env=_loader_settings(),
+            start_new_session=True,
+        )
+
+
+def _has_own_python() -> bool:
+    """In a frozen program `sys.executable` is that program, and no Python."""
+    return bool(sys.executable) and not getattr(sys, "frozen", False)
+
 
 def _python_and_program() -> tuple[str, bytes]:
-    """In a frozen program `sys.executable` is that program, and no Python."""
-    is_own = bool(sys.executable) and not getattr(sys, "frozen", False)
+    is_own = _has_own_python()
     # The real path, because a virtual environment may be made anew during the run.
     python = os.path.realpath(sys.executable) if is_own else shutil.which("python3")
     if python is None:

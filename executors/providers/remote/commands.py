@@ -1,20 +1,24 @@
 """The half of `MachinesProvider` that works on a machine: commands, their lives and outputs."""
 
 import os
+import socket
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.common.inside import NO_MACHINE
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
 from cluster_reconciler.executors.providers.common.outputs import Fetches
 from cluster_reconciler.executors.providers.remote.download import Download
+from cluster_reconciler.executors.providers.remote.inside import open_visit
 from cluster_reconciler.executors.providers.remote.link import Link
 from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
 from cluster_reconciler.executors.providers.remote.node import Node, Session
@@ -149,6 +153,12 @@ class Commands(ABC):
         elif rental := self._rentals.get(identity):
             rental.rescued = rescue.saved
         return answer
+
+    def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
+        """See `OpensNodes`."""
+        if (node := self._nodes.get(identity)) is None:
+            raise ProviderError(NO_MACHINE)
+        return self._links.run(open_visit(node, request))
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """Its machine, its folder there, and the fingerprint of its code."""

@@ -4,8 +4,10 @@
 between two members for a complete one.  This reader does none of that.
 """
 
+from __future__ import annotations
+
 import tarfile
-from collections.abc import Iterable, Iterator
+from typing import Iterable, Iterator
 
 from cluster_reconciler.executors.node.files import BLOCK
 
@@ -30,7 +32,7 @@ class TarStream:
             try:
                 member = tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
                 if member.type in {tarfile.XHDTYPE, tarfile.XGLTYPE, *_LONG}:
-                    extended |= self._extension(member)
+                    extended.update(self._extension(member))
                     continue
                 member.name = extended.get("path", member.name)
                 member.linkname = extended.get("linkpath", member.linkname)

@@ -1,0 +1,106 @@
+"""Visits to nodes on this machine.  Each is a process that has the client's socket."""
+
+import os
+import socket
+import subprocess
+import threading
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.inside import Request, Run
+from cluster_reconciler.executors.node.protocol import Spec
+from cluster_reconciler.executors.node.tunnels import END_S
+from cluster_reconciler.executors.node.visit import Order
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.inside import NO_MACHINE, Setting, first_bytes
+from cluster_reconciler.executors.providers.process.leases import LeaseDirectories
+from cluster_reconciler.executors.providers.process.node_spec import INHERITED
+from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
+from cluster_reconciler.executors.providers.process.sessions import Sessions
+from cluster_reconciler.executors.providers.process.spawning import WRITE_SECONDS, Launcher
+from cluster_reconciler.executors.providers.process.working_folder import WorkingFolder
+from cluster_reconciler.messages import AttemptIdentity
+
+
+class _Visitor(Struct, frozen=True):
+    identity: AttemptIdentity
+    is_command: bool
+    process: subprocess.Popen[bytes]
+
+
+class Visits:
+    """Safe for threads."""
+
+    def __init__(self, launcher: Launcher, leases: LeaseDirectories, sessions: Sessions) -> None:
+        self._launcher, self._leases, self._sessions = launcher, leases, sessions
+        self._settings: dict[AttemptIdentity, Setting] = {}
+        self._visitors: set[_Visitor] = set()
+
+    def note_start(self, identity: AttemptIdentity, spec: Spec) -> None:
+        """Later commands run as this one does."""
+        self._settings[identity] = Setting.of(spec)
+
+    def open(self, identity: AttemptIdentity, request: Request) -> socket.socket:
+        """See `OpensNodes`."""
+        self._sessions.refuse_if_closed()
+        path = self._leases.path(identity)
+        if (record := self._leases.read(path)) is None or record.is_elsewhere:
+            raise ProviderError(NO_MACHINE)
+        setting = self._settings.get(identity) or Setting.of(None)
+        where = self._where(identity, path, WorkingFolder(path, record.options))
+        try:
+            data = first_bytes(request, setting, where, compiled=self._launcher.is_own_python)
+            ours, theirs = socket.socketpair()
+            with ours, theirs:
+                visitor = _Visitor(
+                    identity, isinstance(request, Run), self._launcher.start_visitor(theirs)
+                )
+                theirs.close()
+                self._visitors.add(visitor)
+                threading.Thread(target=self._collect, args=[visitor], daemon=True).start()
+                ours.settimeout(WRITE_SECONDS)
+                ours.sendall(data, socket.MSG_NOSIGNAL)
+                ours.settimeout(None)
+                return ours.dup()
+        except (OSError, RuntimeError) as error:
+            raise ProviderError(f"no process can be started: {error}; see `ulimit -a`") from error
+
+    def end_commands(self, identity: AttemptIdentity) -> None:
+        """The node's command is stopped.  Copies and ports go on."""
+        _end([one for one in self._visitors.copy() if one.identity == identity and one.is_command])
+
+    def end(self, identity: AttemptIdentity) -> None:
+        """Its folder is about to be removed."""
+        self._settings.pop(identity, None)
+        _end([one for one in self._visitors.copy() if one.identity == identity])
+
+    def close(self) -> None:
+        """End all, without waiting."""
+        for visitor in self._visitors.copy():
+            visitor.process.terminate()
+
+    def _where(self, identity: AttemptIdentity, path: Path, folder: WorkingFolder) -> Order:
+        session = self._sessions.get(identity)
+        return {
+            "folder": str(path),
+            "work": folder.workdir or str(path / "work"),
+            "env": {name: os.environ[name] for name in INHERITED if name in os.environ},
+            "open_files": OPEN_FILES.callers_limit,
+            "keeper": session.namespace if session and not session.ended.is_set() else None,
+        }
+
+    def _collect(self, visitor: _Visitor) -> None:
+        visitor.process.wait()
+        self._visitors.discard(visitor)
+
+
+def _end(visitors: list[_Visitor]) -> None:
+    deadline = monotonic() + END_S
+    for visitor in visitors:
+        visitor.process.terminate()
+    for visitor in visitors:
+        with suppress(subprocess.TimeoutExpired):
+            visitor.process.wait(deadline - monotonic())
