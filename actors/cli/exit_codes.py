@@ -12,6 +12,8 @@ JOBS_FAILED = 5
 """A job has failed, or the run was ended before all had succeeded."""
 BUDGET_SPENT = 6
 """The budget has stopped the run, or a start would spend the same total again."""
+NOT_RUN = 125
+"""`exec` itself has failed.  Its other codes are those of the command."""
 READER_GONE = 141
 """The reader of stdout has closed it.  Shells report the same code for SIGPIPE."""
 

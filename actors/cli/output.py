@@ -26,6 +26,8 @@ class Output:
         """Whether a terminal may get coloured text."""
         self.last_step: Callable[[], None] | None = None
         """What a verb leaves for the moment before the process exits."""
+        self.passes_code_on = False
+        """The exit code is another program's, so 130 does not mean that this one got Ctrl-C."""
 
     @property
     def stdout_is_terminal(self) -> bool:

@@ -2,3 +2,6 @@
 
 PROJECT_FILE = "cluster.toml"
 """The default shape file."""
+
+PARALLEL = 32
+"""On how many nodes of a group `exec` and `cp` work at a time, by default."""

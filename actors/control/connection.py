@@ -1,5 +1,6 @@
 """The way from another process to a run: its socket, or else what its folder has."""
 
+import os
 import socket
 import time
 from collections.abc import Callable
@@ -23,7 +24,7 @@ HELLO_S, ANSWER_S = 5.0, 75.0
 """The greeting needs only a thread.  An answer may wait for the start, and for the driver."""
 POLL_S = 0.1
 
-_REPEATABLE = protocol.Status | protocol.Plan | protocol.Price | protocol.Down
+_REPEATABLE = protocol.Status | protocol.Plan | protocol.Price | protocol.Resolve | protocol.Down
 
 T = TypeVar("T")
 
@@ -80,7 +81,7 @@ class Connection:
         assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
         return answer
 
-    def answer_to(self, request: protocol.Request) -> protocol.Answer:
+    def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         """Raises ControlError."""
         deadline = time.monotonic() + HELLO_S
         while (answer := self._try(request)) is None:
@@ -99,10 +100,12 @@ class Connection:
                 )
             time.sleep(POLL_S / 2)
         if isinstance(answer, protocol.Failed):
+            if answer.error.startswith(protocol.NOT_UNDERSTOOD):
+                raise RequestRefused(self._too_old())
             raise (RequestRefused if answer.refused else ControlError)(answer.error)
         return answer
 
-    def _try(self, request: protocol.Request) -> protocol.Answer | None:
+    def _try(self, request: protocol.Request) -> protocol.Answer | socket.socket | None:
         """None: there was no answer, and the request can be repeated."""
         is_sent = False
         try:
@@ -120,18 +123,32 @@ class Connection:
                     )
                 protocol.send(peer, request, HELLO_S)
                 is_sent = True
-                line = protocol.receive(peer, ANSWER_S)
-                answer: protocol.Answer = msgspec.json.decode(line, type=protocol.Answer)
-                return answer
+                return _receive_answer(peer)
         except UnicodeError:
             raise RequestRefused("a name is no text; write it in UTF-8") from None
         except (OSError, msgspec.DecodeError):
             if not is_sent or isinstance(request, _REPEATABLE):
                 return None
+            if isinstance(request, protocol.Open):
+                raise NoAnswer(
+                    f"the reconciler of run {self.name} has not answered; "
+                    f"see {self.hint('status')}, and try again"
+                ) from None
             raise NoAnswer(
                 f"the reconciler of run {self.name} has not confirmed the change; "
                 f"{self.hint('status')} shows whether it was made"
             ) from None
+
+    def _too_old(self) -> str:
+        cause = (
+            f"{protocol.NOT_UNDERSTOOD}, because run {self.name} was started by an older version"
+        )
+        if not self.folder.info().background:
+            return f"{cause}; start the run again with this one"
+        return (
+            f"{cause}; end its reconciler with `kill {self.folder.pid() or 'PID'}`, which leaves "
+            f"the nodes running, and run {self._start_again()}"
+        )
 
     def _start_again(self) -> str:
         return start_hint(self.folder) if self.folder.origin().file else "its program"
@@ -160,6 +177,22 @@ class Connection:
             f"no reconciler keeps run {run.name}{nodes}; {start_hint(self.folder)} takes over, "
             f"{self.hint('down')} ends {'their machines' if nodes else 'the run'}"
         )
+
+
+def _receive_answer(peer: socket.socket) -> protocol.Answer | socket.socket:
+    """The answer, or the socket that comes with it.  Raises OSError or DecodeError."""
+    peer.settimeout(ANSWER_S)
+    first, descriptors, flags, _ = socket.recv_fds(peer, 1, 1)
+    if descriptors:
+        os.set_inheritable(descriptors[0], False)
+        visit = socket.socket(fileno=descriptors[0])
+        visit.setblocking(True)
+        return visit
+    if flags & socket.MSG_CTRUNC:
+        raise ControlError("this process has too many open files; raise `ulimit -n`")
+    line = first + protocol.receive(peer, ANSWER_S)
+    answer: protocol.Answer = msgspec.json.decode(line, type=protocol.Answer)
+    return answer
 
 
 def damaged(folder: RunFolder) -> str:

@@ -1,6 +1,6 @@
 """What the verbs for a running cluster raise."""
 
-from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.control.reports import ExecResult, RunStatus
 from cluster_reconciler.executors.picklable import PicklableError
 
 
@@ -38,3 +38,15 @@ class OutOfBudget(RunFailed):
 
 class BudgetUsedUp(RequestRefused):
     """The last run has spent this total, so nothing is started."""
+
+
+class NodeError(ControlError):
+    """A node cannot be reached, the connection to it has broken, or a copy has failed."""
+
+
+class CommandFailed(ControlError):
+    """The command of `exec` has not succeeded, or not within its timeout."""
+
+    def __init__(self, text: str, result: ExecResult) -> None:
+        super().__init__(text)
+        self.result = result

@@ -1,4 +1,8 @@
-"""Answers on a run's socket.  Each client has a thread of its own, so none holds up another."""
+"""Answers on a run's socket.  Each client has a thread of its own, so none holds up another.
+
+A visit to a node is handed to its client as a descriptor.  It then needs no thread here, and no
+place among the clients.
+"""
 
 import os
 import socket
@@ -23,7 +27,7 @@ REQUEST_MAX = 1024 * 1024
 class Server:
     """Only the holder of the run's lock may make one."""
 
-    def __init__(self, folder: Path, handle: Callable[[Request], Answer]) -> None:
+    def __init__(self, folder: Path, handle: Callable[[Request], Answer | socket.socket]) -> None:
         """Raises OSError, or RuntimeError if no thread can be started."""
         self._handle = handle
         self._clients: dict[socket.socket, bool] = {}
@@ -70,10 +74,13 @@ class Server:
                 protocol.send(client, protocol.Hello(protocol.VERSION), PATIENCE_S)
                 line = protocol.receive(client, PATIENCE_S, REQUEST_MAX)
                 self._clients[client] = True
-                protocol.send(client, self._answer(line), PATIENCE_S)
+                if isinstance(answer := self._answer(line), socket.socket):
+                    _hand_over(client, answer)
+                else:
+                    protocol.send(client, answer, PATIENCE_S)
         self._clients.pop(client, None)
 
-    def _answer(self, line: bytearray) -> Answer:
+    def _answer(self, line: bytearray) -> Answer | socket.socket:
         try:
             request = msgspec.json.decode(line, type=Request)
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
@@ -84,6 +91,13 @@ class Server:
             return Failed(str(error))
         except Exception as error:  # noqa: BLE001 - the client reports it, and the run goes on
             return Failed(str(error) or repr(error), refused=False)
+
+
+def _hand_over(client: socket.socket, visit: socket.socket) -> None:
+    with visit:
+        client.settimeout(PATIENCE_S)
+        socket.send_fds(client, [msgspec.json.encode(protocol.Done()) + b"\n"], [visit.fileno()])
+        client.recv(1)  # macOS may discard a socket that is closed here while it is on its way.
 
 
 def _disconnect(peer: socket.socket) -> None:

@@ -1,0 +1,1 @@
+"""The verbs that look into a node: `exec`, `cp` and `port-forward`."""
