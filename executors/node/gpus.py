@@ -41,7 +41,6 @@ class Claim(TypedDict):
     """The node's folder, or the name of its container."""
     engine: str | None
     """For a container: the path of its engine's socket, or "" if that is on another machine."""
-    has_lives: bool
 
 
 class Holder(TypedDict):
@@ -143,6 +142,12 @@ def uuids_in(folder: str) -> list[str]:
     return [one for one in found if _is_name(one)] if isinstance(found, list) else []
 
 
+def uuids_of(labels: dict[str, str], *, runs: bool) -> list[str]:
+    """The devices that a container holds.  One with lives keeps them while it is stopped."""
+    holds = runs or "cluster-reconciler-lives" in labels
+    return [*filter(_is_name, labels.get(LABEL, "").split(","))] if holds else []
+
+
 def _is_name(text: object) -> bool:
     return isinstance(text, str) and text.startswith("GPU-") and "/" not in text
 
@@ -167,7 +172,7 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
     if claim["engine"] is None:
         is_there = _is_in_folder(claim["home"], uuid, is_held=is_held)
     else:
-        is_there = _is_in_engine(claim["engine"], claim["home"], uuid, claim["has_lives"])
+        is_there = _is_in_engine(claim["engine"], claim["home"], uuid)
     if not (is_held or is_there):
         return None
     return {
@@ -184,7 +189,7 @@ def _is_in_folder(folder: str, uuid: str, *, is_held: bool) -> bool:
     return _is_locked(os.path.join(folder, "lock")) or bool(marked([folder]))
 
 
-def _is_in_engine(engine: str, container: str, uuid: str, has_lives: bool) -> bool:
+def _is_in_engine(engine: str, container: str, uuid: str) -> bool:
     if not engine:  # Those who use that engine read the labels of its containers.
         return False
     try:
@@ -197,10 +202,9 @@ def _is_in_engine(engine: str, container: str, uuid: str, has_lives: bool) -> bo
         if head.split()[1] == b"404":
             return False
         found = json.loads(body)
-        is_its = uuid in (found["Config"]["Labels"] or {}).get(LABEL, "").split(",")
-        return is_its and (has_lives or bool(found["State"]["Running"]))
+        return uuid in uuids_of(found["Config"]["Labels"] or {}, runs=found["State"]["Running"])
     except (FileNotFoundError, ConnectionRefusedError):
-        return has_lives  # Only such a container is started again when its engine is back.
+        return False  # When the engine is back, the node finds that its devices are gone.
     except (OSError, ValueError, LookupError):
         return True  # Nobody can tell.
 

@@ -58,14 +58,14 @@ def read(ask: Ask) -> Survey:
         devices = [_device(*row) for row in _rows(listed, 8) if row[1].isdecimal()]
         if not devices:
             said = " ".join(listed.split())[:200] or f"exit code {code}"
-            return _failed(f"nvidia-smi lists no GPU: {said}")
+            return failed(f"nvidia-smi lists no GPU: {said}")
         processes = _rows(ask(_PROCESSES)[1], 3)
     except TimeoutError:
-        return _failed(f"nvidia-smi has not answered for {ANSWER_S:.0f}s", lasts=False)
+        return failed(f"nvidia-smi has not answered for {ANSWER_S:.0f}s", lasts=False)
     except FileNotFoundError:
-        return _failed("nvidia-smi is not on the PATH")
+        return failed("nvidia-smi is not on the PATH")
     except OSError as error:
-        return _failed(f"nvidia-smi cannot be run: {error}")
+        return failed(f"nvidia-smi cannot be run: {error}")
     by_uuid = {device["uuid"]: device for device in devices}
     for uuid, pid, program in reversed(processes):
         if uuid in by_uuid:
@@ -98,5 +98,6 @@ def _device(*row: str) -> Device:
     }  # fmt: skip
 
 
-def _failed(fault: str, *, lasts: bool = True) -> Survey:
+def failed(fault: str, *, lasts: bool = True) -> Survey:
+    """The survey of a machine that shows no devices."""
     return {"devices": [], "fault": fault, "lasts": lasts, "limit": None, "is_plain": False}

@@ -1,0 +1,37 @@
+"""What `doctor` says about the groups that have `gpu`."""
+
+from collections.abc import Iterator, Sequence
+
+from cluster_reconciler.executors.node.nvidia_smi import ANSWER_S
+from cluster_reconciler.executors.providers.common.gpu_choice import (
+    capacity,
+    choose,
+    shortage,
+    why_never,
+    wish_of,
+)
+from cluster_reconciler.executors.providers.common.gpu_sites import Site, Surveys
+from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.messages import RunNodeGroupSpec
+
+
+def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Finding]:
+    """Whether these machines can serve the group.  It claims nothing."""
+    if (wish := wish_of(group)) is None or not sites:
+        return
+    topic, lifecycle = f"gpu of {group.group_id}", group.boot.lifecycle
+    surveys = Surveys().of(sites, ANSWER_S + 2)
+    at_once = group.count if lifecycle and lifecycle.together else 1
+    room, is_job = capacity(wish, surveys.values()), lifecycle is not None and lifecycle.is_job
+    enough = f"the devices suffice for {room} of its {group.count} nodes at a time"
+    if never := why_never(wish, at_once, surveys):
+        yield Finding(topic, "error", *never)
+    elif faults := [one["fault"] for one in surveys.values() if one["fault"] and not one["lasts"]]:
+        yield Finding(topic, "warning", faults[0], "check that `nvidia-smi` answers there")
+    elif room < group.count and not is_job:
+        yield Finding(topic, "warning", enough, "lower count, or the others wait for ever")
+    elif not any(choose(wish, survey, "", ()) for survey in surveys.values()):
+        waits = f"a new node would wait for {shortage(wish, 1, surveys)}"
+        yield Finding(topic, "warning", waits, "end what uses them, or let it wait")
+    else:
+        yield Finding(topic, "ok", f"{wish}: there are devices for {room} such nodes")
