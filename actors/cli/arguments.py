@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.actors.cli.bench.arguments import add_bench
+from cluster_reconciler.actors.cli.inside.arguments import add_inside
 from cluster_reconciler.actors.cli.run.arguments import add_run
 from cluster_reconciler.actors.cli.running.arguments import add_running, count
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
@@ -25,7 +26,7 @@ class Options(argparse.Namespace):
     completion: str | None
     json: bool
 
-    command: list[str]  # init and run
+    command: list[str]  # init, run and exec
 
     count: int  # run
     together: bool
@@ -71,6 +72,10 @@ class Options(argparse.Namespace):
     dry_run: bool
     no_wait: bool
     abandon_outputs: bool
+
+    tty: bool | None  # exec
+    """None: if there is a terminal."""
+    stdin: bool
 
     files: list[str]  # validate
     machines: list[str]  # gc
@@ -124,6 +129,7 @@ def make_parser() -> Parser:
     _add_up(verb("up", does, "jobs.toml --once --timeout 1m", data, rent))
     add_run(verb("run", "run a command as a job", "-n 4 -- python train.py", data, rent), duration)
     add_running(verb, data, duration)
+    add_inside(verb, data, duration)
 
     new = verb("validate", "name every fault of shape files", "new.toml --against old.toml", data)
     _add_file(new, "files", nargs="+", default=[PROJECT_FILE])

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.cli.exit_codes import (
     READER_GONE,
     after_signal,
 )
+from cluster_reconciler.actors.cli.inside import arguments as inside
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
 from cluster_reconciler.actors.cli.running.arguments import VERBS
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
@@ -26,6 +27,7 @@ _MODULES = {
     "validate": "validate",
     "gc": "running.gc",
     **dict.fromkeys(VERBS, "running.command"),
+    **inside.MODULES,
 }
 """Modules of the verbs that have no folder of their own.  The function has the name of the verb.
 Only the module of the chosen verb is imported, so that the program starts quickly."""
@@ -57,6 +59,8 @@ def main(
         return LEFT_OR_DIED
     if output.failure is not None and code != LEFT_OR_DIED:
         code = READER_GONE if isinstance(output.failure, BrokenPipeError) else LEFT_OR_DIED
+    if output.passes_code_on and exit_now is not None:
+        exit_now(code)
     if output.last_step is not None:
         output.last_step()
         if exit_now is not None and code != after_signal(signal.SIGINT):
@@ -84,5 +88,5 @@ def _run(words: list[str], output: Output) -> int:
         found = import_module(f"cluster_reconciler.actors.cli.{module}")
         if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:  # See `program`.
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        return int(getattr(found, options.verb)(options, output))
+        return int(getattr(found, options.verb.replace("-", "_"))(options, output))
     return DONE

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control import ending, protocol, waiting
 from cluster_reconciler.actors.control.connection import POLL_S, Connection
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.inside import LooksInside
 from cluster_reconciler.actors.control.jobs import rerun_command
 from cluster_reconciler.actors.control.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.reports import (
@@ -50,7 +51,7 @@ def connect(
     return Run(find_run(name, ended=ended, results=True), progress)
 
 
-class Run:
+class Run(LooksInside):
     """A run of this machine.  It holds nothing open, and outlasts restarts of the reconciler.
 
     All methods raise ControlError.  A change waits until all nodes run and jobs have begun, unless

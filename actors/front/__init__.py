@@ -20,12 +20,16 @@ __all__ = [
     "ClusterShape",
     "ClusterStatus",
     "CommandAddress",
+    "CommandFailed",
     "ControlError",
+    "CopyResult",
     "DesiredNodeShape",
     "DockerProvider",
     "DrainIncomplete",
     "DriverDied",
     "EventKind",
+    "ExecResult",
+    "Forward",
     "Group",
     "JobsFailed",
     "LeftLease",
@@ -35,6 +39,7 @@ __all__ = [
     "Machines",
     "MachinesProvider",
     "NoAnswer",
+    "NodeError",
     "NodeStatus",
     "NotConverged",
     "NotFinished",
@@ -86,15 +91,18 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.client import Run, connect
     from cluster_reconciler.actors.control.errors import (
         BudgetUsedUp,
+        CommandFailed,
         ControlError,
         NoAnswer,
+        NodeError,
         NotReady,
         OutOfBudget,
         RequestRefused,
         RunFailed,
     )
+    from cluster_reconciler.actors.control.forward import Forward
     from cluster_reconciler.actors.control.machine import collect_garbage, list_runs
-    from cluster_reconciler.actors.control.reports import RunStatus
+    from cluster_reconciler.actors.control.reports import CopyResult, ExecResult, RunStatus
     from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
     from cluster_reconciler.actors.runtime.errors import BudgetSpent
     from cluster_reconciler.actors.shapes.faults import ShapeFileError
@@ -142,7 +150,9 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             ),
             "cluster_reconciler.actors.control.client": ("Run", "connect"),
             "cluster_reconciler.actors.control.errors": (
+                "CommandFailed",
                 "ControlError",
+                "NodeError",
                 "NoAnswer",
                 "NotReady",
                 "OutOfBudget",
@@ -151,7 +161,8 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "RunFailed",
             ),
             "cluster_reconciler.actors.control.machine": ("collect_garbage", "list_runs"),
-            "cluster_reconciler.actors.control.reports": ("RunStatus",),
+            "cluster_reconciler.actors.control.reports": ("CopyResult", "ExecResult", "RunStatus"),
+            "cluster_reconciler.actors.control.forward": ("Forward",),
             "cluster_reconciler.actors.shapes.faults": ("ShapeFileError",),
             "cluster_reconciler.actors.shapes.group": ("Group",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),

@@ -1,6 +1,7 @@
 """What a run does for other processes: it answers on the socket, and keeps status and journal."""
 
 import os
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -28,6 +29,7 @@ from cluster_reconciler.actors.service.outcome import Outcome
 from cluster_reconciler.actors.service.run_identity import is_same, settled
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
+from cluster_reconciler.actors.service.visits import Doors
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.messages import AttemptIdentity, ShapeError
 
@@ -234,7 +236,7 @@ class ControlHandler:
             status, warnings=(*status.warnings, *faults), differences=status.differences + edits
         )
 
-    def _handle(self, request: protocol.Request) -> protocol.Answer:
+    def _handle(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         if isinstance(request, protocol.Down):
             if request.replaces and self._is_detached and self._is_stuck():
                 self._give_way()
@@ -252,6 +254,8 @@ class ControlHandler:
                 return status
             return self._run.folder.last_status()
         self._started.wait(START_S)
+        if isinstance(request, protocol.Resolve | protocol.Open):  # Also while the run ends.
+            return Doors.of(self._desired, self._run.folder).answer(request)
         if self.is_ending or self._run.folder.is_ending():
             raise RequestRefused("the run is ending, so it cannot be changed")
         if (desired := self._desired) is None:

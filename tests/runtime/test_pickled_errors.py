@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import LeftLease, ProviderError
+from cluster_reconciler import ExecResult, LeftLease, ProviderError
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import Disposition, EffectError
 from tests.runtime.cluster_kit import started
@@ -63,6 +63,7 @@ def test_every_exception_survives():
         "OutOfBudget": ["why", status],
         "CallFailed": [EffectError("why")],
         "ClusterClosed": [],
+        "CommandFailed": ["why", ExecResult("g-0", 1)],
         "DrainIncomplete": [LEFT],
         "DriverDied": ["why", LEFT],
         "Fault": ["login", "why"],
