@@ -28,6 +28,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.lifecycle import folder_name
+from cluster_reconciler.messages.shape import ALL_LIVES
 
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """Never handed out: after each id the next one must still fit in 64 bits."""
@@ -203,7 +204,13 @@ def is_asked_to_restart(node: ManagedNode, shape: ClusterShape) -> bool:
     node_id, life = node.record.logical_node_id, node.life
     if shape.restarts.get(node_id) != node.attempt:
         return False
-    return life is None or shape.restart_lives.get(node_id) == life.number
+    return life is None or shape.restart_lives.get(node_id) in {life.number, ALL_LIVES}
+
+
+def is_asked_to_move(node: ManagedNode, shape: ClusterShape) -> bool:
+    """Whether that restart must be on another machine."""
+    is_move = shape.restart_lives.get(node.record.logical_node_id) == ALL_LIVES
+    return is_move and is_asked_to_restart(node, shape)
 
 
 def owes_outputs(node: ManagedNode) -> bool:

@@ -17,7 +17,7 @@ TIME_MAX = timedelta(days=7)
 """A longer time is probably a mistake in the unit."""
 TIMES = frozenset({
     "stop_time", "verify_time", "timeout", "every", "check_time", "time_limit", "fetch_timeout",
-    "margin",
+    "margin", "replace_after",
 })  # fmt: skip
 """The fields that are durations."""
 PORT_MAX = 65_535
@@ -172,7 +172,7 @@ def expected_signal(text: str) -> str | None:
 
 def expected_time(field: str, value: timedelta) -> str | None:
     """What one of `TIMES` should be, if this value is not allowed."""
-    if field == "stop_time":
+    if field in {"stop_time", "replace_after"}:
         return None if NO_TIME <= value <= TIME_MAX else "a duration from 0 to 7 days"
     return None if NO_TIME < value <= TIME_MAX else "a duration above 0 and of at most 7 days"
 

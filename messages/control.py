@@ -25,10 +25,11 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Restart, stop or start the nodes or groups with these names.
 
     "rerun" restarts only the jobs among them that have failed.  "update" restarts the nodes whose
-    code is not the latest, except jobs that have succeeded.
+    code is not the latest, except jobs that have succeeded.  "move" restarts services on another
+    machine, also those that would keep theirs.
     """
 
-    verb: Literal["restart", "stop", "start", "rerun", "update"]
+    verb: Literal["restart", "stop", "start", "rerun", "update", "move"]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
     """New entries for `ClusterShape.code`."""

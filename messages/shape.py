@@ -20,7 +20,7 @@ from cluster_reconciler.messages.addresses import (
     references_in,
     why_unknown,
 )
-from cluster_reconciler.messages.boot import TIMES, faults_of
+from cluster_reconciler.messages.boot import TIMES, expected_time, faults_of
 from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
 from cluster_reconciler.messages.conflicts import conflicts_in
@@ -46,6 +46,9 @@ OF_ITS_SHAPE = RunId(-1)
 _COUNT_MISSING = -(2**64)  # No written shape can have it: that is beyond 64 bits.
 
 _SECONDS_MAX = -timedelta.min.total_seconds()
+
+ALL_LIVES = -1
+"""In `restart_lives`: the node must give up its machine."""
 
 NEXT_GENERATION = -1
 """The default: the cluster counts generations by itself, from 1 on, one for each change."""
@@ -130,6 +133,10 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     """Of a job: how many of its nodes may have a machine at the same time.  Default: all."""
     after: tuple[NodeGroupId, ...] = ()
     """Jobs that must succeed before this group gets a machine.  It needs a lifecycle for that."""
+    replace_after: timedelta | None = None
+    """On SSH hosts: start a node elsewhere once its host has been silent for so long, although it
+    may still run there.  Default: only when it has certainly stopped.  A change of this replaces
+    nothing."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -147,6 +154,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             max_unavailable: int | None = ...,
             parallel: int | None = ...,
             after: Sequence[str] = ...,
+            replace_after: timedelta | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -193,7 +201,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
     restarts: dict[LogicalNodeId, NodeAttemptId] = {}
     """Nodes whose restart was asked for, each with the attempt that must end."""
     restart_lives: dict[LogicalNodeId, int] = {}
-    """For those of them that have a lifecycle: the life that must end."""
+    """For those of them that have a lifecycle: the life that must end, or `ALL_LIVES`."""
     code: dict[NodeGroupId, str] = {}
     """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
     restarts nothing."""
@@ -404,6 +412,9 @@ def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:
         raise ShapeError(f"{named}: repair_share must be from 0 to 1, found {group.repair_share}")
     if (most := group.max_unavailable) is not None and most < 1:
         raise ShapeError(f"{named}: max_unavailable must be at least 1, found {most}")
+    if (silence := group.replace_after) and (expected := expected_time("replace_after", silence)):
+        found = f"{silence.total_seconds():g} s"
+        raise ShapeError(f"{named}: replace_after must be {expected}, found {found}")
     if fault := next(faults_of(group.boot), None):
         raise ShapeError(f"{named}: {fault}")
     for rate in ("min_down_mbps", "min_up_mbps", "min_reliability"):

@@ -77,6 +77,15 @@ class GroupKeys(TypedDict, total=False):
         tuple[str, ...] | str | Sequence[str],
         Key("Jobs that must succeed before this group gets machines.", replaces=False),
     ]
+    replace_after: Annotated[
+        Duration | None,
+        Key(
+            "On SSH hosts: start a node elsewhere once its host has been silent for so long, "
+            "although it may still run there.  Default: only when it has certainly stopped.",
+            expected=partial(expected_time, "replace_after"),
+            replaces=False,
+        ),
+    ]
     command: Annotated[
         PathText,
         Key("The shell command line that each node runs.", to="boot.start_swactor_command"),

@@ -84,7 +84,7 @@ _IN_MESSAGES: dict[type, Keys] = {
         "http": Key(
             "Ready when a GET of this URL on localhost is answered with a status from 200 to 399.",
             expected=expected_url,
-            hint='such as http = "http://localhost:8000/health"',
+            hint="for another host or a computed port use ready.command",
         ),
         "command": Key("Ready when this shell command line exits with 0."),
         "output": Key("Ready when a line of output contains this plain text."),

@@ -99,6 +99,8 @@ def judge_kind_keys(
             document.fault(
                 (*path, name), wanted, quoted(name), nearest=near, hint=None if near else hint
             )
+    if group.replace_after is not None and provider.kind != "ssh":
+        document.caution((*path, "replace_after"), "only groups on SSH hosts read this; remove it")
     for name, key in kind.group_keys.items():
         long, place = long_form(group, key), (*path, *key.destination)
         if name in group.short and long:

@@ -46,6 +46,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
     ManagedNode,
+    is_asked_to_move,
     lifecycle_of,
     outputs_folder,
     owes_outputs,
@@ -175,7 +176,7 @@ class LifeRules:
             in_turn = node_id in desired.paced and is_spared(node, observed, desired)
             if in_turn and not is_steady(node, node.record.desired):
                 return self._by_the_table(node)
-            if change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE:
+            if self._is_unfit(node, spec):
                 return NodeDecision(BeginDelete(node_id, node.attempt, reason, in_turn))
             return NodeDecision(EndLife(node_id, node.attempt, life.number, reason, in_turn))
         step = self._step(spec)
@@ -194,8 +195,7 @@ class LifeRules:
         observed, desired, now = self._observed, self._desired, self._now
         step, outdated = self._step(spec), is_outdated(node, spec, desired)
         holds = lifecycle_of(node).together and step in {GangStep.WHOLE, GangStep.STOP}
-        is_unfit = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
-        if is_unfit or (must_move(node, life) and (outdated or not holds)):
+        if self._is_unfit(node, spec) or (must_move(node, life) and (outdated or not holds)):
             return steps.begin_delete(node, spec, now)
         if outdated:
             return NodeDecision(Amend(spec.logical_node_id, node.attempt, life.number, spec, True))
@@ -218,6 +218,11 @@ class LifeRules:
 
     def _by_the_table(self, node: ManagedNode) -> NodeDecision:
         return reconcile_node(node, node.record.desired, self._now)
+
+    def _is_unfit(self, node: ManagedNode, spec: LogicalNodeSpec) -> bool:
+        """Whether its machine cannot run its next life."""
+        is_other = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
+        return is_other or is_asked_to_move(node, self._desired.shape)
 
     def _step(self, spec: LogicalNodeSpec) -> GangStep:
         return self._groups.step(spec.group_id, self._desired)
