@@ -28,6 +28,7 @@ from cluster_reconciler.executors.node.files import (
     unpack,
     unpacked,
 )
+from cluster_reconciler.executors.node.gpus import Ledger, uuids_in
 from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life, unread_output
 from cluster_reconciler.executors.node.logs import encoded
@@ -62,6 +63,7 @@ class Agent:
         self._reconciler = Connection(self._loop, os.dup(0), os.dup(1), self._carry_out)
         self._reconciler.line_max = LINE_BYTES_MAX
         self._places = Places(None)
+        self._gpus = Ledger()
         self._keepers: dict[str, Connection] = {}
         self._awaited: dict[Connection, Message] = {}
         """Requests that are answered when a keeper or child says something."""
@@ -121,6 +123,21 @@ class Agent:
         """See `Places.claim`."""
         return {"slot": self._places.claim(request["name"], request["tags"], request["slots"])}
 
+    def on_gpus(self, request: Message) -> None:
+        """See `Ledger.survey`."""
+        self._in_child(request, lambda: {**self._gpus.survey()})
+
+    def on_take_gpus(self, request: Message) -> Message:
+        """See `Ledger.take`.  The claim names a place as its home."""
+        claim = request["claim"]
+        claim["home"] = self._places.folder(claim["home"])
+        return {"is_taken": self._gpus.take(claim, request["uuids"])}
+
+    def on_let_go_gpus(self, request: Message) -> Message:
+        """See `Ledger.let_go`."""
+        self._gpus.let_go(request["key"])
+        return {}
+
     def on_attach(self, request: Message) -> Message:
         """Attach to the node's keeper if one runs, and say what its folder knows.
 
@@ -150,6 +167,7 @@ class Agent:
             "runs": keeper is not None, "fits": fits, "start": start, "verdict": verdict,
             "state": places.read(name, STATE_FILE), "has_lived": places.has_lived(name),
             "code": unpacked(folder), "inputs": unpacked(folder, "inputs"),
+            "gpus": uuids_in(folder),
         }  # fmt: skip
 
     def on_start(self, request: Message) -> None:

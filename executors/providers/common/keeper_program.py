@@ -54,7 +54,8 @@ def keeper_program(*, compiled: bool) -> bytes:
 @cache
 def agent_program() -> bytes:
     """The same for the agent, which starts the keepers of another machine."""
-    return _packed((*MODULES, "identity", "files", "places", "tunnels", "agent"), compiled=False)
+    own = "identity", "files", "places", "tunnels", "nvidia_smi", "gpus", "agent"
+    return _packed((*MODULES, *own), compiled=False)
 
 
 @cache
