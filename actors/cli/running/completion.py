@@ -8,14 +8,17 @@ _cluster_reconciler_names() {
   _shtab_cluster_reconciler "$@"
   local word="${COMP_WORDS[COMP_CWORD]}" kinds state file kind name run files=() chosen=()
   case "${COMP_WORDS[1]}" in
-    status|logs|events|restart|stop|start) kinds="run group node" ;;
+    status|logs|events|restart|stop|start|exec|port-forward) kinds="run group node" ;;
     scale) kinds="run group" ;;
+    cp) kinds="group node" ;;
     wait|down) kinds="run" ;;
   esac
   case "${COMP_WORDS[COMP_CWORD-1]}" in
     -r|--run) kinds="run" ;;
-    -n|--tail|--timeout|=|*[\<\>]) return ;;
+    --tail|--timeout|--parallel|=|:|*[\<\>]) return ;;
+    -n) [[ ${COMP_WORDS[1]} == exec ]] || return ;;
   esac
+  [[ ${COMP_WORDS[1]} == exec && " ${COMP_WORDS[*]:2:COMP_CWORD-2} " == *" -- "* ]] && return
   [[ $COMP_CWORD -gt 1 && -n ${kinds-} && $word != -* ]] || return 0
   [[ ${XDG_STATE_HOME-} == /* ]] && state="$XDG_STATE_HOME" || state=~/.local/state
   for file in "$state"/cluster-reconciler/runs/*/names; do
@@ -37,5 +40,14 @@ _cluster_reconciler_names() {
       COMPREPLY+=("$name")
     done < "$file"
   done
+  if [[ ${COMP_WORDS[1]} == cp && $kinds != run ]]; then
+    if [[ -z $word || ${#COMPREPLY[@]} -eq 0 ]] || compgen -f -- "$word" >/dev/null; then
+      COMPREPLY=()
+      compopt -o default 2>/dev/null
+    else
+      COMPREPLY=("${COMPREPLY[@]/%/:}")
+      compopt -o nospace 2>/dev/null
+    fi
+  fi
 }
 complete -o bashdefault -o default -F _cluster_reconciler_names cluster-reconciler"""

@@ -20,7 +20,6 @@ from msgspec import Struct
 from cluster_reconciler.executors.code import fingerprint_in
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.places import KEPT
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
 from cluster_reconciler.executors.outages import Silence
@@ -37,6 +36,7 @@ from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.archive import Archive, Archives, saved_archive
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
+from cluster_reconciler.executors.providers.remote.variables import variables_of
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -409,9 +409,7 @@ class Node:
             self.waits(Wait("the packing of its inputs"))
             archive = await self._archives.of_inputs(life.inputs, life.resumes)
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
-        own = {"CLUSTER_RECONCILER_SLOT": str(slot), "CLUSTER_RECONCILER_ADDRESS": link.peer_host}
-        ports = link.address.ports if isinstance(link.address, SshAddress) else ()
-        own |= {f"CLUSTER_RECONCILER_PORT_{inner}": str(outer) for inner, outer in ports}
+        own = {"CLUSTER_RECONCILER_SLOT": str(slot), **variables_of(link)}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
         spec["hold"] = self._hold_of(session)
         start = {
