@@ -14,6 +14,7 @@ from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.driver.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.executors.inside import OpensNodes, Request
 from cluster_reconciler.executors.operations.checked_provider import said, writable
 from cluster_reconciler.executors.provider import ProviderError
@@ -28,6 +29,13 @@ class Doors:
 
     def __init__(self, cluster: Cluster, folder: RunFolder) -> None:
         self._cluster, self._folder = cluster, folder
+
+    @classmethod
+    def of(cls, desired: DesiredShape | None, folder: RunFolder) -> "Doors":
+        """Those of a reconciler, which has no cluster at its start and at its end."""
+        if desired is None:
+            raise RequestRefused("the reconciler is starting or ending; try again")
+        return cls(desired.cluster, folder)
 
     def answer(self, request: protocol.Resolve | protocol.Open) -> protocol.Members | socket.socket:
         """For any thread."""

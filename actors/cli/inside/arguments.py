@@ -19,7 +19,7 @@ def add_inside(
     run.add_argument("-q", "--quiet", action="store_true", help="only faults and failures")
     work = Parser(add_help=False)
     about = f"in a group, at most so many nodes at a time; default: {PARALLEL}"
-    work.add_argument("--parallel", type=positive, default=PARALLEL, metavar="N", help=about)
+    work.add_argument("--parallel", type=positive, metavar="N", help=about)
     about = "give up on a node after this time; default: never"
     work.add_argument("--timeout", type=duration, metavar="TIME", help=about)
 

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.cli.inside import terminal
 from cluster_reconciler.actors.cli.inside.common import handling, tell, tell_idle, tidy, visits_to
 from cluster_reconciler.actors.cli.inside.terminal import STDERR, STDIN, STDOUT
 from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.control.protocol import Members
@@ -130,7 +131,7 @@ def _on_all(visits: Visits, nodes: Sequence[str], options: Options) -> list[Exec
             return ExecResult(node, None, error=why_failed(node, error))
 
     with closing(shared), _passing_interrupts(visits):
-        return visits.each(nodes, work, options.parallel)
+        return visits.each(nodes, work, options.parallel or PARALLEL)
 
 
 class _Lines:

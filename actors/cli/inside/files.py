@@ -15,6 +15,7 @@ from cluster_reconciler.actors.cli.inside.common import tell, tell_idle, tidy, v
 from cluster_reconciler.actors.cli.inside.terminal import STDERR
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running.reporting import reported
+from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.reports import CopyReport, CopyResult
 from cluster_reconciler.actors.control.visits import (
@@ -60,7 +61,7 @@ def cp(options: Options, output: Output) -> int:
         for source in sources:
             work = partial(_copy, visits, source, target, meter)
             nodes = groups[source.name or target.name].nodes
-            results += visits.copy_each(nodes, work, options.parallel)
+            results += visits.copy_each(nodes, work, options.parallel or PARALLEL)
     code = LEFT_OR_DIED if any(result.error for result in results) else DONE
     for error in dict.fromkeys(result.error for result in results if result.error):
         tell(output, error)
