@@ -41,6 +41,7 @@ from cluster_reconciler.actors.runtime.drain_time import (
     default_limit,
     fit_stops_to_calls,
     fit_stops_to_drain,
+    time_to_wait,
     why_too_short,
 )
 from cluster_reconciler.actors.runtime.errors import (
@@ -487,11 +488,12 @@ class Cluster:
         self._warn_if_short(limit)
         if not self.is_draining:
             self.before_drain()
-        generation = self._ask(Drain())
+        specs, limits = self._specs(), self._driver.desired.shape.limits
+        generation = self._ask(Drain(time_to_wait(limit, specs, limits)))
         assert isinstance(generation, int), f"the driver answered {generation!r}"
         is_fixed = timeout is not None or self._drain_timeout is not None
         deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
-        fit_stops_to_drain(self._providers, limit, self._specs(), self._driver.desired.shape.limits)
+        fit_stops_to_drain(self._providers, limit, specs, limits)
         return generation, deadline
 
     def _finish_drain(self, generation: int, deadline: DrainDeadline) -> None:
