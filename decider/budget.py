@@ -12,6 +12,7 @@ from cluster_reconciler.decider.account import HOUR, MICRO, Account, Share, Stop
 from cluster_reconciler.decider.plan import Dispatch, ExpandedShape, NodeAction
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import ClusterState, ManagedNode, is_live
+from cluster_reconciler.decider.stop_order import longest_wait, named_nodes, with_wait_limit
 from cluster_reconciler.messages import ClusterShape, CreateLease, NodeGroupId
 from cluster_reconciler.messages.money import MARGIN
 
@@ -101,6 +102,17 @@ def stopped(account: Account, shape: ClusterShape, now: datetime, was_draining: 
     account = replace(account, stop=Stop(now, margin))
     total = shape.budget.total if shape.budget and not was_draining else None
     return replace(account, used_up=total or account.used_up)
+
+
+def stopped_in_time(
+    observed: ClusterState, shape: ClusterShape, now: datetime, was_draining: bool
+) -> ClusterState:
+    """The state after `BudgetStep.STOP`: nodes that stop last must fit into the margin too."""
+    account = stopped(observed.account, shape, now, was_draining)
+    assert account.stop is not None, "it has just been set"
+    boots = (node.record.desired.boot for node in named_nodes(observed))
+    wait = longest_wait(account.stop.margin * FETCH_SHARE, boots)
+    return with_wait_limit(replace(observed, account=account), wait, now)
 
 
 def margin_of(shape: ClusterShape, prices: float) -> timedelta:

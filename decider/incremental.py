@@ -10,6 +10,7 @@ again when
 - a new shape has another spec for it (`expand_shape` keeps equal specs as the same object),
 - a moment has come at which the table may decide otherwise (a heap holds these moments),
 - a node that it names has become ready, is not ready any more, or has another address,
+- its stop begins or ceases to wait for the nodes that name it,
 - it is replaced a few at a time, and the shape is new or its trial has ended,
 - its gang takes another step, or the jobs in its `after` have succeeded,
 - the budget has changed,
@@ -56,6 +57,7 @@ from cluster_reconciler.decider.reconcile import number
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.steps import NOTHING, Desired, insert, next_moment
+from cluster_reconciler.decider.stop_order import Gang, StopOrder
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 Key = TypeVar("Key", datetime, Turn)
@@ -129,6 +131,10 @@ class IncrementalReconciler:
         self._on_trial: dict[LogicalNodeId, NodeDecision] = {}
         """Apart from `_kept`, because these nodes are steady."""
         self._trials: _Heap[datetime] = _Heap(self._on_trial)
+        self._order, self._ordered_until = StopOrder(), END_OF_TIME
+        self._stopping: dict[LogicalNodeId, NodeDecision] = {}
+        """When others cease to wait for each of these nodes.  Their own decisions don't tell."""
+        self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()
         self._views: dict[NodeGroupId, tuple[GangStep, bool]] = {}
         """What the kept decisions have seen of each group with lives."""
@@ -156,6 +162,7 @@ class IncrementalReconciler:
             self._now = now
             self._open_groups(observed, desired)
             rules = LifeRules(observed, desired, self._groups, now)
+        self._open_who_stops_last(observed, now)
         opened, self._open = self._open, {}
         actions: list[NodeAction] = []
         asking: dict[Gate, list[LogicalNodeId]] = {}
@@ -179,6 +186,8 @@ class IncrementalReconciler:
         numbered, exhausted = number(actions, observed.next_attempt_id)
         generation, requeue_at = desired.shape.generation, self._alarms.first()
         if self._on_trial and (moment := self._trials.first()) is not None:
+            requeue_at = min(moment, requeue_at or moment)
+        if self._stopping and (moment := self._stops.first()) is not None:
             requeue_at = min(moment, requeue_at or moment)
         return ReconcilePlan(tuple(numbered), generation, requeue_at, (), exhausted)
 
@@ -261,6 +270,23 @@ class IncrementalReconciler:
             self._open[self._moments.take()] = None
         while self._on_trial and (moment := self._trials.first()) is not None and moment <= now:
             self._open[self._trials.take()] = None
+        while self._stopping and (moment := self._stops.first()) is not None and moment <= now:
+            self._open[self._stops.take()] = None
+
+    def _open_who_stops_last(self, observed: ClusterState, now: datetime) -> None:
+        order = self._order
+        if observed.ordered_until is not self._ordered_until:
+            self._ordered_until = observed.ordered_until
+            self._open |= dict.fromkeys(order.until)
+        units = order.update(self._open, observed, now)
+        for node_id in self._open if order.until or self._stopping else ():
+            self._stopping.pop(node_id, None)
+            if (until := order.until.get(node_id, END_OF_TIME)) < END_OF_TIME:
+                self._stopping[node_id] = wait = NodeDecision(None, until)
+                self._stops.put(until, node_id, wait)
+        for unit in units:
+            members = self._groups.members.get(unit.group, ()) if isinstance(unit, Gang) else [unit]
+            self._open |= dict.fromkeys(members)
 
     def _open_who_names(self, observed: ClusterState, desired: ExpandedShape) -> None:
         for named in [node_id for node_id in self._open if node_id in desired.named_by]:
@@ -312,6 +338,8 @@ class IncrementalReconciler:
         if decision is NOTHING:
             self._kept.pop(node_id, None)
             return None
+        if self._order.until and node is not None:
+            decision = self._order.revise(node, decision)
         self._kept[node_id] = decision
         if decision.requeue_at is not None:
             self._alarms.put(decision.requeue_at, node_id, decision)

@@ -6,8 +6,8 @@ to the pass.
 Each node decides for itself (`node.py`).  Three things concern several nodes and are done here:
 inserting and removing nodes, handing out attempt ids in order of node ids, and the limits of
 providers (`places.py`) and of the budget (`budget.py`).  For nodes that name other nodes see
-`addresses.py`, and for `max_unavailable` and restarts `changes.py`.  Groups with a lifecycle have
-rules in `lives/`.
+`addresses.py` and `stop_order.py`, and for `max_unavailable` and restarts `changes.py`.  Groups
+with a lifecycle have rules in `lives/`.
 
 `incremental.py` makes the same plan and looks only at what has changed.
 """
@@ -34,6 +34,7 @@ from cluster_reconciler.decider.places import (
     turn_at,
 )
 from cluster_reconciler.decider.plan import (
+    Dispatch,
     ExpandedShape,
     Insert,
     NodeAction,
@@ -42,12 +43,14 @@ from cluster_reconciler.decider.plan import (
     Restart,
     expand_shape,
 )
+from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import (
     ACTIVE,
     ATTEMPT_ID_MAX,
     ClusterState,
 )
 from cluster_reconciler.decider.steps import insert
+from cluster_reconciler.decider.stop_order import StopOrder
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeAttemptId, NodeGroupId
 
 _NODE = attrgetter("node")
@@ -58,7 +61,7 @@ def reconcile(
 ) -> ReconcilePlan:
     """The next step of every node.  Raises ShapeError when the shape is invalid."""
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
-    decisions = _decisions(observed, expanded, now)
+    decisions = _in_order(_decisions(observed, expanded, now), observed, now)
     admitted, held_back = _admit(decisions, observed, expanded, now)
     actions, exhausted = number(admitted, observed.next_attempt_id)
     return ReconcilePlan(
@@ -113,6 +116,20 @@ def _decisions(
             if node_id not in specs
         )
     return decisions
+
+
+def _in_order(
+    decisions: list[NodeDecision], observed: ClusterState, now: datetime
+) -> list[NodeDecision]:
+    """Without the stops that must wait, and with the moments at which these waits end."""
+    if not decisions or not (order := StopOrder.of(observed, now)).until:
+        return decisions
+    nodes = observed.nodes
+    revised = [
+        order.revise(nodes[one.action.node], one) if type(one.action) is Dispatch else one
+        for one in decisions
+    ]
+    return revised + [NodeDecision(None, at) for at in order.until.values() if at < END_OF_TIME]
 
 
 def _admit(

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.account import Account, Bill, Quote
 from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.messages import (
     BootstrapSessionId,
     ClusterShape,
@@ -153,6 +154,8 @@ class ManagedNode(Struct, frozen=True, gc=False):
     """Set while a machine with a known price exists or may exist."""
     failed_rentals: int = 0
     """How many rented machines in a row have failed before their first login."""
+    stopped_by: datetime | None = None
+    """Only of a node that names others, once its stop has begun: when they cease to wait for it."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):
@@ -164,6 +167,8 @@ class ClusterState(Struct, frozen=True, gc=False):
     """It only grows: no attempt id is used twice."""
     nodes: dict[LogicalNodeId, ManagedNode] = {}
     account: Account = Account()
+    ordered_until: datetime = END_OF_TIME
+    """From then on no stop waits for another: a drain must end within its limit."""
 
 
 def has_ambiguous_create(node: ManagedNode) -> bool:

@@ -45,10 +45,9 @@ from cluster_reconciler.decider.state import (
     without_session,
 )
 from cluster_reconciler.decider.steps import holds_nothing
+from cluster_reconciler.decider.stop_order import STOPS, end_of_stop, others_named
 from cluster_reconciler.messages import (
-    CancelBootstrap,
     CreateLease,
-    DestroyLease,
     EndCause,
     LogicalNodeSpec,
     NodeAttemptId,
@@ -56,7 +55,6 @@ from cluster_reconciler.messages import (
     NotFetched,
     PlannedEffect,
     StartBootstrap,
-    StopCommand,
     is_adopt_only,
     kind_of,
 )
@@ -64,8 +62,6 @@ from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 TRIAL_TIME = timedelta(seconds=5)
 """How long a node with a new spec must run before the next one is replaced."""
-
-_STOPPING = frozenset({CancelBootstrap, StopCommand, DestroyLease})
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
@@ -179,7 +175,7 @@ def _apply_to_life(
             set_up="" if action.is_setup else life.set_up,
             has_run=life.has_run or not action.is_setup,
         )  # fmt: skip
-        return replace(node, life=following, addresses=action.addresses)
+        return replace(node, life=following, addresses=action.addresses, stopped_by=None)
     if type(action) is EndLife:
         return end_life(node, replace(life, end=Ending(EndCause.STOPPED, now, action.reason)))
     if type(action) is Conclude:
@@ -303,8 +299,10 @@ def _record_pending(
         if command.session.addresses:
             node = replace(node, addresses=command.session.addresses)
     deadline = deadline_after(now, retry.operation_timeout, retry)
-    if type(command) in _STOPPING:
+    if type(command) in STOPS:
         deadline = later(deadline, stop_allowance(node))
+        if node.stopped_by is None and others_named(node):
+            node = replace(node, stopped_by=end_of_stop(node, now))
     pending = PendingOperation(effect.operation, kind_of(command), deadline, is_adopt_only(command))
     return replace(
         node,

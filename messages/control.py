@@ -3,6 +3,7 @@
 Several of them say only that something may have changed: a pass then looks at the whole state.
 """
 
+from datetime import timedelta
 from typing import Literal, final
 
 from msgspec import Struct
@@ -36,8 +37,11 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 
 @final
-class Drain(Struct, frozen=True, gc=False, tag=True):
+class Drain(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Ask for no nodes at all, in a new generation, and refuse every later shape."""
+
+    wait: timedelta | None = None
+    """How long from now a node may wait for those that name it to stop.  None: their own limits."""
 
 
 @final

@@ -103,6 +103,11 @@ class OutputsAbandoned(Struct, frozen=True, gc=False, tag=True, omit_defaults=Tr
 
 
 @final
+class CleanupUnblocked(Struct, frozen=True, gc=False, tag=True):
+    """What has made the node's cleanup fail is over, so it need not wait for its next try."""
+
+
+@final
 class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The node's machine costs so many US dollars per hour from now on."""
 
@@ -127,5 +132,6 @@ NodeObservation = (
     | NodeLost
     | NodeMissing
     | OutputsAbandoned
+    | CleanupUnblocked
     | RateObserved
 )

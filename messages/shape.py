@@ -140,7 +140,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
-        def __init__(  # noqa: PLR0917 - as many as there are fields
+        def __init__(  # noqa: PLR0913, PLR0917 - as many as there are fields
             self,
             run_id: int = ...,
             group_id: str = ...,

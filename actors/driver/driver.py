@@ -13,7 +13,7 @@ See "The way of a message" in docs/design.md.
 """
 
 from collections.abc import Collection
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -58,10 +58,11 @@ from cluster_reconciler.decider import (
     expire,
     transitions,
 )
-from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped
+from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.plan import ALLOCATED
 from cluster_reconciler.decider.state import DELETING, owes_outputs
+from cluster_reconciler.decider.stop_order import NO_ORDER, awaited_until, with_wait_limit
 from cluster_reconciler.messages import (
     ClusterShape,
     DeadlineDue,
@@ -92,14 +93,17 @@ class Driver:
         check_invariants: bool = False,
         check_plans: bool = False,
         check_machines: bool = True,
+        orders_stops: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
         """`check_plans`: compare each plan with the full plan; `check_invariants` does this too.
-        `check_machines`: False only to replay a trace that was written without this check.
+        `check_machines`, `orders_stops`: False only to replay a trace that was written without.
         `providers`: the kinds that a shape may ask for; None: any.  Raises ShapeError."""
         self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
         self.state = ClusterState(next_attempt_id=NodeAttemptId(first_attempt), nodes={})
+        if not orders_stops:
+            self.state = replace(self.state, ordered_until=NO_ORDER)
         self.planning = Planning(self._differs, always=check_invariants or check_plans)
         self.queued = False
         """A RunPass is in the mailbox."""
@@ -175,8 +179,8 @@ class Driver:
                     self._answer(message)
                 except ShapeRefused as refused:
                     self._tell(EventKind.REFUSED, f"shape refused: {refused.reason}")
-            case Drain():
-                self.drain()
+            case Drain(wait):
+                self.drain(wait)
             case UpdateRetry(RetryPolicy() as policy):
                 self._retry = policy
             case _ if isinstance(message, NodeAction):
@@ -211,8 +215,11 @@ class Driver:
         self._tell(EventKind.GENERATION, text)
         self.request_pass()
 
-    def drain(self) -> int:
+    def drain(self, wait: timedelta | None = None) -> int:
         """Ask for no nodes, refuse every later shape, and return the empty shape's generation."""
+        if wait is not None:
+            self.state = with_wait_limit(self.state, wait, self._now)
+            self.request_pass()
         accepted = self.desired.shape
         if accepted.groups:
             self._offer(replace(accepted, generation=accepted.generation + 1, groups=()))
@@ -250,8 +257,8 @@ class Driver:
                 self._accept(*ordered(question, self.state, self.desired, self._now))
             case UpdateRetry():
                 self._handle(question)
-            case Drain():
-                return self.drain()
+            case Drain(wait):
+                return self.drain(wait)
             case StatusQuery():
                 return self.status(self._now)
             case _:
@@ -372,7 +379,7 @@ class Driver:
         account, shape, now = self.state.account, self.desired.shape, self._now
         step, _ = budget_step(account, shape, now)
         if step is BudgetStep.STOP:
-            self.state = replace(self.state, account=stopped(account, shape, now, self.draining))
+            self.state = stopped_in_time(self.state, shape, now, self.draining)
             if not self.draining:
                 lives = {name: node.life for name, node in self.state.nodes.items() if node.life}
                 self.before_stop = shape, self.status(now), lives
@@ -386,7 +393,8 @@ class Driver:
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:
         """Apply a valid action; returns the deadline of the operation that it recorded, if any."""
         node_id = action.node
-        node = transitions.apply(self.state.nodes.get(node_id), action, now, self._retry)
+        old = self.state.nodes.get(node_id)
+        node = transitions.apply(old, action, now, self._retry)
         if type(action) is BeginDelete and action.reason and node and not node.record.failed_at:
             self._tell(EventKind.WARNING, f"{action.reason}; restarting", node_id, node.attempt)
         self._put(node_id, node, type(action) in ALLOCATED)
@@ -396,6 +404,8 @@ class Driver:
             if self._guard:
                 self._guard.dispatch(self.state, action.effect)
             self._outputs.append(Submit(action.effect))
+            if old is not None and awaited_until(old, self.state, now):
+                self.request_pass()  # The wait of the nodes that it names has another limit now.
             return node.pending.deadline
         if type(action) is not Reap or self.planning.waiting:
             self.request_pass()  # A reaped node may have had the place that another waits for.

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.driver.changes import Changes, Stall
 from cluster_reconciler.actors.driver.life_status import Lives, Wait
 from cluster_reconciler.actors.driver.money import spend_of, wait_for_budget
 from cluster_reconciler.actors.driver.own_waits import end_of_stop_time, wait_to_start
+from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import (
     ClusterState,
     ExpandedShape,
@@ -27,8 +28,10 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.node import is_steady, row_of
+from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import needs_repair
 from cluster_reconciler.decider.steps import is_in_doubt
+from cluster_reconciler.decider.stop_order import StopOrder
 from cluster_reconciler.messages import (
     LogicalNodeId,
     LogicalNodeSpec,
@@ -206,6 +209,7 @@ def cluster_status(
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
     changes, lives = Changes(state, desired, now), Lives(state, desired, now)
+    order = StopOrder.of(state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
@@ -218,6 +222,8 @@ def cluster_status(
             spec = node.record.desired
         if node_id in held and needs_repair(node):
             wait: Wait = _turn_for_repair(repairs[node.record.group_id]), requeue_at
+        elif order.until and node.pending is None and order.holds(node):
+            wait = _wait_to_stop(order, node)
         elif desired.references and (named := awaited(node, state, desired)):
             names = (f"{n} (stopped)" if n in desired.stopped else n for n in named)
             wait = " and ".join(names) + TO_BE_RUNNING, None
@@ -260,6 +266,12 @@ def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
     if wait is None or (wait[0] is None and (node.waits_for or "").endswith(TO_BE_RUNNING)):
         return node
     return replace(node, waits_for=wait[0], until=wait[1])
+
+
+def _wait_to_stop(order: StopOrder, node: ManagedNode) -> Wait:
+    awaited = sorted(order.awaited(node), key=_natural)
+    until = max(order.until[node_id] for node_id in awaited)
+    return f"{listed(awaited)} to stop first", until if until < END_OF_TIME else None
 
 
 def _turn_for_repair(others: int) -> str:

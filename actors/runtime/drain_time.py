@@ -7,11 +7,13 @@ from math import ceil
 from time import monotonic
 
 from cluster_reconciler.decider import ClusterState
+from cluster_reconciler.decider.stop_order import longest_wait
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import LimitsStopTime, Provider
 from cluster_reconciler.messages import LogicalNodeSpec, ProviderKind, ProviderLimits
+from cluster_reconciler.messages.addresses import references_in
 from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
 
 SPARE_TIME = timedelta(minutes=1)
@@ -27,7 +29,33 @@ Limits = Mapping[ProviderKind, ProviderLimits]
 
 def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
     """The limit of a drain for which none was given."""
-    return max(DRAIN_TIMEOUT, _time_to_stop(nodes, limits, KILL_TIME) + SPARE_TIME)
+    at_once = _time_to_stop(nodes, limits, KILL_TIME)
+    in_order = _time_before_named(nodes, limits) + _time_to_stop(_named(nodes), limits, KILL_TIME)
+    return max(DRAIN_TIMEOUT, max(at_once, in_order) + SPARE_TIME)
+
+
+def time_to_wait(
+    limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: Limits
+) -> timedelta | None:
+    """How long in a drain a node may wait for those that name it.  None: no node is named."""
+    if not (named := _named(nodes)):
+        return None
+    if limit >= default_limit(nodes, limits):
+        return _time_before_named(nodes, limits) + SPARE_TIME / 2
+    return longest_wait(limit, (node.boot for node in named))
+
+
+def _named(nodes: Collection[LogicalNodeSpec]) -> list[LogicalNodeSpec]:
+    envs = {id(node.boot.env): node.boot.env for node in nodes}  # A group shares one.
+    names = {name for env in envs.values() for _, name in references_in(env)}
+    return [node for node in nodes if node.logical_node_id in names]
+
+
+def _time_before_named(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
+    """The longest it takes until the last named node begins to stop."""
+    naming = [node for node in nodes if references_in(node.boot.env)]
+    in_between = (node.boot.stop_time + KILL_TIME for node in _named(naming))
+    return _time_to_stop(naming, limits, KILL_TIME) + sum(in_between, NO_TIME)
 
 
 def why_too_short(limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: Limits) -> str:
@@ -52,10 +80,13 @@ def fit_stops_to_calls(providers: Iterable[Provider], operation_timeout: timedel
 def fit_stops_to_drain(
     providers: Iterable[Provider],
     limit: timedelta,
-    nodes: Iterable[LogicalNodeSpec],
+    nodes: Collection[LogicalNodeSpec],
     limits: Limits,
 ) -> None:
-    """Let the default stop time end within a drain.  Each round of `in_flight` gets its share."""
+    """Let the default stop time end within a drain.  Each round of `in_flight` gets its share,
+    and a named node what is left after its wait."""
+    after_wait = limit - (time_to_wait(limit, nodes, limits) or NO_TIME)
+    with_named = {node.provider for node in _named(nodes)}
     counts = Counter(
         node.provider
         for node in nodes
@@ -64,7 +95,8 @@ def fit_stops_to_drain(
     for provider in providers:
         kind = ProviderKind(provider.kind)
         rounds = ceil(counts[kind] / limits.get(kind, ProviderLimits()).in_flight)
-        _fit_stops(provider, limit / max(rounds, 1), "the drain timeout")
+        share = min(limit / max(rounds, 1), after_wait if kind in with_named else limit)
+        _fit_stops(provider, share, "the drain timeout")
 
 
 def _fit_stops(provider: Provider, timeout: timedelta, setting: str) -> None:

@@ -76,6 +76,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """Whether the driver refused a machine that another node had; version 0.1.0 did not."""
     inherited: Inherited | None = None
     """What the driver took over from an earlier process."""
+    orders_stops: bool = False
+    """Whether nodes stopped after those that name them; in earlier releases all stopped at once."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

@@ -109,6 +109,7 @@ class Replay:
             check_invariants=header.check_invariants,
             check_plans=not quick,
             check_machines=header.check_machines,
+            orders_stops=header.orders_stops,
         )
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)

@@ -161,6 +161,7 @@ class TraceWriter:
             providers=None if providers is None else tuple(sorted(providers)),
             check_invariants=check_invariants,
             check_machines=True,
+            orders_stops=True,
             inherited=inherited,
         )
         _encode_into(header, self._line)

@@ -31,6 +31,7 @@ from cluster_reconciler.messages import (
     BootstrapFacts,
     BootstrapFailed,
     BootstrapObserved,
+    CleanupUnblocked,
     CommandEnded,
     Disposition,
     EffectError,
@@ -79,6 +80,8 @@ def fold(
     if type(observation) is RateObserved:
         assert node.bill is not None, "refusal lets it through only with a bill"
         return replace(node, bill=node.bill.at_rate(observation.per_hour, now, observation.unseen))
+    if type(observation) is CleanupUnblocked:
+        return replace(node, retry=replace(node.retry, next_effect_at=None))
     if type(observation) is NodeMissing:
         return replace(node, missing=Missing(observation.reason, now))
     if node.active_bootstrap is None and not node.record.ready:
@@ -97,6 +100,9 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
     if type(observation) is OutputsAbandoned:
         is_owed = node.intent is DELETING and owes_outputs(node)
         return None if is_owed else "the node waits for no fetch"
+    if type(observation) is CleanupUnblocked:
+        waits = node.intent is DELETING and node.retry.next_effect_at is not None
+        return None if waits else "its cleanup does not wait"
     if type(observation) is RateObserved:
         is_usable = 0 <= observation.per_hour <= DOLLARS_MAX and observation.unseen >= timedelta(0)
         return None if node.bill and is_usable else "the node has no bill, or that is no rate"

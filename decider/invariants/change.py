@@ -184,6 +184,7 @@ def _check_recorded(
         progress=progress,
         addresses=old.addresses or new.addresses,
         bill=old.bill or new.bill,
+        stopped_by=old.stopped_by or new.stopped_by,
     )
     assert new == expected, f"{node_id}: recording changed more: {_differing(expected, new)}"
 

@@ -15,6 +15,7 @@ from cluster_reconciler.decider.invariants.limits import awaits_repair, check_li
 from cluster_reconciler.decider.invariants.lives import check_lives, nodes_with_lives
 from cluster_reconciler.decider.invariants.node import facts_of
 from cluster_reconciler.decider.invariants.paced import Paced
+from cluster_reconciler.decider.invariants.stop_order import check_stop_order
 from cluster_reconciler.decider.plan import (
     BeginDelete,
     Dispatch,
@@ -73,6 +74,7 @@ def check_actions(
     _check_generation(desired, plan)
     _check_one_action_each(plan)
     buying = check_per_hour(observed, desired, now, plan)
+    last, stops = check_stop_order(observed, now, plan)
     if lives := nodes_with_lives(observed, desired):
         check_lives(observed, desired, now, plan)
         held = tuple(n for n in plan.held_back if n not in lives or _asks_provider(n, observed))
@@ -92,11 +94,11 @@ def check_actions(
         if action.node not in lives:
             _check_action(observed, desired, now, action)
     _check_allocated(observed, plan)
-    _check_nobody_is_forgotten(observed, desired, now, plan, waiting | lives)
+    _check_nobody_is_forgotten(observed, desired, now, plan, waiting | last | lives)
     others = tuple(action for action in plan.actions if action.node not in buying)
     held = tuple(node_id for node_id in plan.held_back if node_id not in buying)
     check_limits(observed, desired, replace(plan, actions=others, held_back=held))
-    _check_requeue(observed, desired, now, plan, paced.trials, lives)
+    _check_requeue(observed, desired, now, plan, paced.trials + stops, lives)
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:

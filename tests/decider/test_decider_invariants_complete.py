@@ -12,6 +12,7 @@ from tests.decider.test_decider_invariants_changes import BROKEN_STEPS
 from tests.decider.test_decider_invariants_limits import BROKEN_OTHERS
 from tests.decider.test_decider_invariants_lives import BROKEN_LIVES
 from tests.decider.test_decider_invariants_plans import BROKEN_PLANS
+from tests.decider.test_decider_stop_order import BROKEN_ORDER
 
 
 def raised_at(check):
@@ -36,5 +37,5 @@ def test_every_assertion_has_been_seen_to_fail():
 
     assert len(can_raise) > 150
     broken = BROKEN_NODES + BROKEN_STEPS + BROKEN_PLANS + BROKEN_OTHERS + BROKEN_ADDRESSES
-    broken += BROKEN_CHANGES + BROKEN_LIVES + BROKEN_BUDGET
+    broken += BROKEN_CHANGES + BROKEN_LIVES + BROKEN_BUDGET + BROKEN_ORDER
     assert can_raise - {raised_at(check) for _, check in broken} == set()

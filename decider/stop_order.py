@@ -1,0 +1,192 @@
+"""Nodes that name a node stop before it.  This rule applies after all others.
+
+See "The order of stops" in docs/design.md.
+"""
+
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from graphlib import CycleError, TopologicalSorter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.plan import Dispatch, NodeDecision
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import ACTIVE, ClusterState, ManagedNode, lifecycle_of
+from cluster_reconciler.decider.steps import has_failed, holds_nothing
+from cluster_reconciler.messages import (
+    BootSpec,
+    BootstrapStage,
+    CancelBootstrap,
+    DestroyLease,
+    EndCause,
+    LogicalNodeId,
+    NodeGroupId,
+    StopCommand,
+)
+from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.boot import DEFAULT_STOP_TIME, KILL_TIME, NO_TIME
+
+STOPS = frozenset({CancelBootstrap, StopCommand, DestroyLease})
+"""Each of these may be the one that ends a command."""
+
+NO_ORDER = datetime.min.replace(tzinfo=UTC)
+"""As `ClusterState.ordered_until`: no stop ever waits."""
+
+
+class Gang(Struct, frozen=True, gc=False):
+    """Its members stop as one: they may need each other to write a checkpoint."""
+
+    group: NodeGroupId
+
+
+Unit = LogicalNodeId | Gang
+
+
+def unit_of(node: ManagedNode) -> Unit:
+    """What stops at the same moment."""
+    record = node.record
+    return Gang(record.group_id) if lifecycle_of(node).together else record.logical_node_id
+
+
+def others_named(node: ManagedNode) -> set[LogicalNodeId]:
+    """By the attempt's own spec, which the shape may lack by now.  No gang names its members."""
+    record = node.record
+    return {named for _, named in references_in(record.desired.boot.env)} - {record.logical_node_id}
+
+
+def stopping_since(node: ManagedNode) -> datetime | None:
+    """When it was decided to stop a command that probably still runs.  None for any other node."""
+    life, facts = node.life, node.record.bootstrap
+    if (life is None and node.intent is ACTIVE) or has_failed(node) or holds_nothing(node):
+        return None
+    if life is None:
+        was_cancelled = facts is not None and facts.last_stage is BootstrapStage.CANCELLED
+        return None if was_cancelled else node.deleting_since
+    if life.may_run and life.end is not None and life.end.cause is EndCause.STOPPED:
+        return node.deleting_since or life.end.at
+    return None
+
+
+def end_of_stop(node: ManagedNode, begun: datetime) -> datetime:
+    """By then a machine that answers has ended the command."""
+    return later(begun, node.record.desired.boot.stop_time + KILL_TIME)
+
+
+def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> datetime | None:
+    """Until when the nodes that this one names wait for it; None: they don't."""
+    if (since := stopping_since(node)) is None or not others_named(node):
+        return None
+    if node.stopped_by is not None:
+        until = node.stopped_by if node.pending is not None else now  # A failure ends the wait.
+    elif node.pending or node.retry.next_effect_at or node.record.lease is None:
+        until = end_of_stop(node, since)  # Its machine may not answer at all.
+    else:
+        until = observed.ordered_until  # It waits for its turn, behind stops that have limits.
+    until = min(until, observed.ordered_until)
+    return until if until > now else None
+
+
+def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
+    """How long these nodes may wait for others, if they must be gone within the limit.  The rest is
+    for their own stops, fetches and destroys."""
+    waits = [max(limit, NO_TIME)]
+    for boot in boots:
+        own = boot.stop_time + KILL_TIME
+        if boot.stop_time == DEFAULT_STOP_TIME:  # It is cut to fit, and few commands need it.
+            own = min(own, limit * 0.75)
+        fetches = boot.lifecycle is not None and boot.lifecycle.outputs
+        waits.append(max(limit - own, NO_TIME) * (0.5 if fetches else 0.8))
+    return min(waits)
+
+
+def with_wait_limit(observed: ClusterState, wait: timedelta, now: datetime) -> ClusterState:
+    """The state in which no stop waits for longer than that."""
+    return replace(observed, ordered_until=min(observed.ordered_until, later(now, wait)))
+
+
+def named_nodes(observed: ClusterState) -> list[ManagedNode]:
+    """The nodes that any attempt names."""
+    names = {named for node in observed.nodes.values() for named in others_named(node)}
+    return [observed.nodes[name] for name in sorted(names & observed.nodes.keys())]
+
+
+class StopOrder:
+    """Which stops must wait.  An event costs the same however many nodes name a node."""
+
+    def __init__(self) -> None:
+        self.until: dict[LogicalNodeId, datetime] = {}
+        """`awaited_until` of the nodes that have one."""
+        self._names: dict[LogicalNodeId, set[LogicalNodeId]] = {}
+        """The others that these name."""
+        self._named_by: dict[LogicalNodeId, set[LogicalNodeId]] = {}
+        """The same, the other way round."""
+        self._held: dict[Unit, list[ManagedNode]] = {}
+        """The units that must wait, with those of their members that are named."""
+
+    @classmethod
+    def of(cls, observed: ClusterState, now: datetime) -> "StopOrder":
+        """From all nodes."""
+        order = cls()
+        order.update(observed.nodes, observed, now)
+        return order
+
+    def update(
+        self, changed: Iterable[LogicalNodeId], observed: ClusterState, now: datetime
+    ) -> set[Unit]:
+        """Take in these nodes, which must include those whose `until` has come.  Returns the units
+        that have begun or ceased to wait."""
+        nodes = observed.nodes
+        for node_id in changed:
+            if node_id in self.until:
+                self._remove(node_id)
+            node = nodes.get(node_id)
+            if node and node.record.desired.boot.env and (at := awaited_until(node, observed, now)):
+                self._add(node_id, others_named(node), at)
+        if not (self._named_by or self._held):
+            return set()
+        held: dict[Unit, list[ManagedNode]] = {}
+        for named in self._named_by.keys() & nodes.keys():
+            held.setdefault(unit_of(nodes[named]), []).append(nodes[named])
+        before, self._held = self._held, {} if _is_circular(held, observed) else held
+        return before.keys() ^ self._held.keys()
+
+    def holds(self, node: ManagedNode) -> bool:
+        """Whether the node's stop must wait."""
+        return unit_of(node) in self._held and stopping_since(node) is not None
+
+    def awaited(self, node: ManagedNode) -> set[LogicalNodeId]:
+        """The nodes that must stop before one that it `holds`."""
+        named = (member.record.logical_node_id for member in self._held[unit_of(node)])
+        return {node_id for name in named for node_id in self._named_by[name]}
+
+    def revise(self, node: ManagedNode, decision: NodeDecision) -> NodeDecision:
+        """The decision, without a stop that must wait."""
+        action = decision.action
+        is_stop = type(action) is Dispatch and type(action.effect.command) in STOPS
+        return NodeDecision() if is_stop and self.holds(node) else decision
+
+    def _add(self, node_id: LogicalNodeId, names: set[LogicalNodeId], until: datetime) -> None:
+        self.until[node_id], self._names[node_id] = until, names
+        for named in names:
+            self._named_by.setdefault(named, set()).add(node_id)
+
+    def _remove(self, node_id: LogicalNodeId) -> None:
+        del self.until[node_id]
+        for named in self._names.pop(node_id):
+            self._named_by[named].remove(node_id)
+            if not self._named_by[named]:
+                del self._named_by[named]
+
+
+def _is_circular(held: dict[Unit, list[ManagedNode]], observed: ClusterState) -> bool:
+    """No shape has a circle, but attempts of an old and a new shape together may."""
+    nodes, graph = observed.nodes, TopologicalSorter[Unit]()
+    for unit, members in held.items():
+        names = (name for member in members for name in others_named(member))
+        graph.add(unit, *(unit_of(nodes[name]) for name in names if name in nodes))
+    try:
+        graph.prepare()
+    except CycleError:
+        return True
+    return False
