@@ -72,6 +72,7 @@ class Options(argparse.Namespace):
     dry_run: bool
     no_wait: bool
     abandon_outputs: bool
+    force: bool
 
     tty: bool | None  # exec
     """None: if there is a terminal."""

@@ -26,6 +26,7 @@ _MODULES = {
     "schema": "schema",
     "validate": "validate",
     "gc": "running.gc",
+    "hosts": "running.hosts",
     **dict.fromkeys(VERBS, "running.command"),
     **inside.MODULES,
 }

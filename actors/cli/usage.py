@@ -25,6 +25,7 @@ VERBS_ELSEWHERE = {
     **dict.fromkeys(("ssh", "shell", "attach"), "`exec NODE` opens a shell in a node"),
     **dict.fromkeys(("scp", "copy", "rsync"), "`cp` copies files to or from a node"),
     **dict.fromkeys(("forward", "tunnel", "port"), "`port-forward NODE PORT` reaches a port"),
+    **dict.fromkeys(("drain", "cordon", "uncordon"), "`hosts drain HOST` empties a host"),
     "prune": "`gc` finds machines that no run knows",
 }
 """Verbs of other tools, and what to use here."""

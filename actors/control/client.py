@@ -9,10 +9,11 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ending, protocol, waiting
+from cluster_reconciler.actors.control import ending, hosts, protocol, waiting
 from cluster_reconciler.actors.control.connection import POLL_S, Connection
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.host_reports import HostList
 from cluster_reconciler.actors.control.inside import LooksInside
 from cluster_reconciler.actors.control.jobs import rerun_command
 from cluster_reconciler.actors.control.journal import EventReader, OutputReader, by_time
@@ -229,6 +230,28 @@ class Run(LooksInside):
         news = self.news()
         self._run.ask(request, protocol.Done)
         return self.wait_after(news, limit) if wait else self.status(details=False)
+
+    # -- hosts: these also work without a reconciler, and while the run ends ----------------------
+
+    def hosts(self) -> HostList:
+        """The SSH hosts, each with its state, GPUs and nodes."""
+        return hosts.ask(self._run, protocol.Hosts())
+
+    def drain_hosts(
+        self, *names: str, force: bool = False, wait: bool = True, timeout: Span | None = None
+    ) -> HostList:
+        """Empty these hosts, and wait for that without a default limit.  Services move a few at a
+        time, and jobs run to their end.  `force`: all leave at once, and start anew elsewhere."""
+        request = protocol.MarkHosts(names, "drained", force)
+        return hosts.mark(self._run, request, wait=wait, timeout=timeout)
+
+    def declare_gone(self, *names: str, wait: bool = True, timeout: Span | None = None) -> HostList:
+        """Say that these silent hosts are off, so that their nodes start elsewhere at once."""
+        return hosts.mark(self._run, protocol.MarkHosts(names, "gone"), wait=wait, timeout=timeout)
+
+    def resume_hosts(self, *names: str) -> HostList:
+        """Take drained hosts back into use."""
+        return hosts.ask(self._run, protocol.MarkHosts(names, None))
 
     # -- waiting ----------------------------------------------------------------------------------
 

@@ -17,8 +17,10 @@ from time import monotonic
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.actors.control.host_reports import HostList
 from cluster_reconciler.actors.control.reports import Quote, RunPlan, RunStatus
 from cluster_reconciler.executors import inside
+from cluster_reconciler.executors.fleet import HostMark
 
 VERSION = 1
 """Goes up only for a change that the other side would misread.  New fields need none."""
@@ -117,6 +119,18 @@ class Open(_Message, frozen=True):
     request: inside.Request
 
 
+class Hosts(_Message, frozen=True):
+    """The answer is a `HostList`."""
+
+
+class MarkHosts(_Message, frozen=True):
+    """Set the mark of these hosts, or remove it.  `force`: their nodes leave at once."""
+
+    hosts: tuple[str, ...]
+    mark: HostMark | None
+    force: bool = False
+
+
 class Members(_Message, frozen=True):
     """`idle`: the state of each further node, which is not meant to have a machine now."""
 
@@ -135,9 +149,9 @@ class Failed(_Message, frozen=True):
     refused: bool = True
 
 
-_Look = Status | Plan | Price | Resolve | Open
-Request = _Look | Apply | Scale | Restart | Rerun | Stop | Start | Down
-Answer = RunStatus | RunPlan | Quote | Members | Done | Failed
+_Look = Status | Plan | Price | Resolve | Open | Hosts
+Request = _Look | Apply | Scale | Restart | Rerun | Stop | Start | Down | MarkHosts
+Answer = RunStatus | RunPlan | Quote | Members | HostList | Done | Failed
 
 
 @contextmanager

@@ -226,6 +226,8 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
     unfetched: tuple[str, ...] = ()
     """See `RunStatus`."""
     spend: SpendView | None = None
+    unchecked: tuple[str, ...] = ()
+    """The hosts and services that could not be asked at the end, each with what to do."""
 
 
 class Orphan(Struct, frozen=True):

@@ -68,6 +68,7 @@ from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.decider.state import owes_outputs
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ListedLease, Provider
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -451,6 +452,11 @@ class Cluster:
         Works also after DriverDied."""
         own = possibly_left(self._assembly.state(), self._assembly.host.sent())
         return (*own, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
+
+    def unchecked(self) -> tuple[Unchecked, ...]:
+        """The hosts and services that a drain could not ask.  Nothing is left for certain only if
+        this is empty too.  Works also after `close`."""
+        return tuple(self._assembly.unchecked())
 
     def drain_timeout(self) -> timedelta:
         """How long a drain would wait now: the `drain_timeout` of `start` if one was given, or else

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.control.server import Server
 from cluster_reconciler.actors.driver.events import DETAILS_FOLLOW, ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
+from cluster_reconciler.actors.service import hosts
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.outcome import Outcome
 from cluster_reconciler.actors.service.run_identity import is_same, settled
@@ -254,6 +255,8 @@ class ControlHandler:
                 return status
             return self._run.folder.last_status()
         self._started.wait(START_S)
+        if isinstance(request, protocol.Hosts | protocol.MarkHosts):
+            return hosts.answer(request, self._desired)
         if isinstance(request, protocol.Resolve | protocol.Open):  # Also while the run ends.
             return Doors.of(self._desired, self._run.folder).answer(request)
         if self.is_ending or self._run.folder.is_ending():
