@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
-from cluster_reconciler.executors.kinds import folders
+from cluster_reconciler.executors.kinds import folders, gpu
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Values, check_address
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
 
 
-class GroupKeys(folders.GroupKeys, total=False):
+class GroupKeys(gpu.GroupKeys, total=False):
     """The keys that this kind adds to a group."""
 
     workdir: Annotated[

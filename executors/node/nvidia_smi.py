@@ -6,14 +6,14 @@ import os
 import re
 import signal
 from contextlib import suppress
-from typing import TYPE_CHECKING, Callable, Tuple
+from typing import TYPE_CHECKING, Callable
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.gpus import Device, Survey
 
-Ask = Callable[[str], Tuple[int, str]]
-"""Runs `nvidia-smi` with this query and `FORMAT`, and returns its exit code and all its output.
-Raises OSError, or TimeoutError."""
+Ask = Callable[[str], str]
+"""Runs `nvidia-smi` with this query and `FORMAT`, and returns all its output.  The exit code says
+little: one lost device makes it fail beside good rows.  Raises OSError, or TimeoutError."""
 
 FORMAT = "--format=csv,noheader,nounits"
 ANSWER_S = 30.0
@@ -26,10 +26,10 @@ _PROCESSES = "--query-compute-apps=gpu_uuid,pid,process_name"
 _UUID = re.compile(r"GPU-[0-9a-fA-F-]{1,64}")
 _BROKEN = re.compile(r"\[(GPU is lost|GPU requires reset|Unknown Error)\]|ERR!")
 _NO_HANDLE = "Unable to determine the device handle"
-_WRONG_ARGUMENT = 2
+_NO_FIELD = "is not a valid field to query"
 
 
-def ask_here(query: str) -> tuple[int, str]:
+def ask_here(query: str) -> str:
     """The `Ask` of this machine."""
     import subprocess  # noqa: PLC0415 - each keeper would carry it
 
@@ -46,20 +46,20 @@ def ask_here(query: str) -> tuple[int, str]:
         with suppress(subprocess.TimeoutExpired):  # In a hung driver it does not even end by KILL.
             child.communicate(timeout=1)
         raise TimeoutError from None
-    return child.returncode, output.decode("utf-8", "replace")
+    return output.decode("utf-8", "replace")
 
 
 def read(ask: Ask) -> Survey:
     """The devices, without their holders.  It may block for a minute."""
     try:
-        code, listed = ask(_DEVICES.format("mig.mode.current"))
-        if code == _WRONG_ARGUMENT:  # The driver is older than MIG.  Any other column will do.
-            code, listed = ask(_DEVICES.format("pstate"))
+        listed = ask(_DEVICES.format("mig.mode.current"))
+        if _NO_FIELD in listed:  # The driver is older than MIG.  Any other column will do.
+            listed = ask(_DEVICES.format("pstate"))
         devices = [_device(*row) for row in _rows(listed, 8) if row[1].isdecimal()]
         if not devices:
-            said = " ".join(listed.split())[:200] or f"exit code {code}"
+            said = " ".join(listed.split())[:200] or "it prints nothing"
             return failed(f"nvidia-smi lists no GPU: {said}")
-        processes = _rows(ask(_PROCESSES)[1], 3)
+        processes = _rows(ask(_PROCESSES), 3)
     except TimeoutError:
         return failed(f"nvidia-smi has not answered for {ANSWER_S:.0f}s", lasts=False)
     except FileNotFoundError:

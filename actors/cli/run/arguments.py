@@ -17,6 +17,7 @@ def add_run(parser: Parser, duration: Callable[[str], timedelta]) -> None:
     add("-n", "--count", type=count, default=1, metavar="N", help="how many nodes; default: 1")
     add("--together", action="store_true", help="as one, with RANK, WORLD_SIZE and MASTER_ADDR")
     add("--parallel", type=count, metavar="N", help="at most so many nodes at a time")
+    add("--gpu", metavar="MODEL:N", help="GPUs of its own for each node: 1, A100 or A100:2")
     add("--retries", type=count, default=0, metavar="N", help="further tries; default: 0")
     add("--time-limit", type=duration, metavar="TIME", help="a try that takes longer has failed")
     many = partial(add, action="append", default=[])

@@ -78,6 +78,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "together": options.together or None,
         "parallel": options.parallel,
         "time_limit": None if limit is None else _exactly(limit),
+        "gpu": options.gpu,
         "setup": options.setup,
         "outputs": options.outputs or None,
         "outputs_to": str(outputs_to) if options.outputs else None,

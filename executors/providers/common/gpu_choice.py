@@ -29,11 +29,16 @@ class Wish(Struct, frozen=True):
 
 def wish_of(spec: LogicalNodeSpec | RunNodeGroupSpec) -> Wish | None:
     """None: it has no `gpu`.  Raises ProviderError."""
-    if not (text := spec.shape.options.get("gpu")):
+    return wish_in(spec.shape.options, spec.boot.env)
+
+
+def wish_in(options: Mapping[str, str], env: Mapping[str, str]) -> Wish | None:
+    """The same from these parts of a spec."""
+    if not (text := options.get("gpu")):
         return None
     if (parsed := parse_gpu(text)) is None:
         raise ProviderError(f"gpu: expected {EXPECTED}, found {text!r}", needs_user=True)
-    return Wish(text, *parsed, _limit_in(spec.boot.env))
+    return Wish(text, *parsed, _limit_in(env))
 
 
 def _limit_in(env: Mapping[str, str]) -> str | None:

@@ -14,10 +14,11 @@ from hashlib import sha256
 from time import monotonic
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node.gpus import Claim, Survey
-from cluster_reconciler.executors.provider import Notices, ProviderError, Wait
+from cluster_reconciler.executors.provider import BootstrapContext, Notices, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.gpu_choice import (
     Wish,
     choose,
@@ -28,6 +29,7 @@ from cluster_reconciler.executors.providers.common.gpu_choice import (
     wish_of,
 )
 from cluster_reconciler.executors.providers.common.gpu_sites import Site, Surveys
+from cluster_reconciler.executors.redaction.secret_references import HiddenValues
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,
@@ -122,7 +124,9 @@ class GpuQueue:
             if self._grant_of(identity):  # Another member of its gang has asked meanwhile.
                 return None, 0.0
             pause = min(max(PAUSE_S, len(self._waiters) / ASKS_A_SECOND), PAUSE_MAX_S)
-            pause *= random.uniform(0.5, 1.5)  # Two runs must not collide again and again.
+            pause *= random.SystemRandom().uniform(
+                0.5, 1.5
+            )  # Two runs must not collide again and again.
             now, earlier = monotonic(), self._waiters.get(key)
             waiter = _Waiter(identity, earlier.since if earlier else now, now + pause + LATE_S)
             self._waiters[key] = waiter
@@ -371,6 +375,11 @@ class GpuQueue:
                         self._drop(key)
 
 
+def with_variables(context: BootstrapContext, own: Mapping[str, str]) -> BootstrapContext:
+    """They win over the group's `env`, where CUDA_VISIBLE_DEVICES only limits the choice."""
+    return replace(context, env=HiddenValues({**context.env, **own}))
+
+
 def _plan(
     wish: Wish, keys: Sequence[str], rooms: Rooms, surveys: Mapping[str, Survey]
 ) -> list[tuple[Site, list[str]]] | None:
@@ -383,7 +392,7 @@ def _plan(
         if one["holder"]
     }
     for key in keys:
-        for site, slots in sorted(rooms, key=lambda room: room[0].name != kept.get(key)):  # noqa: B023
+        for site, slots in sorted(rooms, key=lambda room: room[0].name != kept.get(key)):
             has_room = slots is None or placed[site.name] < slots or site.name == kept.get(key)
             if has_room and (devices := choose(wish, surveys[site.name], key, given)):
                 plan.append((site, [one["uuid"] for one in devices]))

@@ -8,27 +8,37 @@ See "The process provider" in docs/design.md.
 """
 
 import os
+import socket
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.files import has_unfetched, left_behind
-from cluster_reconciler.executors.node.life import LIFE_FILE
+from cluster_reconciler.executors.node.gpus import uuids_in
+from cluster_reconciler.executors.node.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     LeaseState,
     ListedLease,
+    NoNotices,
+    Notices,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.common.gpu_checks import gpu_findings
+from cluster_reconciler.executors.providers.common.gpu_choice import wish_in
+from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, with_variables
+from cluster_reconciler.executors.providers.common.gpu_sites import ThisMachine
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import checks, kept
+from cluster_reconciler.executors.providers.process.inside import Visits
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
     LeaseRecord,
@@ -55,6 +65,8 @@ from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
+    ClusterShape,
+    CreateDeferred,
     DestroyHandle,
     Disposition,
     EndpointLookup,
@@ -132,7 +144,16 @@ class ProcessProvider:
         self._run_name = run_name
         self._sessions = Sessions(kind, self._launcher, self._unattended)
         self._lives = Lives(self._sessions)
+        self._visits = Visits(self._launcher, self._leases, self._sessions)
         self._fetches, self._lost_files = Fetches(), LostFiles()
+        self._notices: Notices = NoNotices()
+        self._machine = ThisMachine()
+        self._gpus = GpuQueue(
+            kind, str(self._leases.state_dir), run_name,
+            rooms=lambda _identity, _spec: [(self._machine, None)],
+            home=lambda _site, identity: str(self._leases.path(identity)),
+            notices=lambda: self._notices,
+        )  # fmt: skip
 
     @property
     def kind(self) -> ProviderKind:
@@ -154,21 +175,44 @@ class ProcessProvider:
         """Where the logs of ended leases are kept for a while."""
         return self._leases.ended.folder
 
-    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:  # noqa: ARG002
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`."""
         state = checks.check_state_dir(self._leases.state_dir)
-        return state, checks.check_containment(self._launcher)
+        gpus = (found for group in groups for found in gpu_findings(group, [self._machine]))
+        return state, checks.check_containment(self._launcher), *gpus
+
+    def send_notices_to(self, notices: Notices) -> None:
+        """See `GivesNotices`."""
+        self._notices = notices
+
+    def watch_shape(self, shape: Callable[[], ClusterShape]) -> None:
+        """See `WatchesShape`."""
+        self._gpus.shape = shape
 
     # -- leases -----------------------------------------------------------------------------------
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Does nothing, because this machine always answers."""
+        """See `KeepsNodes`.  This machine always answers."""
+        self._gpus.expect(identity, spec, lease_id)
+
+    def prepare_lease(
+        self,
+        identity: AttemptIdentity,
+        spec: LogicalNodeSpec,
+        price_max: float,  # noqa: ARG002 - it costs nothing
+    ) -> CreateDeferred | None:
+        """Wait for its GPUs; see `Rents.prepare_lease`."""
+        return self._gpus.prepare(identity, spec)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Make the attempt's directory."""
         self._sessions.refuse_if_closed()
+        with self._gpus.creating(identity, spec):
+            return self._create(identity, spec)
+
+    def _create(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         join_after_of(spec.shape.options, self._join_after)
         WorkingFolder(self._leases.path(identity), spec.shape.options).check()
         self._refuse_if_elsewhere(identity, Disposition.ATTEMPT_ENDING)
@@ -208,6 +252,7 @@ class ProcessProvider:
         self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
         path = self._leases.path(identity)
         session = self._sessions.get(identity)
+        self._visits.end(identity)
         if session is not None and not self._sessions.stops.end(session):
             return False
         self._fetches.cancel(identity)
@@ -226,6 +271,7 @@ class ProcessProvider:
                 raise ProviderError(f"the node's folder cannot be removed: {error}") from error
         self._sessions.forget(identity)
         self._lives.forget(identity)
+        self._gpus.release(identity)
         OPEN_FILES.release(self._instance, identity)
         return True
 
@@ -280,7 +326,7 @@ class ProcessProvider:
         Each process is shown with boot and start time, because its pid may be used again.
         """
         path = self._leases.path(identity)
-        found = {"logs_when_ended": str(self.ended_dir)}
+        found = {"logs_when_ended": str(self.ended_dir), **self._gpus.describe(identity)}
         if path.is_dir():
             found["directory"] = str(path)
         if fingerprint := WorkingFolder(path, {}).fingerprint():
@@ -308,6 +354,7 @@ class ProcessProvider:
         self._refuse_if_elsewhere(context.identity, Disposition.ATTEMPT_ENDING)
         if session.life is None:
             self._refuse_a_second(context.identity)
+        context = self._with_gpus(session, context, record)
         address, folder = self._address or LOOPBACK, WorkingFolder(path, record.options)
         try:
             spec = local_spec(
@@ -317,6 +364,7 @@ class ProcessProvider:
             )  # fmt: skip
             if folder.workdir:
                 spec["workdir"] = folder.workdir
+            self._visits.note_start(context.identity, spec)
             order = kept.Order.of(spec, digest_of(session.boot), address)
             if session.life is not None:
                 OPEN_FILES.reserve(self._instance, context.identity, FILES_A_KEPT_NODE)
@@ -326,6 +374,19 @@ class ProcessProvider:
                 self._sessions.start(path, context, spec, order)
         except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
+
+    def _with_gpus(
+        self, session: BootstrapSessionSpec, context: BootstrapContext, record: LeaseRecord
+    ) -> BootstrapContext:
+        if not record.options.get("gpu"):
+            return context
+        identity, folder = context.identity, str(self._leases.path(context.identity))
+        self._gpus.note(identity, self._machine, uuids_in(folder))
+        # A command that runs, or has a result, is not given up for what has changed meanwhile.
+        latest = read_life(folder)
+        is_new = session.life is not None and session.life.number > (latest or {}).get("number", 0)
+        wish = wish_in(record.options, session.boot.env) if is_new else None
+        return with_variables(context, self._gpus.variables(identity, wish))
 
     def _take_over(self, record: LeaseRecord, context: BootstrapContext, order: kept.Order) -> bool:
         """False: no command of an earlier provider runs there, or will."""
@@ -373,6 +434,7 @@ class ProcessProvider:
         session = self._sessions.get(identity)
         if session is None or session.context.session_id != session_id:
             return
+        self._visits.end_commands(identity)
         if not self._sessions.stops.end(session):
             raise do_not_end(session.directory)
         with suppress(OSError):
@@ -386,6 +448,7 @@ class ProcessProvider:
     ) -> LifeEnd | None:
         """See `RunsLives`."""
         self._refuse_if_elsewhere(identity, Disposition.DEFINITE)
+        self._visits.end_commands(identity)
         try:
             return self._lives.stop(identity, self._leases.path(identity), life)
         except (OSError, RuntimeError) as error:
@@ -410,6 +473,10 @@ class ProcessProvider:
                 working.note_fetched(paths)
         return answer
 
+    def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
+        """See `OpensNodes`."""
+        return self._visits.open(identity, request)
+
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
         """See `LimitsStopTime`.  A node still gets 1.5 s after TERM."""
         self._sessions.stops.limit(limit.total_seconds(), setting)
@@ -418,7 +485,9 @@ class ProcessProvider:
         """Release threads and files.  Nodes that still run are killed, or go on `unattended`."""
         _open_instances.discard(self._instance)
         self._fetches.close()
+        self._visits.close()
         self._sessions.close()
+        self._gpus.close()
         OPEN_FILES.release_all(self._instance)
 
 

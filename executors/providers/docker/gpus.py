@@ -1,0 +1,215 @@
+"""Hands out the GPUs of an engine's machine.  A container's labels say which ones it has.
+
+On this machine the ledger decides, as for the other kinds.  A reconciler elsewhere sees only the
+labels, so each new container is compared with the others before its command starts.
+"""
+
+import json
+import shutil
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from http.client import HTTPException
+from time import monotonic
+from urllib.parse import quote
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.node import nvidia_smi
+from cluster_reconciler.executors.node.gpus import LABEL, VISIBLE, Claim, Survey, uuids_of
+from cluster_reconciler.executors.provider import BootstrapContext, Notices, ProviderError
+from cluster_reconciler.executors.providers.common.gpu_checks import gpu_findings
+from cluster_reconciler.executors.providers.common.gpu_choice import variables
+from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, with_variables
+from cluster_reconciler.executors.providers.common.gpu_sites import ThisMachine
+from cluster_reconciler.executors.providers.common.ownership import Ownership
+from cluster_reconciler.executors.providers.docker import containers, devices, lives
+from cluster_reconciler.executors.providers.docker.connection import ANSWER_S
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused, send
+from cluster_reconciler.executors.providers.docker.making import Making
+from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    CreateDeferred,
+    Disposition,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+)
+
+KEY, TITLE = f"{LABEL}-key", f"{LABEL}-holder"
+"""Labels with those fields of the container's `Claim`."""
+ANSWERS_S = 5.0
+"""For so long the answers of `nvidia-smi` in a container are used again."""
+
+
+class EngineSite(ThisMachine):
+    """See `Site`.  `Claim.home` is the name of a container."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__()
+        self.name = f"the engine at {engine.location.url}"
+        self.image = ""
+        """`nvidia-smi` runs in this image if it cannot run here."""
+        self._engine, url = engine, engine.location.url
+        self._socket = url.removeprefix("unix://") if url.startswith("unix://") else ""
+        self._answers: dict[str, tuple[float, str]] = {}
+
+    def is_here(self) -> bool:
+        """Whether `nvidia-smi` of this machine shows its devices.  A socket may lead elsewhere."""
+        if not (self._socket and shutil.which("nvidia-smi")):
+            return False
+        name = self._engine.call("GET /info", seconds=ANSWER_S).get("Name")
+        return bool(name == socket.gethostname())
+
+    def survey(self) -> Survey:
+        """See `Site`."""
+        found = self._ledger.survey(None if self.is_here() else self._ask)
+        holders = {uuid: one for one in self._holders() for uuid in _uuids(one)}
+        for device in found["devices"]:
+            if one := holders.get(device["uuid"]):
+                key, title = (one["Labels"].get(label, "") for label in (KEY, TITLE))
+                device["holder"] = {"key": key, "title": title, "home": "", "is_there": True}
+        return found
+
+    def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
+        """See `Site`.  A container that exists does not yield to a later one."""
+        own, rivals = self.rivals(claim["home"], uuids)
+        if any(own is None or one["Created"] < own["Created"] for one in rivals):
+            return False
+        return super().take({**claim, "engine": self._socket}, uuids)
+
+    def rivals(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
+        """The container of this name if it holds devices, and the others that hold one of these."""
+        holders = self._holders()
+        own = next((one for one in holders if f"/{name}" in one["Names"]), None)
+        return own, [one for one in holders if one is not own and {*uuids} & {*_uuids(one)}]
+
+    def _holders(self) -> list[Json]:
+        request = f"GET /containers/json?all=1&filters={quote(json.dumps({'label': [LABEL]}))}"
+        listed = self._engine.call(request, seconds=ANSWER_S)
+        return [one for one in listed if _uuids(one) and not lives.is_kept(one)]
+
+    def _ask(self, query: str) -> str:
+        if query not in self._answers or monotonic() > self._answers[query][0]:
+            try:
+                answer = self._run(query)
+            except Refused as refused:
+                why = containers.why_refused(str(refused))
+                raise ProviderError(f"nvidia-smi cannot be run: {why}", needs_user=True) from None
+            self._answers[query] = monotonic() + ANSWERS_S, answer
+        return self._answers[query][1]
+
+    def _run(self, query: str) -> str:
+        """NVIDIA's runtime adds the program to any image that gets GPUs."""
+        if not self.image:
+            raise ProviderError("no image is known yet in which nvidia-smi could run")
+        request = {
+            "Image": self.image, "Entrypoint": ["nvidia-smi"], "Cmd": [query, nvidia_smi.FORMAT],
+            "Tty": True, "User": "0", "HostConfig": {"AutoRemove": True, "NetworkMode": "none"},
+        }  # fmt: skip
+        engine, request = self._engine, devices.with_gpus(request, -1)
+        name = engine.call("POST /containers/create", devices.for_engine(request, engine))["Id"]
+        attach = f"POST /containers/{name}/attach?stream=1&stdout=1&stderr=1"
+        try:
+            with engine.connection() as line, send(line, attach, None, nvidia_smi.ANSWER_S) as said:
+                engine.call(f"POST /containers/{name}/start")
+                return said.read().decode(errors="replace")
+        except (ConnectionError, HTTPException) as error:
+            raise ProviderError(f"the answer of nvidia-smi was cut off: {error}") from error
+        finally:
+            with suppress(ProviderError):
+                engine.call(f"DELETE /containers/{name}?force=1&v=1")
+
+
+def _uuids(listed: Json) -> list[str]:
+    runs = listed["State"] not in containers.ENDED | containers.NOT_STARTED
+    return uuids_of(listed["Labels"], runs=runs)
+
+
+class DockerGpus(GpuQueue):
+    """The queue of one engine."""
+
+    def __init__(
+        self,
+        kind: str,
+        run_name: str,
+        engine: Engine,
+        ownership: Ownership,
+        making: Making,
+        notices: Callable[[], Notices],
+    ) -> None:
+        self.site, self._engine, self._making = EngineSite(engine), engine, making
+        super().__init__(
+            kind, ownership.owner, run_name, rooms=lambda _identity, _spec: [(self.site, None)],
+            home=lambda _site, identity: ownership.name(identity), notices=notices,
+        )  # fmt: skip
+
+    def prepare_for(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec, request: Json
+    ) -> CreateDeferred | None:
+        """See `prepare`.  The image comes first, so that no device is idle during a pull."""
+        _refuse_both(request)
+        wait = None
+        try:
+            wait = self._making.wait_for_image(request["Image"])
+        finally:
+            if wait or self.site.image != request["Image"]:
+                self._notices().waits(identity, wait)
+        if wait:
+            return CreateDeferred(timedelta(seconds=1))
+        self.site.image = request["Image"]
+        return self.prepare(identity, spec)
+
+    @contextmanager
+    def given_to(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec, request: Json
+    ) -> Iterator[Json]:
+        """Around the making and the start of a container.  It gives the request with devices."""
+        if spec.shape.options.get("gpu"):
+            _refuse_both(request)
+            self.site.image = request["Image"]
+        with self.creating(identity, spec) as uuids:
+            if not uuids:
+                yield request
+                return
+            own = {LABEL: ",".join(uuids), KEY: self._key(identity), TITLE: self._title(identity)}
+            yield devices.with_gpus(request | {"Labels": request["Labels"] | own}, uuids)
+            self._withdraw_from_rivals(self._home(self.site, identity), uuids)
+
+    def _withdraw_from_rivals(self, name: str, uuids: Sequence[str]) -> None:
+        """Of two containers that start at once, at least one sees the other."""
+        try:
+            if not self.site.rivals(name, uuids)[1]:
+                return
+            self._engine.call(f"DELETE /containers/{name}?force=1&v=1")
+        except ProviderError as error:
+            raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
+        raise Throttled("another run has taken its GPUs at the same time", retry_after=0)
+
+    def in_context(self, context: BootstrapContext, found: Json) -> BootstrapContext:
+        """`hold` the devices of this container, and name them.  It sees no others."""
+        if not (uuids := uuids_of(found["Config"]["Labels"], runs=True)):
+            return context
+        self.site.image = self.site.image or found["Image"]
+        self.note(context.identity, self.site, uuids)
+        self.hold(context.identity)
+        numbers = {VISIBLE: ",".join(map(str, range(len(uuids))))}
+        return with_variables(context, variables(uuids) | numbers)
+
+    def findings(self, group: RunNodeGroupSpec) -> Iterator[Finding]:
+        """For `doctor`, which starts no container."""
+        if not group.shape.options.get("gpu"):
+            return
+        if self.site.is_here():
+            yield from gpu_findings(group, [self.site])
+        else:
+            text = "not checked: only a container can list the devices of this engine"
+            advice = "`nvidia-smi` must work in a container that is run with `--gpus all`"
+            yield Finding(f"gpu of {group.group_id}", "warning", text, advice)
+
+
+def _refuse_both(request: Json) -> None:
+    """For the request of a node with `gpu`.  Raises ProviderError."""
+    if any("Capabilities" in one for one in request["HostConfig"].get("DeviceRequests", ())):
+        cause = "gpu hands out devices, and gpus names them whoever uses them"
+        raise ProviderError(f"{cause}; remove one of them", needs_user=True)
