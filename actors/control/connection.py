@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.reports import RunEvent, RunInfo, RunStat
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.actors.control.selection import end_hint, hint, start_hint
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.providers import ssh_agents
 
 HELLO_S, ANSWER_S = 5.0, 75.0
 """The greeting needs only a thread.  An answer may wait for the start, and for the driver."""
@@ -36,6 +37,8 @@ class Connection:
         self.folder = folder
         self.name = self.readable().info().name
         self.progress = progress or (lambda _: None)
+        if not self.has_ended():
+            ssh_agents.offer(folder.path)
 
     def hint(self, verb: str, *words: str) -> str:
         """The subcommand for this run as a user would type it here."""
@@ -83,6 +86,7 @@ class Connection:
 
     def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         """Raises ControlError."""
+        ssh_agents.offer(self.folder.path)
         deadline = time.monotonic() + HELLO_S
         while (answer := self._try(request)) is None:
             pid = self.folder.pid()
