@@ -7,6 +7,9 @@ from msgspec import Struct
 
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
+DECLARE_GONE = "hosts gone"
+"""The subcommand that ends the wait for a host."""
+
 
 class Unchecked(Struct, frozen=True):
     """A reason why the end of a run cannot say that nothing is left."""

@@ -3,7 +3,7 @@
 import os
 import time
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -18,9 +18,12 @@ from cluster_reconciler.actors.control.reports import DownReport, RunEvent, RunS
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.executors.durations import duration, format_duration
+from cluster_reconciler.executors.outages import DECLARE_GONE
 
 FETCH_S = 60.0
 """For so long after the progress of a fetch or the end of a machine, a drain goes on."""
+_NO_RECORD = "the record of its end could not be kept; `gc FILE` looks for machines"
+_NO_PROVIDERS = "only its Python program can ask its providers; `gc` looks for machines"
 
 
 def down(
@@ -33,16 +36,19 @@ def down(
     default = (record.drain_seconds if record else 0) + ANSWER_S
     limit = duration("timeout", default if timeout is None else timeout)
     if run.has_ended():
-        return DownReport(run.name, True)
+        return _report_of_end(run, run.readable())
     if why := folder.why_too_new():
         raise RequestRefused(why)
     if record and not record.file and folder.pid() is None and not abandon_outputs:
         _refuse_to_forget_outputs(run)
+    was_ending = folder.is_ending()
     folder.mark_ending()
     request = protocol.Down(abandon_outputs)
     is_next = False
     if replaces and folder.pid() is not None:
         is_next = not _ask_to_end(run, replace(request, replaces=True))
+    for text in _silent_hosts(run) if was_ending else ():  # Their events were earlier.
+        run.progress(RunEvent(datetime.now(UTC), "warning", None, None, text))
     return _await_end(run, request, news, limit, grows=timeout is None, is_next=is_next)
 
 
@@ -88,9 +94,17 @@ def _await_end(
                 return _incomplete(run, str(record.error))
             if time.monotonic() > deadline:
                 late = f"not all nodes have ended within {format_duration(limit)}"
-                return _incomplete(run, f"{late}; the reconciler goes on")
+                lines = f"{late}; the reconciler goes on", *_silent_hosts(run)
+                return _incomplete(run, "\n".join(lines))
             time.sleep(POLL_S / 2)
     return _ended(run, news)
+
+
+def _silent_hosts(run: Connection) -> list[str]:
+    """The warnings with the way around a host for which the drain waits."""
+    with suppress(ControlError):
+        return [text for text in run.status().warnings if f"`{DECLARE_GONE} " in text]
+    return []
 
 
 def _incomplete(run: Connection, error: str) -> DownReport:
@@ -100,15 +114,23 @@ def _incomplete(run: Connection, error: str) -> DownReport:
 
 def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
     """The results, and the events after the last look, have moved with the folder."""
-    results = None
-    if ended := next((f for f in ended_runs() if id_of(f) == id_of(run.folder)), None):
-        news.folder = ended.path / "events"
-        for event in news.read():
-            run.progress(event)
-        results = ended.results()
-    if results is None:
-        return DownReport(run.name, True)
-    return DownReport(run.name, True, unfetched=results.unfetched, spend=results.run.spend)
+    ended = next((f for f in ended_runs() if id_of(f) == id_of(run.folder)), None)
+    if ended is None:
+        return DownReport(run.name, True, unchecked=(_NO_RECORD,))
+    news.folder = ended.path / "events"
+    for event in news.read():
+        run.progress(event)
+    report = _report_of_end(run, ended)
+    if results := ended.results():
+        return replace(report, unfetched=results.unfetched, spend=results.run.spend)
+    return report
+
+
+def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
+    unchecked = record.unchecked if (record := ended.record()) else ()
+    doubts = "\n".join(one.text for one in unchecked if one.is_doubtful)
+    texts = tuple(one.text for one in unchecked)
+    return DownReport(run.name, not doubts, error=doubts or None, unchecked=texts)
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:
@@ -136,7 +158,9 @@ def _forget(run: Connection) -> DownReport:
         f"the Python program of run {run.name} has ended without removing its machines; "
         "start it again, or remove them with `gc --yes` (for other hosts: `gc FILE --yes`)"
     )
-    return DownReport(run.name, not left, left, error if left else None)
+    if left:
+        return DownReport(run.name, False, left, error)
+    return DownReport(run.name, True, unchecked=(_NO_PROVIDERS,))
 
 
 def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
@@ -152,12 +176,12 @@ def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
     return True
 
 
-def complete_ending(run: Connection) -> RunStatus:
+def complete_ending(run: Connection, timeout: timedelta | None = None) -> RunStatus:
     """Carry on with an end that was interrupted, and return the results of the run.  They
     count as untold until the caller says otherwise."""
     run.folder.mark_untold()
-    report = down(run, None, abandon_outputs=False)
-    if not report.drained or (results := run.readable().results()) is None:
+    report = down(run, timeout, abandon_outputs=False)
+    if report.left or not run.has_ended() or (results := run.readable().results()) is None:
         lines = report.error or "the results are lost", *(f"  {one}" for one in report.left)
         raise ControlError("\n".join([*lines, way_out(run.folder)]))
     return results

@@ -1,7 +1,7 @@
 """The folder of one run.  It exists from before the first machine until the last one has ended.
 
-Only the reconciler writes to it, while it holds `lock`.  Others may add the empty files `down` and
-`untold`.
+Only the reconciler writes to it, while it holds `lock`.  Others may add the empty files `down`,
+`hurry` and `untold`.
 """
 
 import fcntl
@@ -9,7 +9,8 @@ import json
 import os
 import shutil
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
@@ -27,6 +28,7 @@ from cluster_reconciler.actors.control.projects import (
     project_of,
 )
 from cluster_reconciler.actors.control.reports import RunInfo, RunState, RunStatus, SpendView
+from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -81,6 +83,8 @@ class Record(Struct, frozen=True):
     """With `keeps_trying`: a later `down` replaces that reconciler."""
     machines_last: float | None = None
     """The seconds after which its machines destroy themselves without a reconciler."""
+    unchecked: tuple[Unchecked, ...] = ()
+    """What its drain could not look at."""
 
 
 class Origin(Struct, frozen=True):
@@ -191,6 +195,21 @@ class RunFolder:
         """Make `down` outlast a kill.  Without room for the mark, the request alone must do."""
         with suppress(OSError):
             (self.path / "down").touch(0o600)
+
+    def is_hurried(self) -> bool:
+        """Whether a new start waits for the end, which then waits for no silent host."""
+        return os.path.exists(self.path / "hurry")
+
+    @contextmanager
+    def hurried(self) -> Iterator[None]:
+        """For the time of such a wait."""
+        with suppress(OSError):
+            (self.path / "hurry").touch(0o600)
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                (self.path / "hurry").unlink()
 
     def mark_handed_over(self) -> None:
         """The reconciler ends for a `down` that starts the next one."""

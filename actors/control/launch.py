@@ -9,16 +9,34 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 
-from cluster_reconciler.actors.control.reports import Quote
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.reports import ErrorReport, Quote
 
 PROGRAM = (sys.executable, "-P", "-m", "cluster_reconciler")
 STARTED = "started"
 """What the reconciler reports if there is no error."""
 _ASKS, _YES = b"\0", b"y"
 """The first begins a line with a quote, to which the second agrees."""
+
+T = TypeVar("T")
+
+
+def report_of(words: Sequence[str], kind: type[T]) -> T:
+    """Run a verb in a process of its own, and return what it prints.  Raises ControlError."""
+    command = [*PROGRAM, words[0], "--json", *words[1:]]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    try:
+        last = done.stdout.strip().rpartition(b"\n")[2]  # A plug-in may print.
+        report: T | ErrorReport = msgspec.json.decode(last, type=kind | ErrorReport)
+    except msgspec.DecodeError:
+        raise ControlError(done.stderr.decode(errors="replace").strip()) from None
+    if isinstance(report, ErrorReport):
+        raise RequestRefused(report.error)
+    return report
 
 
 class Launch:

@@ -1,18 +1,16 @@
 """The verbs that concern all runs of this machine."""
 
 import os
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.client import Run
-from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.folder import RunFolder, run_folders
-from cluster_reconciler.actors.control.launch import PROGRAM
-from cluster_reconciler.actors.control.reports import ErrorReport, GcReport, RunInfo
+from cluster_reconciler.actors.control.launch import report_of
+from cluster_reconciler.actors.control.reports import GcReport, RunInfo
 
 
 def list_runs() -> tuple[RunInfo, ...]:
@@ -34,13 +32,4 @@ def _info(folder: RunFolder) -> RunInfo | None:
 def collect_garbage(*files: Path | str, remove: bool = False) -> GcReport:
     """`gc`: the machines that no run knows, also at the providers of these files.  It runs in a
     process of its own, because it imports the plug-ins of all runs.  Raises ControlError."""
-    words = [*PROGRAM, "gc", "--json", *["--yes"] * remove, *map(os.path.abspath, files)]
-    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-    try:
-        last = done.stdout.strip().rpartition(b"\n")[2]  # A plug-in may print.
-        report: GcReport | ErrorReport = msgspec.json.decode(last, type=GcReport | ErrorReport)
-    except msgspec.DecodeError:
-        raise ControlError(done.stderr.decode(errors="replace").strip()) from None
-    if isinstance(report, ErrorReport):
-        raise RequestRefused(report.error)
-    return report
+    return report_of(["gc", *["--yes"] * remove, *map(os.path.abspath, files)], GcReport)

@@ -50,12 +50,20 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
 def successful(results: RunStatus) -> RunStatus:
     """The results of a run that has done its work.  Raises why it has not."""
     if results.refusal is not None:
-        raise RequestRefused(f"{results.refusal}\nthe run has ended, and nothing is left")
+        unchecked = [f"not checked: {text}" for text in unchecked_by(results)]
+        end = "the run has ended" + ", and nothing is left" * (not unchecked)
+        raise RequestRefused("\n".join([results.refusal, end, *unchecked]))
     if why := why_out_of_budget(results):
         raise OutOfBudget(why, results)
     if why := why_unsuccessful(results):
         raise RunFailed(why, results)
     return results
+
+
+def unchecked_by(results: RunStatus) -> list[str]:
+    """What the drain of a run that has ended could not look at."""
+    record = RunFolder(Path(results.run.folder)).record() if results.run.state == "ended" else None
+    return [one.text for one in record.unchecked] if record else []
 
 
 def _wait_for_jobs(

@@ -1,4 +1,4 @@
-"""Turns a restart, stop or start of nodes into the next shape.
+"""Turns a restart, move, stop or start of nodes into the next shape.
 
 The generation stays: it belongs to the caller, who may count it in a file.
 """
@@ -17,6 +17,7 @@ from cluster_reconciler.decider import (
     expand_shape,
 )
 from cluster_reconciler.decider.changes import is_unavailable
+from cluster_reconciler.decider.state import is_asked_to_move, is_live
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
@@ -25,13 +26,15 @@ from cluster_reconciler.messages import (
     ShapeError,
 )
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.shape import with_their_gangs
+from cluster_reconciler.messages.shape import ALL_LIVES, with_their_gangs
 
 
 def ordered(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
     """The shape after the order, and the text of its event.  Raises ShapeError."""
+    if order.verb == "move":
+        return _with_moves(order, state, desired, now)
     if not order.names:
         raise ShapeError(f"nothing to {order.verb}: name a node or a group")
     shape = replace(desired.shape, code=desired.shape.code | order.code)
@@ -58,8 +61,36 @@ def ordered(
         restarts[node_id] = state.nodes[node_id].attempt
         if (life := state.nodes[node_id].life) is not None:
             lives[node_id] = life.number
+        else:
+            lives.pop(node_id, None)
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
     return expand_shape(shape, desired), f"asked to {order.verb} {listed(order.names)}"
+
+
+def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
+    """The nodes that wait for their turn to move."""
+    asked = (state.nodes.get(n) for n, life in shape.restart_lives.items() if life == ALL_LIVES)
+    live = (node for node in asked if node and is_live(node) and is_asked_to_move(node, shape))
+    return {node.record.logical_node_id for node in live}
+
+
+def _with_moves(
+    order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
+) -> tuple[ExpandedShape, str]:
+    """The order names all nodes that are to move, so it also calls moves off."""
+    before, names = moving(state, desired.shape), {*map(LogicalNodeId, order.names)}
+    new, staying, texts = sorted(names - before), sorted(before - names), []
+    if new:
+        desired, _ = ordered(OrderNodes("restart", tuple(new)), state, desired, now)
+        texts.append(f"asked to move {listed(new)}")
+    if staying:
+        texts.append(f"no longer asked to move {listed(staying)}")
+    shape = desired.shape
+    restarts = {node: attempt for node, attempt in shape.restarts.items() if node not in staying}
+    lives = shape.restart_lives | dict.fromkeys(new, ALL_LIVES)
+    lives = {node: life for node, life in lives.items() if node in restarts}
+    shape = replace(shape, restarts=restarts, restart_lives=lives)
+    return expand_shape(shape, desired), "; ".join(texts) or "asked to move no further node"
 
 
 def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
 from cluster_reconciler.actors.runtime.host import RuntimeHost
+from cluster_reconciler.actors.runtime.host_care import HostCare
 from cluster_reconciler.actors.runtime.lease_check import Known, LeaseCheck
 from cluster_reconciler.actors.runtime.namesakes import watch_namesakes
 from cluster_reconciler.actors.runtime.notices import ProviderNotices
@@ -46,6 +47,7 @@ from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import checked, said
 from cluster_reconciler.executors.operations.ledger import RunningOperation
+from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import (
     GivesNotices,
     KnowsExitCodes,
@@ -53,6 +55,7 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     Provider,
     Stream,
+    WatchesShape,
 )
 from cluster_reconciler.executors.renting import FindsNamesakes, prices_of
 from cluster_reconciler.messages import (
@@ -155,6 +158,7 @@ class Assembly:
         }
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened)
+        self.hosts = HostCare(providers, self.driver, self.state, self.actor.tell, self._warn)
 
     def _open_trace(self, shape: ClusterShape, now: datetime) -> TraceWriter | None:
         settings, resumed = self._settings, self._takeover.resumed
@@ -191,6 +195,8 @@ class Assembly:
         for provider in self._providers:
             if isinstance(provider, GivesNotices):
                 provider.send_notices_to(self.notices)
+            if isinstance(provider, WatchesShape):
+                provider.watch_shape(lambda: self.driver.desired.shape)
             if isinstance(provider, FindsNamesakes) and prices_of(provider) != "free":
                 watch_namesakes(provider, self.driver.desired.shape, self._warn, self._closed)
         self._spending.begin()
@@ -204,6 +210,7 @@ class Assembly:
         self.actor.start_contained()
         for check in self._lease_checks.values():
             check.start()
+        self.hosts.start(self._closed)
         self.actor.tell(SafetyTick())
         self._schedule_tick()
 
@@ -259,6 +266,10 @@ class Assembly:
     def unknown_leases(self) -> list[ListedLease]:
         """Leases of this run that a provider lists and no node has."""
         return [lease for check in self._lease_checks.values() for lease in check.unknown]
+
+    def unchecked(self) -> list[Unchecked]:
+        """See `Cluster.unchecked`."""
+        return [one for check in self._lease_checks.values() for one in check.unchecked()]
 
     def list_once_more(self, seconds: float) -> None:
         """Bring `unknown_leases` up to date: a short run has had no regular listing.  All providers

@@ -18,6 +18,7 @@ from time import monotonic
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.runtime.errors import named_leftover
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.describe import counted, one_line
 from cluster_reconciler.decider import later
@@ -26,6 +27,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
     checked_listing,
     said,
 )
+from cluster_reconciler.executors.outages import HasOutages, Unchecked
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
 from cluster_reconciler.executors.providers.common.doubt import Doubt
 from cluster_reconciler.messages import AttemptIdentity, ProviderKind, ProviderLeaseId, RunId
@@ -218,6 +220,8 @@ class LeaseCheck:
         self._unknown = UnknownLeases(provider.settle_time)
         self.unknown: tuple[ListedLease, ...] = ()
         """What the latest listing had and no node has."""
+        self._unchecked: dict[str, Sequence[Unchecked]] = {}
+        """By topic."""
         self._settle_time = provider.settle_time
         self._ended: deque[tuple[datetime, AttemptIdentity, ProviderLeaseId]] = deque()
         """Leases whose end was confirmed lately, oldest first."""
@@ -268,6 +272,13 @@ class LeaseCheck:
         text = f"provider {kind} does not list machines whose nodes go on: {nodes}"
         self._warn(f"dispute with {kind}", text if nodes else None)
         self._warn(f"empty listing of {kind}", self._missing.doubt.warning(kind))
+
+    def unchecked(self) -> list[Unchecked]:
+        """Why the listing after a drain does not show that nothing is left."""
+        found = [one for some in self._unchecked.copy().values() for one in some]
+        if isinstance(self._provider, HasOutages):
+            found += self._provider.unchecked(self._run_id)
+        return found
 
     def ended(self, identity: AttemptIdentity, lease_id: ProviderLeaseId) -> None:
         """The provider has confirmed the end of this lease.  For any thread."""
@@ -326,7 +337,13 @@ class LeaseCheck:
             self._unknown.take_in(asked_at, known, leases)
             self._show(self._unknown.name(others))
         if self._is_newest():
-            self._warn(f"last listing of {self._provider.kind}", None)
+            self._warn_at_end("last listing", None)
+            self._unchecked["leftovers"] = [
+                # It was named at the start, and has stayed because the caller wanted that.
+                Unchecked(f"still alive, end it there: {named_leftover(one)}", one.out_of_reach)
+                for one in _others(leases, known)
+                if one.identity in self._reported
+            ]
         late = [lease for lease in _others(leases, known) if lease.identity in ended_at]
         self._warn_late(late)  # Before the looks, which may hang.
         for lease in late:
@@ -380,15 +397,19 @@ class LeaseCheck:
         late = some_of([one.lease.lease_id for one in leases if _key(one) not in named])
         text = f"provider {kind} still lists machines that it has ended; see that they go: {late}"
         if self._is_newest():
-            self._warn(f"ended machines of {kind}", text if late else None)
+            self._warn_at_end("ended machines", Unchecked(text, False) if late else None)
 
     def _warn_unchecked(self, why: str) -> None:
         kind = self._provider.kind
-        self._warn(
-            f"last listing of {kind}",
+        text = (
             f"provider {kind} could not list its machines at the end: {one_line(why)}; "
-            f"look there for machines of run {self._run_id}",
+            f"look there for machines of run {self._run_id}, as `gc FILE` does"
         )
+        self._warn_at_end("last listing", Unchecked(text))
+
+    def _warn_at_end(self, topic: str, unchecked: Unchecked | None) -> None:
+        self._unchecked[topic] = [unchecked] if unchecked else []
+        self._warn(f"{topic} of {self._provider.kind}", unchecked.text if unchecked else None)
 
     def _show(self, unknown: Iterable[ListedLease]) -> None:
         """Called with the lock held."""

@@ -8,8 +8,9 @@ from datetime import UTC, datetime, timedelta
 from graphlib import TopologicalSorter
 
 from cluster_reconciler.actors.control.archive import ended_runs, id_of
-from cluster_reconciler.actors.control.client import Run
+from cluster_reconciler.actors.control.connection import Connection
 from cluster_reconciler.actors.control.costs import spent_text
+from cluster_reconciler.actors.control.ending import complete_ending as complete_end
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.folder import Record, RunFolder, is_command
 from cluster_reconciler.actors.control.jobs import jobs_of
@@ -26,8 +27,9 @@ from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 
 
 def complete_ending(
-    loaded: LoadedShape, named: str | None, say: Callable[[str], None], *, reruns: bool
-) -> RunStatus | None:
+    loaded: LoadedShape, named: str | None, say: Callable[[str], None], *, reruns: bool,
+    timeout: timedelta | None = None,
+) -> RunStatus | None:  # fmt: skip
     """If the reconciler was killed after the run's jobs had ended or its budget was spent, end the
     run and return its results, for which the caller then calls `mark_told`.
 
@@ -53,7 +55,8 @@ def complete_ending(
             return None
         run_identity.refuse_other_run(loaded, folder, named)
         say("the last run has not come to its end yet; that is completed first")
-        results = Run(folder).complete_ending()
+        with folder.hurried():
+            results = complete_end(Connection(folder, None), timeout)
         return None if reruns else results
     return None
 

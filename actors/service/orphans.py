@@ -25,6 +25,7 @@ from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
 from cluster_reconciler.executors.kinds import built_in
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
+from cluster_reconciler.executors.outages import HasOutages
 from cluster_reconciler.executors.provider import (
     GivesNotices,
     LeaseState,
@@ -117,7 +118,7 @@ class _Search(NoNotices):
     def _ask(
         self, provider: Provider, place: str, run_ids: set[RunId], shape: ClusterShape | None
     ) -> None:
-        who = f"provider {provider.kind}"
+        who, asked = f"provider {provider.kind}", run_ids
         try:
             if isinstance(provider, ListsRuns):
                 run_ids = {*begin_call(LISTING_TIMEOUT, who, "list its runs", provider.list_runs)()}
@@ -127,6 +128,11 @@ class _Search(NoNotices):
                 if not _is_known(run_id, place):
                     with self._turns.setdefault(place, threading.Lock()), suppress(RunHeld):
                         self._collect(provider, place, run_id)
+            if isinstance(provider, HasOutages):  # A host may be silent without any error so far.
+                unchecked = (
+                    one for run_id in asked | run_ids for one in provider.unchecked(run_id)
+                )
+                self._errors += (f"not checked: {one.text}" for one in unchecked)
             if shape is not None and isinstance(provider, FindsNamesakes):
                 self._collect_foreign(provider, place, shape)
         except Exception as error:  # noqa: BLE001 - the other providers are still asked

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service import spent_totals
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.earlier_down import finish_down
 from cluster_reconciler.actors.service.earlier_results import carry_over, last_results
 from cluster_reconciler.actors.service.outcome import (
     Outcome,
@@ -36,7 +37,7 @@ from cluster_reconciler.actors.service.run_identity import (
     refuse_other_run,
 )
 from cluster_reconciler.actors.service.status_view import run_status, view_of_run
-from cluster_reconciler.actors.service.stored_run import StoredRun, finish_down
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider import Life
@@ -192,9 +193,9 @@ class RunService:
         except OSError as error:
             self._say(f"no socket can be made in {folder.path}: {error}; only `down` works")
 
-    def hint(self, verb: str) -> str:
+    def hint(self, verb: str, *words: str) -> str:
         """The subcommand for this run, to be typed in any directory."""
-        return hint(self._run.folder, verb, anywhere=True) if self._run else f"`{verb}`"
+        return hint(self._run.folder, verb, *words, anywhere=True) if self._run else f"`{verb}`"
 
     def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:
         settings = self._settings
@@ -232,6 +233,8 @@ class RunService:
         if settings.only_failed and not self._finishes:
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         self._desired = desired
+        if self._run is not None:
+            desired.cluster._assembly.hosts.serve(self.hint, self._run.folder.is_hurried)
         self.machines_last = record.machines_last if record else None
         if not self._finishes:
             desired.changed = partial(self._note_change, desired)
@@ -336,6 +339,8 @@ class RunService:
         if self._handler is not None:
             self._handler.close()
         if self._run is not None and self._has_started:
+            if left is not None and self._desired is not None:
+                self._run.update(unchecked=self._desired.cluster.unchecked())
             self._run.end(left, error)
         elif self._run is not None:
             self._run.abandon()

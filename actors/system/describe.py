@@ -15,6 +15,7 @@ from cluster_reconciler.messages import (
     BootstrapObserved,
     BootstrapStage,
     BootstrapStarted,
+    CleanupUnblocked,
     CommandEnded,
     CommandStopped,
     CreateDeferred,
@@ -184,6 +185,8 @@ def _observation(observation: NodeObservation) -> str:
             return f"lost: {one_line(reason)}"
         case OutputsAbandoned():
             return "its outputs are abandoned"
+        case CleanupUnblocked():
+            return "its cleanup can go on"
         case RateObserved(per_hour):
             return f"its machine costs {dollars(per_hour)}/h now"
         case NodeMissing(reason):

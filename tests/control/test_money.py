@@ -14,7 +14,7 @@ from cluster_reconciler import Cluster, connect
 from cluster_reconciler.actors.control.errors import OutOfBudget
 from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
-from cluster_reconciler.actors.service import stored_run
+from cluster_reconciler.actors.service import earlier_down
 from tests.cli.process_kit import Command, until
 
 slow = pytest.mark.slow
@@ -280,7 +280,7 @@ def test_a_watched_edit_is_priced_in_the_events_and_refused_if_it_can_never_star
 
 @slow
 def test_a_start_takes_over_from_a_reconciler_that_only_retries_its_drain(user, shop, monkeypatch):
-    monkeypatch.setattr(stored_run, "RETRY_PATIENCE_S", 1.0)
+    monkeypatch.setattr(earlier_down, "RETRY_PATIENCE_S", 1.0)
     user("up -d --drain-timeout 1s")
     shop.knobs(undeletable="w")
     user("down", 1)

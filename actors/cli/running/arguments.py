@@ -59,6 +59,11 @@ def add_running(
     new = of_run("down", "end all nodes and the run", "training")
     add = waits(new, "by stop_time", changes=False).add_argument
     add("--abandon-outputs", action="store_true", help="do not wait for outputs")
+    does = "show the SSH hosts, or take some out of use"
+    about = "drain HOST: empty it; gone HOST: it is off, so do not wait; resume HOST: use it again"
+    new = waits(of_run("hosts", does, "drain gpu3", "ACTION HOST", about), "none for a drain")
+    about = "drain at once, also running jobs, which start anew on other hosts"
+    new.add_argument("--force", action="store_true", help=about)
     add = verb("gc", "find machines that no run knows", "old.toml --yes", data).add_argument
     add("files", nargs="*", metavar="FILE", help="also ask the providers of this file")
     add("-y", "--yes", action="store_true", help="remove them")

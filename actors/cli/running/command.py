@@ -214,6 +214,18 @@ def _tell_rate(run: Run, output: Output) -> None:
             output.say(printable(text))
 
 
+def _spent(report: DownReport) -> str:
+    return f"; {spent_text(report.spend)}" if report.spend and is_priced(report.spend) else ""
+
+
+def _tell_unchecked(report: DownReport, options: Options, output: Output) -> None:
+    if not options.json and not options.quiet:
+        rest = "" if report.drained else ", but machines may be left"
+        output.data(f"run {printable(report.name)} has ended{rest}{_spent(report)}")
+    for text in report.unchecked:
+        output.say(printable(f"not checked: {text}"))
+
+
 @reported
 def down(options: Options, output: Output) -> int:
     """End the run.  Returns 1 if machines may be left, or outputs are lost that were not given up.
@@ -235,7 +247,9 @@ def down(options: Options, output: Output) -> int:
         report = run.down(options.timeout, abandon_outputs=options.abandon_outputs)
         for text in report.unfetched:
             output.say(printable(text))
-        if not report.drained:
+        if report.unchecked:
+            _tell_unchecked(report, options, output)
+        elif not report.drained:
             lines = *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
             output.say("\n".join(map(printable, lines)))
             retries = keeps_trying(run._run.folder) or f"{run.hint('down')} tries again"
@@ -246,9 +260,7 @@ def down(options: Options, output: Output) -> int:
             if report.spend and is_priced(report.spend):
                 output.say(cost_line(report.spend))
         elif not options.json and not options.quiet:
-            spend = report.spend
-            spent = f"; {spent_text(spend)}" if spend and is_priced(spend) else ""
-            output.data(f"run {printable(report.name)} has ended: nothing is left{spent}")
+            output.data(f"run {printable(report.name)} has ended: nothing is left{_spent(report)}")
     if options.json:
         output.data(as_json(report))
     is_lost = report.unfetched and not options.abandon_outputs

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.jobs import CANNOT_FETCH
 from cluster_reconciler.actors.control.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.selection import hint
+from cluster_reconciler.actors.control.waiting import unchecked_by
 from cluster_reconciler.actors.system.text import printable
 
 Verb = Callable[[Options, Output], int]
@@ -90,6 +91,8 @@ def _tell_late(status: RunStatus, output: Output) -> None:
     output.data(tables.headline(status))
     if late:
         output.data("\n".join(tables.nodes_lines(late, status.at)))
+    for warning in status.warnings:
+        output.say(printable(f"warning: {warning}"))
     folder = RunFolder(Path(status.run.folder))
     more, down = hint(folder, "status", *(node.node for node in late[:1])), hint(folder, "down")
     output.say(printable(f"the reconciler goes on: {more} tells more, {down} ends the run"))
@@ -123,7 +126,7 @@ def tell_result(status: RunStatus, options: Options, output: Output) -> int:
 
 def tell_end(status: RunStatus, options: Options, output: Output) -> int:
     """Print the results of a run whose jobs have all succeeded."""
-    for text in status.unfetched:
+    for text in (*status.unfetched, *(f"not checked: {one}" for one in unchecked_by(status))):
         output.say(printable(text))
     if options.json:
         output.data(as_json(status))

@@ -102,7 +102,7 @@ class UpSession:
         self._drain: Drain | None = None
         self._results: RunStatus | None = None
         self._job_limit = JobLimit(None, is_default=True)
-        self._has_told_way_out = False
+        self._has_told_way_out = self._has_doubts = False
         self._events: Future[None] | None = None
         """The printing of events.  None: no thread could be started for it."""
         self._watcher = FileWatcher(options.file, self._screen, self._service.note_warning)
@@ -239,6 +239,14 @@ class UpSession:
         if left and code != exit_codes.LEFT_OR_DIED:
             code = exit_codes.LEFT_OR_DIED
             self._account.failed(errors.why_left(left))
+        for text in cluster._assembly.hosts.warnings.values() if left else ():
+            self._account.failed(text)
+        unchecked = cluster.unchecked()
+        self._account.note(unchecked=tuple(one.text for one in unchecked))
+        self._has_doubts = any(one.is_doubtful for one in unchecked)
+        # Results have codes of their own, and a service manager would start the run anew.
+        if self._has_doubts and self._results is None and not self._options.service:
+            code = code or exit_codes.LEFT_OR_DIED
         return code
 
     def _left(self) -> tuple[errors.LeftLease, ...] | None:
@@ -426,5 +434,6 @@ class UpSession:
         """Print the report, and return whether it was read."""
         name, left = self._signal.name if self._signal else None, self._left()
         is_drained = left == () or (self._cluster is None and self._results is not None)
+        is_drained = is_drained and not self._has_doubts
         way_out = self._drain.way_out() if left and self._drain else None
         return self._account.end(code, name, left or (), way_out, drained=is_drained)

@@ -25,12 +25,12 @@ from cluster_reconciler.actors.control.reports import Quote, RunStatus
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.actors.control.waiting import successful
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.earlier_down import finish_down
 from cluster_reconciler.actors.service.earlier_results import (
     complete_ending,
     last_results,
     mark_told,
 )
-from cluster_reconciler.actors.service.stored_run import finish_down
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
@@ -63,13 +63,17 @@ def up(options: Options, output: Output) -> int:
         output.say(str(caution))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
-    if ended := complete_ending(loaded, options.run, output.say, reruns=options.failed):
+    began, timeout = monotonic(), options.timeout
+    ended = complete_ending(loaded, options.run, output.say, reruns=options.failed, timeout=timeout)
+    if ended:
         if not is_spent(ended):
             output.say("its jobs had ended, so nothing runs now; the next start runs them anew")
         output.last_step = partial(mark_told, ended)
         return tell_end(successful(ended), options, output)
     folder = _folder_for(loaded, options, output)
     was_up = folder.pid() is not None
+    if timeout:  # The end of an earlier run may have used a part of it.
+        options.timeout = timeout - timedelta(seconds=monotonic() - began)
     try:
         try:
             status = _started(folder, loaded, options, output)
@@ -92,7 +96,7 @@ def _folder_for(loaded: LoadedShape, options: Options, output: Output) -> RunFol
     """Where the run may start.  Raises ControlError."""
     try:
         run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), options.run)
-        finish_down(run_identity.folder_of(loaded), output.say)
+        finish_down(run_identity.folder_of(loaded), output.say, options.timeout)
         folder = run_identity.folder_of(loaded)
     except ProviderError as error:
         raise RequestRefused(str(error)) from None

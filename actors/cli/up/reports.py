@@ -43,6 +43,8 @@ class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
     """What was shown before the start."""
     spend: SpendView | None = None
     """After the drain."""
+    unchecked: tuple[str, ...] = ()
+    """The hosts and services that could not be asked at the end, each with what to do."""
 
 
 class EventLine(Struct, frozen=True, tag_field="type", tag="event"):

@@ -149,8 +149,10 @@ class UpScreen:
             head = f"{counted(len(report.left), 'machine')} left, or perhaps left:"
             hint = way_out or "the next `up` of this run names them and takes back what it can"
             self.warn("\n".join([head, *lines, hint]))
-        elif report.drained and not report.results:
+        elif report.drained and not report.results and not report.unchecked:
             self.say("drained: nothing is left")
+        for text in report.unchecked:
+            self.warn(f"not checked: {one_line(text)}")
         if report.spend is not None and is_priced(report.spend):
             self.say(cost_line(report.spend))
         last, patience = [as_json(report)] if self._options.json else [], self.patience_s

@@ -15,11 +15,13 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.node.identity import hardware_address
 from cluster_reconciler.executors.node.machine import children, descendants, marked, read, stat
 
 PROCESSES_FILE = "processes.json"
 PARTS = ("keeper", "command", "shim", "agent")
 """Its keys.  Scripts for version 0.1.0 read the last two: the first process, and the keeper."""
+_NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "afs")
 
 
 class ProcessIdentity(Struct, frozen=True, gc=False):
@@ -48,6 +50,33 @@ def machine_name() -> str:
     share either.  The id is confidential, so only its hash is shown."""
     digest = hashlib.sha256(f"cluster-reconciler {_text_of('/etc/machine-id')}".encode())
     return f"{os.uname().nodename} ({digest.hexdigest()[:8]})"
+
+
+class Hardware(Struct, frozen=True):
+    """What tells a machine from its copies, and from itself under another name."""
+
+    address: str = ""
+    """See `hardware_address`."""
+    shares_folder: bool = False
+    """Its state directory is on a network file system."""
+
+
+def hardware(state_dir: Path) -> Hardware:
+    """That of this machine."""
+    mounts = (line.split() for line in _text_of("/proc/mounts").splitlines())
+    folder = Path(os.path.realpath(state_dir))
+    kinds = {one[1]: one[2] for one in mounts if folder.is_relative_to(one[1])}
+    kind = kinds[max(kinds, key=len)] if kinds else ""
+    return Hardware(hardware_address(), kind.startswith(_NETWORK_FILE_SYSTEMS))
+
+
+def is_this_machine(name: str, its: Hardware) -> bool:
+    """Whether a `machine_name` from an earlier boot is of this machine.  Another address alone
+    counts only in a shared folder, because a laptop's changes with its network."""
+    own, address = machine_name(), hardware_address()
+    if name and address and its.address == address:
+        return any(map(str.__eq__, name.rsplit(" ", 1), own.rsplit(" ", 1)))
+    return name in {"", own} and not (its.shares_folder and its.address and address)
 
 
 def identify(pid: int) -> ProcessIdentity | None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from time import monotonic
@@ -35,6 +35,10 @@ class Links:
         """See `Commands.send_unread_to`."""
         self.broke: Callable[[], None] = lambda: None
         """Called on the links' thread when a link that was up is down."""
+        self.known: dict[str, set[str]] = defaultdict(set)
+        """The `Link.known` of each host.  Any thread may add to it."""
+        self.used: set[str] = set()
+        """The hosts that have ever had a link here."""
         self._settings, self._are_booted = settings, are_booted
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
@@ -76,6 +80,8 @@ class Links:
             self._links[address] = link = Link(address, self._settings, self._changed)
             if self._are_booted:  # A rented machine ends with its place.
                 link.abandoned = Abandoned(self._settings, link.name)
+                link.known = self.known[link.name]
+                self.used.add(link.name)
         self._users[address] += 1
         return self._links[address]
 

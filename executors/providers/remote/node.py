@@ -24,6 +24,7 @@ from cluster_reconciler.executors.node.places import KEPT
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
 from cluster_reconciler.executors.outages import Silence
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.providers.common.gpu_queue import GpusLost
 from cluster_reconciler.executors.providers.common.keeper_reports import (
     KeeperReports,
     end_in,
@@ -34,6 +35,7 @@ from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, End
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.archive import Archive, Archives, saved_archive
+from cluster_reconciler.executors.providers.remote.gpus import NodeGpus
 from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
 from cluster_reconciler.executors.providers.remote.variables import variables_of
@@ -102,6 +104,8 @@ class Node:
         self.code = ""
         """The fingerprint of the code that it was given."""
         self.title, self.is_forgotten = identity.node, False
+        self.gpus: NodeGpus | None = None
+        """None: its provider hands out none."""
         self.claim_fields: Callable[[], Mapping[str, object]] = dict
         """What the claim of its place has beside name, tags and slots, or in their place."""
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
@@ -311,7 +315,7 @@ class Node:
                 except Unreachable:
                     continue
                 except ProviderError as error:
-                    if session.life is None:
+                    if session.life is None or isinstance(error, GpusLost):
                         raise
                     session.end_life(LifeEnd(session.life, EndCause.START, str(error)))
                 self.waits(None)
@@ -352,6 +356,8 @@ class Node:
             life=session.spec.get("life"), fence=self._fence, hold=self._hold_of(session),
         )  # fmt: skip
         self.code = fingerprint_in(found["code"])
+        if self.gpus is not None:
+            session.spec["env"].update(self.gpus.found(found["gpus"]))
         self._may_run |= found["runs"]
         if found["runs"] and found["start"].get("protocol", 1) > VERSION:
             session.fail(LATER_RELEASE)
@@ -401,6 +407,8 @@ class Node:
         if slot is None:
             session.fail("another run has taken its place")
             return
+        if self.gpus is not None:
+            spec["env"].update(await self.gpus.for_start())
         if archive := await self._code_for(session, found["code"]):
             archive = await self._archives.without_keys(archive)
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))

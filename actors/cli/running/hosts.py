@@ -1,0 +1,184 @@
+"""The verb `hosts`: shows the hosts of a run, and takes them out of use."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import DONE
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.running.reporting import progress, reported
+from cluster_reconciler.actors.cli.running.tables import table
+from cluster_reconciler.actors.control import hosts as control
+from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.archive import is_archived
+from cluster_reconciler.actors.control.connection import Connection, damaged
+from cluster_reconciler.actors.control.errors import NoAnswer, NotUp, RequestRefused
+from cluster_reconciler.actors.control.folder import RunFolder
+from cluster_reconciler.actors.control.host_reports import HostList, HostView
+from cluster_reconciler.actors.control.jobs import some
+from cluster_reconciler.actors.control.selection import current_project, find_run, hint
+from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.executors.fleet import HostGpu
+from cluster_reconciler.executors.text import nearest
+
+_ELSEWHERE = {
+    "cordon": "drain", "uncordon": "resume", "undrain": "resume", "enable": "resume",
+    "up": "resume", "down": "gone", "dead": "gone", "rm": "gone", "remove": "gone",
+}  # fmt: skip
+"""Words of other tools, and what to use here."""
+
+Request = protocol.Hosts | protocol.MarkHosts
+
+
+@reported
+def hosts(options: Options, output: Output) -> int:
+    """Works also without a reconciler, and for a project that is not up."""
+    name, request = _parsed(options)
+    folder = _folder(name)
+    if folder is None or folder.pid() is None:
+        found = _alone(request, folder, options, output)
+    else:
+        found = _of_reconciler(request, Connection(folder, progress(options, output)), options)
+    if options.json:
+        output.data(as_json(found))
+    elif isinstance(request, protocol.Hosts):
+        output.data("\n".join(host_lines(found.hosts)))
+    elif not options.quiet:
+        output.data("\n".join(printable(_outcome(host, folder)) for host in found.of_marked()))
+    if isinstance(request, protocol.MarkHosts) and not options.quiet and folder is not None:
+        for text in _what_is_left(folder):
+            output.say(printable(text))
+    return DONE
+
+
+def _parsed(options: Options) -> tuple[str | None, Request]:
+    """The run's name, and the request."""
+    name, words = options.run, list(options.names)
+    is_action = bool(words) and words[0] in control.ACTIONS
+    if name is None and words and not is_action and {*words[1:2]} <= control.ACTIONS.keys():
+        name = words.pop(0)
+    action = words[0] if words else None
+    if action is not None and action not in control.ACTIONS:
+        near = _ELSEWHERE.get(action) or nearest(action, [*control.ACTIONS])
+        meant = f" (did you mean {near}?)" if near else ""
+        raise RequestRefused(f"expected drain, gone or resume, found {action}{meant}")
+    if options.force and action != "drain":
+        raise RequestRefused("--force goes only with `hosts drain`")
+    if action is None:
+        return name, protocol.Hosts()
+    if not words[1:]:
+        raise RequestRefused(f"a host is missing, as in `hosts {action} gpu1`")
+    return name, protocol.MarkHosts(tuple(words[1:]), control.ACTIONS[action], options.force)
+
+
+def _folder(name: str | None) -> RunFolder | None:
+    """None: the current project has no run, present or past."""
+    try:
+        return find_run(name, ended=True)
+    except NotUp:
+        if name is not None or current_project() is None:
+            raise
+        return None
+
+
+def _of_reconciler(request: Request, run: Connection, options: Options) -> HostList:
+    if isinstance(request, protocol.Hosts):
+        return control.ask(run, request)
+    try:
+        return control.mark(run, request, wait=not options.no_wait, timeout=options.timeout)
+    except KeyboardInterrupt:
+        run.progress(control.note(f"Ctrl-C ends only the wait; {run.hint('hosts')} shows more"))
+        raise
+
+
+def _alone(
+    request: Request, folder: RunFolder | None, options: Options, output: Output
+) -> HostList:
+    # ruff: noqa: PLC0415  # these are slow to import, and a reconciler's answer needs none
+    from cluster_reconciler.actors.cli.log import configure_log, restore_log
+    from cluster_reconciler.actors.service.hosts import answer_alone
+    from cluster_reconciler.actors.service.run_identity import as_started
+    from cluster_reconciler.actors.shapes.shape_file import load
+
+    is_up = folder is not None and not is_archived(folder)
+    if not (file := folder.origin().file if folder else str(current_project())):
+        raise RequestRefused("only the run's Python program knows its hosts; start that again")
+    if folder is not None and is_up:
+        if (loaded := (record := folder.record()) and as_started(record)) is None:
+            raise RequestRefused(damaged(folder))
+    elif (loaded := (loading := load(file, starts=True)).loaded) is None:
+        raise RequestRefused("\n".join(map(str, loading.faults)))
+    configure_log(Options(verbose=0, quiet=False, log_file=None), output, output.say)
+    try:
+        found = answer_alone(request, loaded)
+    finally:
+        restore_log()
+    if folder is None or not is_up or isinstance(request, protocol.Hosts):
+        return found
+    run = Connection(folder, progress(options, output))
+    if folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
+        return _of_reconciler(request, run, options)
+    if request.mark == "drained" and not options.no_wait and (left := control.not_empty(found)):
+        raise NoAnswer(f"{left}, which only a reconciler moves; {run.why_alone()}")
+    return found
+
+
+def _outcome(host: HostView, folder: RunFolder | None) -> str:
+    resume = hint(folder, "hosts resume", host.name) if folder else f"`hosts resume {host.name}`"
+    if host.state == "gone":
+        return f"{host.name} is declared gone; if it returns, its old nodes are ended"
+    if host.state == "draining":
+        return f"{host.name} gets no new nodes, and still has {some(host.nodes)}"
+    if host.state != "drained":
+        return f"{host.name} is in use" + f", but does not answer: {host.cause}" * bool(host.cause)
+    if host.cause:
+        empty = "gets no new nodes, and does not answer"
+    elif host.others:
+        empty = f"has no node of this run, but other runs hold {counted(host.others, 'place')}"
+    else:
+        empty = "is empty"
+    return f"{host.name} {empty}; {resume} takes it back into use"
+
+
+def _what_is_left(folder: RunFolder) -> Iterator[str]:
+    run = Connection(folder, None)
+    if run.has_ended():
+        return
+    if (status := control.status_of(run)) is None:
+        yield from [run.why_alone()] * (not run.has_ended())
+    elif status.run.state == "running":
+        yield from (f"{n.node}: {n.error}" for n in status.nodes if n.error and not n.machine)
+
+
+def host_lines(found: Sequence[HostView]) -> Iterator[str]:
+    """A table, without the columns that no host fills.  A cause follows its host."""
+    several = len({host.provider for host in found}) > 1
+    cells: dict[str, list[str | None]] = {
+        "HOST": [host.name for host in found],
+        "PROVIDER": [host.provider if several else None for host in found],
+        "STATE": [host.state for host in found],
+        "SLOTS": [f"{len({*h.nodes, *h.kept_for}) + h.others}/{h.slots}" for h in found],
+        "GPUS": [_gpus(host.gpus) for host in found],
+        "LABELS": [",".join(host.labels) or None for host in found],
+        "NODES": [_nodes(host) for host in found],
+    }
+    shown = {key: column for key, column in cells.items() if any(column) or key == "NODES"}
+    heading, *rows = table([*shown], [*zip(*shown.values(), strict=True)]).split("\n")
+    yield heading
+    for host, row in zip(found, rows, strict=True):
+        yield row
+        if host.cause:
+            yield f"    {printable(host.cause)}"
+
+
+def _gpus(gpus: Sequence[HostGpu]) -> str | None:
+    """Such as `4 x A100 (1 free)`."""
+    free = Counter(gpu.model for gpu in gpus if not gpu.used_by)
+    models = Counter(gpu.model for gpu in gpus).items()
+    return ", ".join(f"{count} x {model} ({free[model]} free)" for model, count in models) or None
+
+
+def _nodes(host: HostView) -> str | None:
+    kept = (f"{node} (restarting)" for node in host.kept_for if node not in host.nodes)
+    others = [f"{host.others} of other runs"] * bool(host.others)
+    return ", ".join([*host.nodes, *kept, *others]) or None

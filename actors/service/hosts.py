@@ -1,0 +1,81 @@
+"""Answers the requests of `hosts`, with the providers of a cluster or with new ones."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+
+from cluster_reconciler.actors.control import protocol
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.host_reports import HostList, HostView
+from cluster_reconciler.actors.service.desired_shape import DesiredShape
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.fleet import HasHosts, HostReport
+from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.messages import RunId
+
+HostRequest = protocol.Hosts | protocol.MarkHosts
+
+
+def answer(request: HostRequest, desired: DesiredShape | None) -> HostList:
+    """Also while the run ends, which may wait for a host.  Raises ControlError."""
+    if desired is None:
+        raise RequestRefused("the reconciler is starting or ending; try again")
+    cluster, care = desired.cluster, desired.cluster._assembly.hosts
+    fleets, run_id = _fleets(cluster._providers), cluster.shape.run_id
+    if isinstance(request, protocol.Hosts):
+        return _listed(fleets, run_id)
+    try:
+        marked = _mark(fleets, run_id, request)
+    finally:
+        care.look()
+    if request.force:
+        with desired.lock:
+            care.evict(marked)
+    return _listed(fleets, run_id, marked)
+
+
+def answer_alone(request: HostRequest, loaded: LoadedShape) -> HostList:
+    """For a run without a reconciler, or one that is not up.  Raises ControlError."""
+    names = [n for n, entry in loaded.providers.items() if "hosts" in kind_of(entry.kind).settings]
+    with ExitStack() as opened:
+        try:
+            made = [opened.enter_context(closing(loaded.make_provider(name))) for name in names]
+        except ProviderError as error:
+            raise ControlError(str(error)) from None
+        fleets, run_id = _fleets(made), loaded.shape.run_id
+        marked = _mark(fleets, run_id, request) if isinstance(request, protocol.MarkHosts) else ()
+        return _listed(fleets, run_id, marked)
+
+
+def _fleets(providers: Sequence[Provider]) -> dict[str, HasHosts]:
+    if not (found := {one.kind: one for one in providers if isinstance(one, HasHosts)}):
+        raise RequestRefused('this run has no hosts: only a provider of the kind "ssh" has some')
+    return dict(found)
+
+
+def _mark(fleets: dict[str, HasHosts], run_id: RunId, request: protocol.MarkHosts) -> Sequence[str]:
+    marked: list[str] = []
+    for host in request.hosts:
+        before, errors = len(marked), []
+        for fleet in fleets.values():
+            try:
+                marked += fleet.mark_host(run_id, host, request.mark)
+            except ProviderError as error:
+                errors.append(str(error))
+        if len(marked) == before:
+            done = [f"only {', '.join(marked)} changed"] * bool(marked)
+            raise RequestRefused("\n".join([*dict.fromkeys(errors), *done]))
+    return [*dict.fromkeys(marked)]
+
+
+def _listed(fleets: dict[str, HasHosts], run_id: RunId, marked: Sequence[str] = ()) -> HostList:
+    hosts = (_view(kind, host) for kind, one in fleets.items() for host in one.list_hosts(run_id))
+    return HostList(tuple(hosts), tuple(marked))
+
+
+def _view(provider: str, host: HostReport) -> HostView:
+    return HostView(
+        host.name, provider, host.state, host.cause or None, host.address or None, host.labels,
+        host.slots, tuple(sorted({one.node for one in host.nodes})), host.kept_for, host.others,
+        host.gpus,
+    )  # fmt: skip

@@ -1,0 +1,68 @@
+"""The part of `SshProvider` that tells which hosts are silent, and what may be left on them."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from cluster_reconciler.executors.outages import Silence, Unchecked
+from cluster_reconciler.executors.providers.common.ownership import NODE
+from cluster_reconciler.executors.providers.remote.abandoned import abandoned_places
+from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec, RunId
+
+NAMED_MAX = 5
+
+
+class Outages(MachinesProvider):
+    """See `HasOutages`."""
+
+    def _silent_hosts(self) -> Mapping[str, str]:
+        """Why each host does not answer that this process has never listed."""
+        return {}
+
+    def marks(self, run_id: RunId) -> Mapping[str, str]:  # noqa: ARG002
+        """See `HasHosts`."""
+        return {}
+
+    def expect(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
+    ) -> None:
+        """Its place also tells the agent which folder is its host's."""
+        if lease_id is not None:
+            host, _, place = lease_id.rpartition("/")
+            self._links.known[host].add(place)
+        super().expect(identity, spec, lease_id)
+
+    def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
+        """See `HasOutages`."""
+        nodes = self._nodes.copy().items()
+        return {identity: silence for identity, node in nodes if (silence := node.silence())}
+
+    def give_up(self, identity: AttemptIdentity) -> None:
+        """See `HasOutages`."""
+        if (node := self._nodes.get(identity)) is not None:
+            self._links.run(node.host_is_gone())
+
+    def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
+        """See `HasOutages`."""
+        own, marks = self._ownership.tags_of_run(run_id).items(), self.marks(run_id)
+        had: dict[str, set[str]] = defaultdict(set)
+        for host, tags in abandoned_places(self._settings):
+            if own <= tags.items() and host in self._links.used:
+                had[host].add(tags[NODE])
+        found = [
+            Unchecked(
+                f"{host} does not answer, and may still have {_some(nodes)}; when it is back, "
+                "the next `up` or `hosts` that reaches it cleans up there",
+                is_doubtful=marks.get(host) != "gone",
+            )
+            for host, nodes in had.items()
+        ]
+        if others := self._silent_hosts().keys() - had.keys():
+            text = f"no answer from {_some(others)}; run `gc FILE` when that has changed"
+            found.append(Unchecked(text, is_doubtful=False))
+        return found
+
+
+def _some(names: set[str]) -> str:
+    more = len(names) - NAMED_MAX
+    return ", ".join(sorted(names)[:NAMED_MAX]) + f" and {more} more" * (more > 0)
