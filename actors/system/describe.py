@@ -160,7 +160,7 @@ def _deadline(message: DeadlineDue) -> str:
     return "behind the results that had come" if message.judged else ""
 
 
-def _observation(observation: NodeObservation) -> str:
+def _observation(observation: NodeObservation) -> str:  # noqa: PLR0912 - a case for each kind
     match observation:
         case OperationSucceeded(operation, outcome):
             return f"{operation} {_outcome(outcome)}"

@@ -31,7 +31,7 @@ from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages.money import dollars
 
 _PROGRAM = "(Python program)"
-_PLACES = ("directory", "container")
+_PLACES = ("gpus", "directory", "container")
 """The details that say where to look.  The others are a provider's internals."""
 
 
@@ -151,10 +151,15 @@ def status_lines(status: RunStatus) -> Iterator[str]:
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
     """A table.  Failing nodes come first, each with the cause below it."""
     nodes = sorted(nodes, key=lambda node: node.error is None)
+    gpus = ["gpus"] * any("gpus" in node.details for node in nodes)
     cells = [
-        (n.node, n.state, n.restarts, _age(n.started_at, now), n.host, _wait(n, now)) for n in nodes
-    ]
-    columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", "WAITS FOR"
+        (
+            n.node, n.state, n.restarts, _age(n.started_at, now), n.host,
+            *map(n.details.get, gpus), _wait(n, now),
+        )
+        for n in nodes
+    ]  # fmt: skip
+    columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", *map(str.upper, gpus), "WAITS FOR"
     heading, *rows = table(columns, cells).split("\n")
     yield heading
     for node, row in zip(nodes, rows, strict=True):
