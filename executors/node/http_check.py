@@ -86,14 +86,14 @@ def _ask_and_exit(url: str, out: int) -> NoReturn:
         # The keeper's lock and connections must end with the keeper.
         for descriptor in {int(name) for name in os.listdir("/dev/fd")} - {0, 1, 2}:
             os.closerange(descriptor, descriptor + 1)
-        if (fault := fault_of(url, _connect)) is None:
+        if (fault := fault_of(url, connect_here)) is None:
             os._exit(0)
         os.write(1, fault.encode())
     finally:
         os._exit(1)
 
 
-def _connect(host: str, port: int) -> socket.socket:
+def connect_here(host: str, port: int) -> socket.socket:
     """No name is looked up: /etc/hosts may give localhost only one of its addresses."""
     errors = []
     for address in {"localhost": LOOPBACKS, "0.0.0.0": LOOPBACKS[:1]}.get(host, (host,)):  # noqa: S104

@@ -62,10 +62,14 @@ def _is_shell(pid: int) -> bool:
 
 
 def _traps(shell: int, name: str, number: int) -> bool:
-    """A handler proves nothing: shells have one for INT, and bash for all if EXIT has a trap."""
-    caught = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
-    if caught is None or not int(caught[1], 16) >> (number - 1) & 1:
+    """Shells have a handler of their own for INT, and bash has one for every fatal signal if EXIT
+    has a trap.  Then only the shell's code can tell."""
+    status = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
+    caught = int(status[1], 16) << 1 if status else 0
+    if not caught >> number & 1:
         return False
+    if number != signal.SIGINT and not caught >> signal.SIGXCPU & 1:
+        return True
     code = read(shell, "cmdline")
     for descriptor in SCRIPT_DESCRIPTORS:
         if os.path.isfile(path := f"/proc/{shell}/fd/{descriptor}"):

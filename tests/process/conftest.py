@@ -1,5 +1,7 @@
 """Fixtures of the tests that start real nodes."""
 
+import socket
+
 import pytest
 
 from cluster_reconciler.executors.providers.process import Containment
@@ -12,6 +14,15 @@ def containment(request):
     if request.param is Containment.NAMESPACE and unshare_command() is None:
         pytest.skip("this machine allows no pid namespace")
     return request.param
+
+
+@pytest.fixture
+def port():
+    """A port that refuses connections, and that no other test gets."""
+    with socket.socket() as held:
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(("127.0.0.1", 0))
+        yield held.getsockname()[1]
 
 
 @pytest.fixture

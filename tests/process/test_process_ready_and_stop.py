@@ -16,15 +16,6 @@ GO = "echo waits; until [ -e go ]; do sleep 0.01; done; "
 WORKER = "sh -c 'trap \"sleep 0.3; echo saved; exit\" TERM; echo up; while :; do sleep 0.05; done'"
 
 
-@pytest.fixture
-def port():
-    """A port that refuses connections, and that no other test gets."""
-    with socket.socket() as held:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        yield held.getsockname()[1]
-
-
 def serve(port):
     code = f"import socket, time; s = socket.create_server(('127.0.0.1', {port})); time.sleep(99)"
     return f'{sys.executable} -c "{code}"'
