@@ -29,9 +29,12 @@ from cluster_reconciler.executors.providers.process.files import (
 from cluster_reconciler.executors.providers.process.processes import (
     PARTS,
     PROCESSES_FILE,
+    Hardware,
     ProcessIdentity,
     boot_id,
+    hardware,
     identify,
+    is_this_machine,
     kill_lease,
     machine_name,
 )
@@ -57,11 +60,12 @@ class LeaseRecord(Struct, frozen=True):
     """Where it was made: several machines may share a home folder.  Empty in version 0.1.0."""
     digest: str = ""
     """Of the spec that it was made for.  Empty in version 0.1.0."""
+    hardware: Hardware = Hardware()
 
     @property
     def is_elsewhere(self) -> bool:
         """Whether another machine made it.  Then nothing here can tell whether its node runs."""
-        return self.owner.boot_id != boot_id() and self.machine not in ("", machine_name())
+        return self.owner.boot_id != boot_id() and not is_this_machine(self.machine, self.hardware)
 
 
 class LeaseDirectories:
@@ -103,8 +107,9 @@ class LeaseDirectories:
         owner = identify(own_pid())
         assert owner is not None, "this process is not alive"
         record = LeaseRecord(
-            identity, owner, datetime.now(UTC), options, self._instance, machine_name(), digest
-        )
+            identity, owner, datetime.now(UTC), options, self._instance, machine_name(), digest,
+            hardware=hardware(self.state_dir),
+        )  # fmt: skip
         data = msgspec.json.encode(record)
         temporary = path / f"identity.json.{os.getpid()}"
         with temporary.open("wb") as file:
