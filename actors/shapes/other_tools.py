@@ -33,7 +33,7 @@ NAMES = TABLES | _by_word({
     "mounts": "volumes volume volumeMounts",
     "memory": "mem_limit mem ram",
     "cpus": "num_cpus cores",
-    "gpus": "num_gpus",
+    "gpu": "gpus num_gpus gpus_per_node gpu_count",
     "spot": "use_spot spot_policy interruptible preemptible",
     "max_price": "max_hourly_cost max_cost max_bid price",
     "budget": "budgets spend_limit cost_limit",
@@ -79,11 +79,11 @@ HINTS = _by_word({
         "working_dir workingDir directory cwd WorkingDirectory",
     "a group's copy sends a folder to each node, and mounts shares one with a container":
         "file_mounts files repos cluster_synced_files",
-    "a group on a cloud has gpu, max_price and spot; one of containers has cpus, memory and gpus":
+    "a group has gpu, on a cloud also max_price and spot, and for containers cpus and memory":
         "resources node_config",
-    'a group on a cloud has gpu, such as gpu = "A100:2"; one of containers has gpus':
+    'a group asks for GPUs with gpu, such as gpu = "A100:2"':
         "accelerators gres",
-    "a group has count and max_unavailable, and for containers cpus, memory and gpus": "deploy",
+    "a group has count, max_unavailable and gpu, and for containers cpus and memory": "deploy",
     "a group's max_unavailable sets the pace of a rolling update": "update_config strategy",
     PROVIDER_HINT: "cloud infra backend backends fleets auth",
     "an ec2 provider has region; a plug-in gets what is in [groups.NAME.shape.options]":
