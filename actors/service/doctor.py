@@ -101,8 +101,7 @@ def _masked(findings: Sequence[Finding], secrets: Sequence[str]) -> tuple[Findin
 def _extras(entry: ProviderEntry) -> Iterator[Finding]:
     for extra, library in kind_of(entry.kind).extras.items():
         try:
-            require(extra, library)
-            yield Finding("extra", "ok", f"{library} is installed")
+            yield Finding("extra", "ok", f"{require(extra, library)} is installed")
         except ProviderError as error:
             yield _finding("extra", "error", str(error), f"install {library}")
 

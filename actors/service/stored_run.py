@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -41,6 +42,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.providers import ssh_agents
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
 RETRY_PATIENCE_S = 10.0
@@ -65,6 +67,7 @@ class StoredRun:
                 f"end it with {end}, or give this cluster a `run_id` or a name of its own"
             )
         self.folder = folder
+        ssh_agents.accept_offers(folder.path, partial(hint, folder, "status", anywhere=True))
         self.record = self._written = self._earlier = folder.record()
         self.fault: str | None = None
         """Why the record is not up to date."""

@@ -1,6 +1,7 @@
 """Says how to install a library that only some providers need."""
 
 import shlex
+import shutil
 import sys
 from importlib.util import find_spec
 
@@ -9,11 +10,18 @@ from cluster_reconciler.executors.provider import ProviderError
 _PACKAGES = {"ssh": "asyncssh", "docker": "docker", "vast": "httpx", "ec2": "boto3"}
 
 
-def require(extra: str, package: str = "") -> None:
-    """Raises ProviderError if the extra's library is missing.  It is not imported."""
+def require(extra: str, package: str = "") -> str:
+    """The name of what is installed.  Raises ProviderError if the extra's library is missing.  It
+    is not imported."""
+    if extra == "ssh" and shutil.which("ssh"):  # The library only stands in for the program.
+        return "ssh"
     package = package or _PACKAGES[extra]
     found = find_spec(package)
     # A folder named `docker` in the user's project is found too, but has no origin.
     if found is None or found.origin is None:
         install = shlex.join((sys.executable, "-m", "pip", "install", package))
-        raise ProviderError(f"{package} is not installed (the extra [{extra}]); run: {install}")
+        cause, advice = f"{package} is not installed (the extra [{extra}])", f"run: {install}"
+        if extra == "ssh":
+            cause, advice = "`ssh` is not installed", f"install OpenSSH's client, or {advice}"
+        raise ProviderError(f"{cause}; {advice}")
+    return package

@@ -114,8 +114,12 @@ def test_what_cannot_be_made_is_one_line(given, capsys, code, keys, told):
 def test_a_missing_extra_is_named_with_its_command(given, capsys, monkeypatch, kind, package, keys):
     given("", keys, kind)
     monkeypatch.setitem(sys.modules, package, None)
+    monkeypatch.setenv("PATH", "/nowhere")
     assert main(["validate"]) == 0
-    assert f"warning: {package} is not installed" in capsys.readouterr().out
+    assert (
+        f"warning: {'`ssh`' if kind == 'ssh' else package} is not installed"
+        in capsys.readouterr().out
+    )
     assert main(["up", "--once", "--json"]) == 2
     assert f"pip install {package}" in json.loads(capsys.readouterr().out)["error"]
 

@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler import Cluster, RetryPolicy, SshProvider
 from cluster_reconciler.executors.providers.remote import hosts, link, node
-from tests.ssh.hosts import Lab
+from tests.ssh.hosts import QUICK, Lab
 
 SOON = timedelta(seconds=0.1)
 
@@ -26,7 +26,7 @@ def time_for_a_loaded_machine(monkeypatch):
 
 @pytest.fixture
 def lab(tmp_path):
-    with Lab(tmp_path / "lab") as made:
+    with Lab(tmp_path / "lab", QUICK) as made:
         yield made
 
 

@@ -24,6 +24,8 @@ from cluster_reconciler.executors.node.machine import descendants, read
 from tests.process.process_kit import wait_until
 
 SSHD, IP = (shutil.which(name, path="/usr/sbin:/usr/bin:/sbin:/bin") for name in ("sshd", "ip"))
+QUICK = "KexAlgorithms curve25519-sha256"
+"""For an sshd.  The key exchange that `ssh` prefers costs several times as much."""
 
 
 def lacks(what):
@@ -66,8 +68,10 @@ def make_bridge(stack):
 class Lab(ExitStack):
     """Hosts `h0`, `h1`, ..., and an SSH configuration that knows them."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, settings=""):
+        """`settings`: lines for each sshd."""
         super().__init__()
+        self._settings = settings
         if SSHD is None:
             lacks("sshd (openssh-server)")
         if os.getuid() == 0:
@@ -107,6 +111,7 @@ class Lab(ExitStack):
         return host
 
     def _add(self, address, port, prefix, settings):
+        settings = f"{settings}\n{self._settings}"
         host = Host(self.folder, f"h{len(self.hosts)}", address, port, prefix, settings)
         self.hosts.append(host)
         self.callback(host.power_off)
@@ -118,6 +123,19 @@ class Lab(ExitStack):
 
     def configure(self, lines):
         self.config.write_text(f"{self.config.read_text()}{lines}\n")
+
+    def configure_first(self, lines):
+        """`ssh` takes the first value of an option."""
+        self.config.write_text(f"{lines}\nHost *\n{self.config.read_text()}")
+
+    def master(self, host, *options):
+        """The process of a ControlMaster, as a user opens one.  It needs a ControlPath."""
+        ssh = ["ssh", "-F", self.config, "-oBatchMode=yes", *options]
+        master = self.enter_context(subprocess.Popen([*ssh, "-MN", host.name]))
+        self.callback(master.kill)
+        check = [*ssh, "-Ocheck", host.name]
+        wait_until(lambda: not subprocess.call(check, stderr=subprocess.DEVNULL), "a master")
+        return master
 
 
 class Host:

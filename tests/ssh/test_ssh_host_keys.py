@@ -1,16 +1,14 @@
 """A host key is refused exactly when the installed `ssh` refuses it."""
 
-import asyncio
-import socket
 import subprocess
 
 import pytest
 
 from cluster_reconciler import StartFailed
 from cluster_reconciler.executors.machines import SshAddress
-from cluster_reconciler.executors.providers.remote.channel import Fault
 from cluster_reconciler.executors.providers.remote.ssh import Dialer
-from tests.ssh.hosts import Lab, new_key, run
+from tests.ssh.hosts import QUICK, Lab, new_key, run
+from tests.ssh.logins import PASSES, refusal, said_by
 from tests.ssh.ssh_kit import workers
 
 KNOWN, CA, BOTH = "* {host_key}", "@cert-authority * {ca}", "* {rsa}* {host_key}"
@@ -19,7 +17,7 @@ KNOWN, CA, BOTH = "* {host_key}", "@cert-authority * {ca}", "* {rsa}* {host_key}
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """h0 has one key, h1 also an RSA key, and h2 a certificate."""
-    with Lab(at := tmp_path_factory.mktemp("keys")) as lab:
+    with Lab(at := tmp_path_factory.mktemp("keys"), QUICK) as lab:
         new_key(at / "ca")
         run("ssh-keygen", "-t", "rsa", "-b", 2048, "-N", "", "-f", at / "rsa")
         run("ssh-keygen", "-s", at / "ca", "-hIh2", "-z7", "-n127.0.0.1", at / "host_key.pub")
@@ -51,18 +49,6 @@ def ssh_logs_in(host, config):
     return subprocess.run([*words, host, "true"], input="", timeout=30, check=False).returncode == 0
 
 
-def refusal(address, config):
-    async def log_in():
-        async with Dialer(address, config, lambda: None).run("true"):
-            pass
-
-    try:
-        asyncio.run(log_in())
-    except Fault as fault:
-        return fault.text if fault.lasts else f"it is tried again: {fault.phase}"
-    return ""
-
-
 @pytest.mark.parametrize(
     ("host", "settings", "known", "cause"),
     [
@@ -72,9 +58,8 @@ def refusal(address, config):
         ("h0", "RevokedHostKeys {}/rsa.pub", KNOWN, ""),
         ("h0", "RevokedHostKeys {}/empty", KNOWN, ""),
         ("h0", "RevokedHostKeys none", KNOWN, ""),
-        ("h0", "RevokedHostKeys {}/gone", KNOWN, "gone cannot be read"),
-        ("h0", "RevokedHostKeys {}", KNOWN, "cannot be read"),
-        ("h0", "RevokedHostKeys {}/known_hosts", KNOWN, "line 1 of"),
+        ("h0", "RevokedHostKeys {}/gone", KNOWN, "gone: No such file"),
+        ("h0", "RevokedHostKeys {}/known_hosts", KNOWN, "invalid format; repair that file"),
         ("h0", "RevokedHostKeys {}/cut.krl", KNOWN, "repair that file"),
         ("h1", "RevokedHostKeys {}/host_key.pub", BOTH, "is revoked"),
         ("h2", "RevokedHostKeys {}/rsa.krl", CA, ""),
@@ -95,7 +80,7 @@ def refusal(address, config):
         ("h1", "HostKeyAlgorithms rsa-*", BOTH, ""),
         ("h1", "HostKeyAlgorithms +ssh-rsa", "* {rsa}", ""),
         ("h1", "RequiredRSASize 2048", "* {rsa}", ""),
-        ("h1", "RequiredRSASize 3072", "* {rsa}", "2048 bits, but RequiredRSASize is 3072"),
+        ("h1", "RequiredRSASize 3072", "* {rsa}", "check RequiredRSASize"),
         ("h2", "CASignatureAlgorithms -ssh-ed25519", CA, "CASignatureAlgorithms excludes"),
         ("h2", "CASignatureAlgorithms -ssh-ed25519", CA + KNOWN, ""),
         ("h2", "HostKeyAlias other", CA, "certificate that is refused"),
@@ -113,19 +98,9 @@ def test_the_verdict_is_that_of_ssh(site, host, settings, known, cause):
 
     said = refusal(SshAddress(host), config)
 
+    assert not said.startswith(PASSES)
     assert cause in said and bool(said) == bool(cause), said
     assert target.logins() - logins == ssh_logs_in(host, config) == (not cause)
-
-
-def test_another_key_of_the_ip_address_is_refused_with_check_host_ip(lab, monkeypatch):
-    host, real = lab.isolated_host(), socket.getaddrinfo
-    monkeypatch.setattr(
-        socket, "getaddrinfo", lambda _, *more, **named: real(host.address, *more, **named)
-    )
-    known = f"other {{host_key}}{host.address} {{key}}"
-    config = configured(lab, "CheckHostIP yes\nHostName other", known)
-
-    assert "CheckHostIP is on" in refusal(SshAddress("h0"), config)
 
 
 @pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "HostKeyAlgorithms rsa-*"])
@@ -136,13 +111,35 @@ def test_the_rules_hold_for_keys_that_a_plug_in_vouches_for(site, setting):
         assert setting.split()[0] in refusal(SshAddress("h0", **trust), config)
 
 
-@pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "Include {}/*.conf"])
-def test_revocations_are_not_ignored_where_ssh_is_missing(site, monkeypatch, setting):
-    (site.folder / "more.conf").write_text(f"RevokedHostKeys {site.folder}/list\n")
-    config = configured(site, setting, KNOWN)
-    monkeypatch.setenv("PATH", str(site.folder))
+def test_a_revocation_in_known_hosts_holds_for_them_too(site):
+    config = configured(site, "", "@revoked * {host_key}")
 
-    assert "RevokedHostKeys needs the program `ssh`" in refusal(SshAddress("h0"), config)
+    for trust in ({"host_key": site.host_key}, {"trust_first_key": True}):
+        assert "@revoked" in refusal(SshAddress("h0", **trust), config)
+
+
+@pytest.mark.parametrize("setting", ["", "KnownHostsCommand /bin/cat {}/known_hosts"])
+def test_a_key_that_the_user_knows_does_not_replace_the_pinned_one(site, setting):
+    other = (site.folder / "ca.pub").read_text()
+
+    said = refusal(SshAddress("h0", host_key=other), configured(site, setting, KNOWN))
+
+    assert "is not the expected one" in said
+
+
+def test_a_pinned_key_is_found_among_several(site):
+    address = SshAddress("h1", host_key=(site.folder / "rsa.pub").read_text())
+
+    assert refusal(address, configured(site, "", "")) == ""
+
+
+def test_the_first_key_is_told_and_not_added_to_the_users_files(site):
+    dialer = Dialer(SshAddress("h2", trust_first_key=True), configured(site, "", ""), lambda: None)
+
+    assert (said_by(dialer), said_by(dialer)) == ("", "")
+
+    assert dialer.host_key().split() == site.host_key.split()[:2]
+    assert site.known_hosts.read_text() == ""
 
 
 def test_a_cluster_does_not_start_on_a_revoked_host(site, start):

@@ -1,20 +1,21 @@
 """Logins go as with `ssh`, and each failure names the host, the phase and what to do."""
 
 import socket
-import subprocess
-import tempfile
 import threading
-from pathlib import Path
 
 import pytest
 
 from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
-from cluster_reconciler.executors.providers.remote import hosts, ssh
+from cluster_reconciler.executors.providers.remote import hosts, ssh_target
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from tests.process.process_kit import wait_until
+from tests.ssh.agents import agent_with
 from tests.ssh.hosts import free_port, new_key, run
 from tests.ssh.ssh_kit import first, restarts, workers
+
+NO_NAME = "gpu..lab"
+"""With its empty label, no name server is asked."""
 
 
 def refusal(start, **settings):
@@ -54,21 +55,13 @@ def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, 
 def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch, only):
     lab.host()
     lab.configure(f"IdentitiesOnly {only}")
-    with (
-        tempfile.TemporaryDirectory() as short,
-        subprocess.Popen(["ssh-agent", "-D", "-a", f"{short}/a"]) as agent,
-    ):
-        try:
-            wait_until(Path(short, "a").exists, "the agent listens")
-            monkeypatch.setenv("SSH_AUTH_SOCK", f"{short}/a")
-            others = [Path(short, f"key{number}") for number in range(7)]
-            assert all(map(new_key, others))
-            run("ssh-add", *others, lab.key)
-            run("ssh-keygen", "-p", "-a", "1", "-N", "a passphrase", "-f", lab.key)
+    others = [lab.folder / f"key{number}" for number in range(7)]
+    assert all(map(new_key, others))
+    with agent_with(*others, lab.key) as agent:
+        monkeypatch.setenv("SSH_AUTH_SOCK", agent.path)
+        run("ssh-keygen", "-p", "-a", "1", "-N", "a passphrase", "-f", lab.key)
 
-            assert start(workers(1)).wait_converged(30).counts.ready == 1
-        finally:
-            agent.terminate()
+        assert start(workers(1)).wait_converged(30).counts.ready == 1
 
 
 @pytest.mark.parametrize(
@@ -95,7 +88,7 @@ def test_an_unknown_key_says_what_to_type_also_for_a_jump_host(lab, start):
 
     said = refusal(start)
 
-    assert "h0: host key: its key SHA256:" in said and "h1: host key: jump host h0: its" in said
+    assert "h0: host key: its key SHA256:" in said and "h1: host key: jump host h0: its key" in said
     assert f"not in known_hosts; run `ssh -F {lab.config} h0 true`" in said
     assert jump.logins() == 0
 
@@ -129,17 +122,12 @@ def test_a_missing_python_is_named(lab, start):
     assert "h0: Python: " in said and "python9: not found; install Python 3.8" in said
 
 
-def test_an_unknown_name_is_named(start, monkeypatch):
-    def unknown(*_, **__):
-        raise socket.gaierror(socket.EAI_NONAME, "unknown")
-
-    monkeypatch.setattr(socket, "getaddrinfo", unknown)
-
-    assert "gpu1: name: gpu1 is not found; check its spelling" in refusal(start, hosts=["gpu1"])
+def test_an_unknown_name_is_named(start):
+    assert f"name: {NO_NAME} is not found; check its spelling" in refusal(start, hosts=[NO_NAME])
 
 
 def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, start, monkeypatch):
-    monkeypatch.setattr(ssh, "LOGIN_S", 3)
+    monkeypatch.setattr(ssh_target, "LOGIN_S", 3)
     monkeypatch.setattr(hosts, "NEXT_HOST_S", 0.1)
     lab.host(
         "AuthorizedKeysFile none\nAuthorizedKeysCommand /bin/sleep 60\nAuthorizedKeysCommandUser nobody"
@@ -162,24 +150,19 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
     wait_until(lambda: not any("links" in one.name for one in threading.enumerate()), "threads end")
 
 
-def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, monkeypatch, impatient):
-    host, tries, real = lab.host(), [], socket.getaddrinfo
-    lab.config.write_text(f"HostName localhost\nAddressFamily inet\n{lab.config.read_text()}")
-    lab.known_hosts.write_text(f"[localhost]:{host.port} {lab.host_key}")
+def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, impatient):
+    host, tries, settings = lab.host(), lab.folder / "tries", lab.config.read_text()
     cluster = start(workers(1))
     cluster.wait_converged(30)
+    tries.touch()
+    lab.configure_first(f'Match exec "echo >>{tries}"\nHostName {NO_NAME}')
 
-    def unknown_at_first(*given, **named):
-        tries.append(given)
-        if len(tries) < 20:
-            raise socket.gaierror(socket.EAI_NONAME, "unknown")
-        return real(*given, **named)
-
-    monkeypatch.setattr(socket, "getaddrinfo", unknown_at_first)
     host.hang_up()
+    wait_until(lambda: len(tries.read_text()) >= 12, "it has tried several times")
+    lab.config.write_text(settings)
 
     assert first(cluster, EventKind.PROGRESS) == "h0 answers again"
-    assert (len(tries) >= 20, len(host.processes("sleep")), restarts(cluster)) == (True, 1, 0)
+    assert (len(host.processes("sleep")), restarts(cluster)) == (1, 0)
 
 
 def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
@@ -194,13 +177,6 @@ def test_the_settings_are_read_as_ssh_reads_them(lab, start, tmp_path):
     cluster = start(workers(1, "echo $HOME $A $B; sleep 1000"), ["h0"])
 
     assert first(cluster, EventKind.OUTPUT).endswith(f"{right.home} a b c")
-
-
-def test_a_login_needs_no_ssh_program(lab, start, monkeypatch):
-    lab.host()
-    monkeypatch.setenv("PATH", str(lab.folder))
-
-    start(workers(1)).wait_converged(30)
 
 
 @pytest.mark.parametrize(
@@ -225,7 +201,7 @@ def test_an_account_that_runs_no_command_is_not_told_to_install_python(lab, star
 def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start, monkeypatch):
     monkeypatch.setattr(hosts, "SILENT_S", 0.1)
     monkeypatch.setattr(hosts, "FIRST_HOST_S", 600)
-    monkeypatch.setattr(ssh, "LOGIN_S", 600)
+    monkeypatch.setattr(ssh_target, "LOGIN_S", 600)
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         start(workers(1), [f"127.0.0.1:{server.getsockname()[1]}"]) as cluster,

@@ -7,10 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec import Struct
 
+from cluster_reconciler.executors.providers.common import key_pairs
 from cluster_reconciler.executors.providers.ec2.api import needs_user
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -47,21 +46,15 @@ class Keys:
 
     def public_login_key(self) -> str:
         """The key is made at its first use.  Raises ProviderError."""
-        text, form = serialization.Encoding, serialization.PrivateFormat.OpenSSH
         try:
-            if not self.login_file.exists():
-                new = Ed25519PrivateKey.generate()
-                self._write(
-                    self.login_file, new.private_bytes(text.PEM, form, serialization.NoEncryption())
-                )
-            key = serialization.load_ssh_private_key(self.login_file.read_bytes(), None)
+            key_pairs.create(self.login_file)
+            key = key_pairs.public_key(self.login_file)
         except OSError as error:
             raise needs_user(str(error), "set XDG_STATE_HOME to another folder") from None
-        except (ValueError, TypeError):
+        if key is None:
             cause = f"the login key {self.login_file} is damaged"
-            raise needs_user(cause, "delete it, and a new one is made") from None
-        public = key.public_key().public_bytes(text.OpenSSH, serialization.PublicFormat.OpenSSH)
-        return public.decode()
+            raise needs_user(cause, "delete it, and a new one is made")
+        return key
 
     def note(self, instance: str) -> Note | None:
         """None: this user has none."""

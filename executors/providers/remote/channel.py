@@ -1,17 +1,23 @@
 """A program that runs on a machine, and the ways in which getting one fails."""
 
 import asyncio
+import errno
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from enum import StrEnum
-from typing import Protocol
+from typing import Protocol, cast
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.redaction.secret_references import mask
+
+ERRORS_BYTES_MAX = 64 * 1024
+END_S = 0.5
+"""For so long a program may pass our last message on."""
+_SHORTAGES = errno.EMFILE, errno.ENFILE, errno.EAGAIN
 
 
 class Phase(StrEnum):
@@ -46,6 +52,8 @@ class Channel(Struct, frozen=True):
     write: Callable[[bytes], None]
     stdout: Readable
     stderr: Readable
+    drain: Callable[[], Awaitable[object]]
+    """Waits until most of what was written has left."""
 
 
 def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
@@ -53,37 +61,149 @@ def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
     return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
 
 
+class Tail:
+    """An output of which only the end is kept, so that it holds no program up."""
+
+    def __init__(self) -> None:
+        self.unread, self.has_ended = b"", False
+        self._changed = asyncio.Event()
+
+    def feed(self, data: bytes) -> None:
+        """No bytes: the end."""
+        self.unread, self.has_ended = (self.unread + data)[-ERRORS_BYTES_MAX:], not data
+        self._changed.set()
+
+    async def read(self, n: int, /) -> bytes:
+        """See `Readable`."""
+        while not (self.unread or self.has_ended):
+            self._changed.clear()
+            await self._changed.wait()
+        data, self.unread = self.unread[:n], self.unread[n:]
+        return data
+
+
+class Program(asyncio.SubprocessProtocol):
+    """A process of this machine.  Its end does not depend on its pipes, which others may hold."""
+
+    process: asyncio.SubprocessTransport
+
+    def __init__(self) -> None:
+        self.stdout, self.stderr = asyncio.StreamReader(), Tail()
+        self.has_printed = self.has_exited = self._is_ending = False
+        self._changed, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_room.set()
+
+    def channel(self) -> Channel:
+        """Its streams."""
+        return Channel(self._write, self.stdout, self.stderr, self._has_room.wait)
+
+    async def until(self, holds: Callable[[], object], seconds: float) -> bool:
+        """Whether its output or its end makes this hold in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not holds():
+                    self._changed.clear()
+                    await self._changed.wait()
+        return bool(holds())
+
+    async def end(self) -> None:
+        """Close its input, and kill it if that is not enough."""
+        self._is_ending = True
+        self._stdin.close()
+        self._stdout.resume_reading()
+        try:
+            await self.until(lambda: self.has_exited, END_S)
+        finally:
+            try:
+                if not self.has_exited:
+                    with suppress(OSError):
+                        os.killpg(self.process.get_pid(), signal.SIGKILL)
+                    await self.until(lambda: self.has_exited, END_S)
+            finally:
+                if self._stdin.get_write_buffer_size():
+                    self._stdin.abort()
+                self.process.close()
+
+    def _write(self, data: bytes) -> None:
+        if not self._stdin.is_closing():  # The reader notices the end.
+            self._stdin.write(data)
+
+    # ruff: noqa: D102  # asyncio calls the rest
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.process = cast("asyncio.SubprocessTransport", transport)
+        self._stdin = cast("asyncio.WriteTransport", self.process.get_pipe_transport(0))
+        self._stdout = cast("asyncio.ReadTransport", self.process.get_pipe_transport(1))
+        self.stdout.set_transport(self._stdout)
+
+    def pipe_data_received(self, fd: int, data: bytes) -> None:
+        if fd == 2:
+            self.stderr.feed(data)
+        elif not self._is_ending:
+            self.has_printed = True
+            self.stdout.feed_data(data)
+        self._changed.set()
+
+    def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:  # noqa: ARG002
+        if fd == 0:
+            self._has_room.set()
+        elif fd == 1:
+            self.stdout.feed_eof()
+        else:
+            self.stderr.feed(b"")
+        self._changed.set()
+
+    def process_exited(self) -> None:
+        self.has_exited = True
+        self._changed.set()
+
+    def pause_writing(self) -> None:
+        self._has_room.clear()
+
+    def resume_writing(self) -> None:
+        self._has_room.set()
+
+
 @asynccontextmanager
-async def by_command(words: Sequence[str]) -> AsyncIterator[Channel]:
-    """Run a program of this machine, which may run one on another.  Raises Fault."""
-    pipe = asyncio.subprocess.PIPE
+async def started(
+    words: Sequence[str], environment: Mapping[str, str] | None = None
+) -> AsyncIterator[Program]:
+    """Run a program of this machine.  Raises Fault."""
     try:
-        # In a session of its own, so that Ctrl-C leaves the connection for the drain.
-        process = await asyncio.create_subprocess_exec(
-            *words, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+        # In a session of its own, so that Ctrl-C leaves the connection for the drain, and so that
+        # it has no terminal to ask questions on.
+        _, program = await asyncio.get_running_loop().subprocess_exec(
+            Program, *words, env=environment, start_new_session=True
         )
     except OSError as error:
-        text = f"`{words[0]}` cannot be started: {error.strerror}; install it, or give its path"
+        cause = f"`{words[0]}` cannot be started: {error.strerror}"
+        if error.errno in _SHORTAGES:
+            text = f"{cause}; raise `ulimit -n` and `ulimit -u`"
+            raise Fault(Phase.CONNECTION, text) from error
+        text = f"{cause}; install it, or give its path"
         raise Fault(Phase.CONNECTION, text, lasts=True) from error
-    stdin, stdout, stderr = process.stdin, process.stdout, process.stderr
-    assert stdin and stdout and stderr, "pipes were asked for"  # noqa: PT018
     try:
-        yield Channel(stdin.write, stdout, stderr)
+        yield program
     finally:
-        stdin.close()
-        ending = asyncio.create_task(_end_of(process, stdout))
-        try:
-            await asyncio.wait([ending], timeout=0.5)
-        finally:
-            if process.returncode is None:
-                with suppress(OSError):
-                    os.killpg(process.pid, signal.SIGKILL)
-                await asyncio.wait([ending], timeout=0.5)
+        await program.end()
 
 
-async def _end_of(process: asyncio.subprocess.Process, stdout: Readable) -> None:
-    """asyncio closes a pipe only when it has been read to its end."""
-    with suppress(OSError, RuntimeError):  # Its last reader may still be waiting.
-        while await stdout.read(65536):
-            pass
-    await process.wait()
+class CommandDialer:
+    """Reaches a machine through the program of a `CommandAddress`.  See `ssh.Dialer`."""
+
+    def __init__(self, words: Sequence[str]) -> None:
+        self._words = words
+
+    def host_key(self) -> str | None:
+        """There is none."""
+        return None
+
+    @asynccontextmanager
+    async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:  # noqa: ARG002
+        """Run a shell line there.  Raises Fault."""
+        async with started((*self._words, "/bin/sh", "-c", command)) as program:
+            yield program.channel()
+
+    async def pause(self, seconds: float) -> None:
+        """Wait before the next try."""
+        await asyncio.sleep(seconds)

@@ -12,7 +12,6 @@ import shlex
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -24,15 +23,15 @@ from cluster_reconciler.executors.machines import Address, CommandAddress
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import ARGUMENTS, agent_program
-from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.channel import (
     Channel,
+    CommandDialer,
     Fault,
     Phase,
-    by_command,
     last_line,
 )
 from cluster_reconciler.executors.providers.remote.host_names import host_text
+from cluster_reconciler.executors.providers.remote.ssh import Dialer
 
 Message = dict[str, Any]
 
@@ -42,7 +41,7 @@ PYTHON_S = 30.0
 HANG_UP_S = 10.0
 """In the foreground nodes stop so long after their connection was closed.  The reconciler is
 probably dead then; if it is not, this is enough to connect again."""
-PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 4.0, 300.0
+FIRST_PAUSE_S, PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 0.1, 4.0, 300.0
 """Between two tries.  Hosts ban those who often fail to log in."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
 LOGINS_MAX = 4
@@ -77,13 +76,17 @@ class Link:
     def __init__(
         self, address: Address, settings: Settings, changed: Callable[["Link"], None]
     ) -> None:
-        """`changed` is called when `fault` has.  Raises ProviderError if an extra is missing."""
+        """`changed` is called when `fault` has.  Raises ProviderError if SSH is not installed."""
         self.address, self.settings, self._changed = address, settings, changed
         self.heard = asyncio.Event()
         """Its sshd has answered once."""
-        openers = _openers(address, settings, self.heard.set)
-        self.name, self._open, self.open_another, self.host_key = openers
-        """`open_another` starts Python on a connection for a download, on any event loop."""
+        self._dialer: Dialer | CommandDialer
+        if isinstance(address, CommandAddress):
+            self.name, self._dialer = address.peer_host, CommandDialer(address.words)
+        else:
+            self.name = host_text(address)
+            self._dialer = Dialer(address, settings.ssh_config, self.heard.set)
+        self._python = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
         self.logins = threading.Semaphore(LOGINS_MAX)
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
@@ -94,6 +97,8 @@ class Link:
         """What the latest agent has said of its machine."""
         self.listeners: dict[str, Callable[[Message], None]] = {}
         """By place: who gets its keeper's reports, and `closed` when they end."""
+        self.known: set[str] = set()
+        """Places of earlier processes.  They tell the agent which folder is its host's."""
         self.abandoned: set[str] = set()
         """Places that are removed as soon as the machine answers."""
         self.archives: dict[str, str] = {}
@@ -112,6 +117,14 @@ class Link:
         if isinstance(self.address, CommandAddress):
             return self.address.peer_host
         return self.address.peer_host or self.machine.get("address") or self.address.host
+
+    def host_key(self) -> str | None:
+        """The one that its provider has given, or that was trusted as the first."""
+        return self._dialer.host_key()
+
+    def open_another(self) -> AbstractAsyncContextManager[Channel]:
+        """Start Python on a connection of its own, on any event loop.  Raises Fault."""
+        return self._dialer.run(self._python, is_bulk=True)
 
     def trouble(self) -> str:
         """Why it is not up, with its name."""
@@ -163,11 +176,11 @@ class Link:
                 self._channel.write(encoded(message))
 
     async def _keep(self) -> None:
-        pause = 0.1
+        pause = FIRST_PAUSE_S
         while True:
             began = monotonic()
             try:
-                async with self._open() as channel:
+                async with self._dialer.run(self._python) as channel:
                     fault = await self._serve(channel)
             except Fault as raised:
                 fault = raised
@@ -175,9 +188,9 @@ class Link:
                 fault = Fault(Phase.CONNECTION, f"it broke ({str(error) or repr(error)}); {_CHECK}")
             logger.debug("{}: {}", self.name, fault)
             if self.down_since > began + self.silence:
-                pause = 0.1
+                pause = FIRST_PAUSE_S
             self._note(fault)
-            await asyncio.sleep(pause)
+            await self._dialer.pause(pause)
             # Nodes stop unless they are reached in time, and a broken VPN takes names away too.
             can_wait = fault.lasts and not self.listeners and fault.phase is not Phase.NAME
             pause = min(
@@ -197,7 +210,8 @@ class Link:
         self._send({
             "t": "begin", "id": 0, "state_dir": self.settings.state_dir, "silence": self.silence,
             "after_hang_up": max(HANG_UP_S, self.settings.unattended),
-            "root": self.machine.get("root"),
+            "root": self.machine.get("root"), "alias": self.name,
+            "known": sorted(self.known | self.abandoned)[:20],
         })  # fmt: skip
         work = self._read(channel), self._ping(), self._read_errors(channel)
         tasks = reading, pinging, errors = [asyncio.create_task(one) for one in work]
@@ -281,10 +295,11 @@ class Link:
             self.machine = message
             self.up.set()
             self._note(None)
-            for name in self.abandoned:
+            for name in [*self.abandoned]:
                 self.abandon(name)
         elif message["id"] in self.abandoned:
-            self.abandoned.remove(message["id"])
+            if "error" not in message:
+                self.abandoned.remove(message["id"])
             self.warn_of_kept(message)
         elif message["id"] is not None and not self._asked[message["id"]].done():
             self._asked[message["id"]].set_result(message)
@@ -298,26 +313,6 @@ _WORK = {
     "remove": "the command cannot be stopped",
     "renew": "its timer cannot be renewed",
 }
-
-
-Opener = Callable[[], AbstractAsyncContextManager[Channel]]
-
-
-def _openers(
-    address: Address, settings: Settings, heard: Callable[[], None]
-) -> tuple[str, Opener, Opener, Callable[[], str | None]]:
-    """The machine's name, and the functions that start Python there: for the link, and for a
-    download.  The last one tells its host key."""
-    line = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
-    if isinstance(address, CommandAddress):
-        opener = partial(by_command, (*address.words, "/bin/sh", "-c", line))
-        return address.peer_host, opener, opener, lambda: None
-    require("ssh")
-    from cluster_reconciler.executors.providers.remote.ssh import Dialer  # noqa: PLC0415 - an extra
-
-    dialer = Dialer(address, settings.ssh_config, heard)
-    another = partial(dialer.for_downloads().run, line)
-    return host_text(address), partial(dialer.run, line), another, dialer.host_key
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:

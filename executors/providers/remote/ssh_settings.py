@@ -1,91 +1,149 @@
-"""Lets `ssh` read its configuration.  asyncssh reads some lines differently, such as comments."""
+"""The options with which `ssh` is run.  All else is up to the user's configuration."""
 
 import os
 import pwd
 import re
 import shlex
-import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from glob import glob
 from pathlib import Path
 
-_USED = frozenset({
-    "hostname", "hostkeyalias", "port", "user", "addressfamily", "bindaddress", "compression",
-    "ciphers", "kexalgorithms", "macs", "identityfile", "identityagent", "identitiesonly",
-    "certificatefile", "proxyjump", "sendenv",
-})  # fmt: skip
+from msgspec import Struct
+
+from cluster_reconciler.executors.providers.remote.ssh_target import Target
+
+_OURS = {
+    # Nobody is there to answer, and nothing is added to the user's files or agent.
+    "BatchMode": "yes", "StrictHostKeyChecking": "yes", "NoHostAuthenticationForLocalhost": "no",
+    "UpdateHostKeys": "no", "AddKeysToAgent": "no",
+    # The user's master is used.  We become none: others would lose their sessions with ours.
+    "ControlMaster": "no", "ControlPersist": "no",
+    # These are meant for the user's own sessions.
+    "RemoteCommand": "none", "RequestTTY": "no", "SessionType": "default", "StdinNull": "no",
+    "ForkAfterAuthentication": "no", "PermitLocalCommand": "no", "ClearAllForwardings": "yes",
+    "ForwardAgent": "no", "ForwardX11": "no", "Tunnel": "no", "VisualHostKey": "no",
+    "LogVerbose": "none",
+    # The link has pings of its own, and tells the machine before it gives up.
+    "ServerAliveInterval": "0",
+}  # fmt: skip
+_PINNED = {
+    # Nothing but the provider may vouch for the machine.
+    "GlobalKnownHostsFile": os.devnull, "KnownHostsCommand": "none", "VerifyHostKeyDNS": "no",
+    "GSSAPIKeyExchange": "no", "CheckHostIP": "no", "HashKnownHosts": "no",
+}  # fmt: skip
 
 
-def read_by_ssh(target: Sequence[str], seconds: float) -> tuple[str, dict[str, str]] | None:
-    """The settings of `ssh TARGET`: a file for asyncssh, and those that are not in that file.
+class Hop(Struct, frozen=True):
+    """The host, or a jump host."""
 
-    None: `ssh` is not installed.  Raises OSError or ValueError.
-    """
-    try:
-        done = _ssh(["-G"], target, seconds)
-    except FileNotFoundError:
-        return None
-    if done.returncode:
-        raise ValueError(done.stderr.strip().partition("\n")[0] or "`ssh -G` fails")
-    kept: dict[str, list[str]] = {}
-    lines, others, of_account = [], {}, _folder_of_account()
-    for key, _, value in (line.partition(" ") for line in done.stdout.splitlines()):
-        if key.endswith("knownhostsfile"):  # Paths with blanks are printed without quotes.
-            kept[key] = re.split(
-                r" (?=[/~])", re.sub(rf"(?<!\S){re.escape(of_account)}", "~/.ssh/", value)
-            )
-        elif key == "setenv":
-            kept.setdefault(key, []).append(value)
-        elif key in _USED or (key == "connecttimeout" and value != "none"):
-            lines.append([key, value.replace("%", "%%") if key == "hostname" else value])
-        else:
-            others[key] = value
-    lines += [[key, *values] for key, values in kept.items()]
-    return "\n".join(map(shlex.join, lines)), others
+    target: Target
+    settings: Mapping[str, Sequence[str]]
+    """As `ssh -G` prints them."""
 
+    def get(self, name: str) -> str:
+        """Empty if it is not set."""
+        value = self.settings.get(name, [""])[0]
+        return "" if value == "none" else value
 
-def prefers_known_keys(target: Sequence[str], seconds: float) -> bool:
-    """Whether `ssh` asks for the key types in known_hosts first.  It does unless HostKeyAlgorithms
-    gives an order, which `ssh -G` does not show.  No host is contacted."""
-    greeting = "ProxyCommand=/bin/sh -c 'echo SSH-2.0-none; read line'"
-    options = ["-vvv", "-o", greeting, "-o", "ControlPath=none", "-o", "ProxyUseFdpass=no"]
-    return "order_hostkeyalgs" in _ssh(options, target, seconds).stderr
+    @property
+    def master(self) -> str:
+        """The socket of the user's ControlMaster, if there is one that may be used."""
+        path = self.get("controlpath")
+        return path if not self.target.is_pinned and os.path.exists(path) else ""
+
+    @property
+    def seconds(self) -> float:
+        """How long the login may take."""
+        return self.target.seconds(int(self.get("connecttimeout") or 0))
+
+    def known_hosts(self, name: str = "userknownhostsfile") -> list[str]:
+        """Paths with blanks are printed without quotes."""
+        return [path for path in re.split(r" (?=[/~])", self.get(name)) if path]
 
 
-def check_without_ssh(config: str | None) -> None:
-    """Raises ValueError if the file, or one that it includes, restricts host keys in a way that
-    only `ssh` reads."""
-    files, home = [os.path.expanduser(config or "~/.ssh/config")], os.path.expanduser("~/.ssh")
-    pattern = r"(?im)^\s*(RevokedHostKeys|RequiredRSASize|CASignatureAlgorithms)\b"
-    for file in files:
-        with suppress(OSError):
-            text = Path(file).read_text(errors="replace")
-            if found := re.search(pattern, text):
-                raise ValueError(f"{found[1]} needs the program `ssh`, which is not installed")
-            for line in re.findall(r"(?im)^\s*Include[\s=]+(.*)", text):
-                for word in shlex.split(line, comments=True):
-                    matches = glob(os.path.join(home, os.path.expanduser(word)))
-                    files += {*map(os.path.realpath, matches)}.difference(files)
+def naming(target: Target) -> list[str]:
+    """The last words of `ssh`, before a command."""
+    address, config = target.address, target.config
+    if not config and (home := _other_home()) and os.path.exists(f"{home}/.ssh/config"):
+        config = f"{home}/.ssh/config"
+    given = {"-F": config, "-p": address.port, "-l": address.user}
+    words = [word for flag, value in given.items() if value for word in (flag, str(value))]
+    return [*words, "--", address.host]
 
 
-def _folder_of_account() -> str:
+def command_line(hops: Sequence[Hop], known_hosts: Path | None, *, uses_master: bool) -> list[str]:
+    """Up to the command.  `known_hosts` is for a pinned host, which is the last of the hops."""
+    *jumps, hop = hops
+    target, ours = hop.target, {"LogLevel": "DEBUG1"}  # Only that tells how far a login has come.
+    if known_hosts:
+        ours |= _known_to(hop, _PINNED) | {"UserKnownHostsFile": _path(known_hosts)}
+        ours["StrictHostKeyChecking"] = "yes" if target.host_key else "accept-new"
+    if file := target.address.key_file:
+        ours |= {"IdentityFile": _path(os.path.expanduser(file)), "IdentitiesOnly": "yes"}
+    if target.is_pinned or not uses_master:
+        ours["ControlPath"] = "none"
+    return ["ssh", *_options(hop, jumps, ours), *naming(target)]
+
+
+def pinned_keys(hop: Hop) -> bytes:
+    """The known_hosts of a pinned host: the user's revocations, then its key."""
+    lines = []
+    for path in (*_own_known_hosts(hop), *hop.known_hosts("globalknownhostsfile")):
+        with suppress(OSError), open(os.path.expanduser(path), "rb") as file:
+            lines += [line.strip() for line in file if line.lstrip().startswith(b"@revoked")]
+    if key := hop.target.host_key:
+        lines.append(" ".join(["*", *key.split()[:2]]).encode())
+    return b"".join(line + b"\n" for line in lines)
+
+
+def _options(hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str]) -> list[str]:
+    """Of two values for one option, `ssh` takes the first."""
+    options = [*first.items(), *_known_to(hop, _OURS).items(), *_in_other_home(hop)]
+    if jumps:
+        # ProxyJump passes no option on, so a jump host could ask questions or take any key.
+        *earlier, jump = jumps
+        words = ["ssh", *_options(jump, earlier, {"LogLevel": "INFO"})]
+        before, after = (shlex.join(one).replace("%", "%%") for one in (words, naming(jump.target)))
+        options.append(("ProxyCommand", f"{before} -W '[%h]:%p' {after}"))
+        if hop.master:  # Its name may be a hash of the ProxyJump that we replace.
+            options.append(("ControlPath", _path(hop.master)))
+    return [f"-o{name}={value}" for name, value in options]
+
+
+def _known_to(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
+    """An older `ssh` refuses the options that it does not print."""
+    return {name: value for name, value in options.items() if name.lower() in hop.settings}
+
+
+def _path(path: Path | str) -> str:
+    return '"' + re.sub(r'["\\]', r"\\\g<0>", str(path)).replace("%", "%%") + '"'
+
+
+def _other_home() -> str:
+    """HOME, if it is not that of the account.  `ssh` looks only at the account's."""
+    home = os.path.expanduser("~")
+    return home if home != _home_of_account() and os.path.isdir(f"{home}/.ssh") else ""
+
+
+def _home_of_account() -> str:
     with suppress(KeyError):
-        return os.path.join(pwd.getpwuid(os.getuid()).pw_dir, ".ssh/")
-    return os.path.expanduser("~/.ssh/")
+        return pwd.getpwuid(os.getuid()).pw_dir.rstrip("/")
+    return ""
 
 
-def _ssh(
-    options: Sequence[str], target: Sequence[str], seconds: float
-) -> subprocess.CompletedProcess[str]:
-    own = os.path.expanduser("~/.ssh/")
-    if own != _folder_of_account() and "-F" not in target:  # `ssh` does not look at HOME.
-        target = ["-F", f"{own}config" if os.path.exists(f"{own}config") else os.devnull, *target]
-    words = ["ssh", *options, "-T", *target[:-1], "--", target[-1]]
-    try:
-        return subprocess.run(
-            words, input="", capture_output=True, text=True, timeout=seconds, check=False,
-            start_new_session=True,
-        )  # fmt: skip
-    except subprocess.TimeoutExpired:
-        raise ValueError(f"`{shlex.join(words)}` did not end within {seconds:g} s") from None
+def _moved(paths: Iterable[str]) -> list[str]:
+    """Those of these files in `~/.ssh` that the other home has."""
+    home, pattern = _other_home(), rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"
+    found = (re.fullmatch(pattern, path) for path in paths if home)
+    return [home + one[1] for one in found if one and os.path.exists(home + one[1])]
+
+
+def _own_known_hosts(hop: Hop) -> list[str]:
+    return [*_moved(hop.known_hosts()), *hop.known_hosts()]
+
+
+def _in_other_home(hop: Hop) -> list[tuple[str, str]]:
+    options = [("IdentityFile", _path(one)) for one in _moved(hop.settings.get("identityfile", ()))]
+    if _moved(hop.known_hosts()):
+        options.append(("UserKnownHostsFile", " ".join(map(_path, _own_known_hosts(hop)))))
+    return options

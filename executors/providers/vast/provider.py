@@ -50,7 +50,7 @@ class VastProvider(MachinesProvider):
         arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
         """
         require("vast", "httpx")
-        require("vast", "asyncssh")
+        require("ssh")
         # ruff: noqa: PLC0415  # they import the extra
         from cluster_reconciler.executors.providers.vast.api import Api, account_key
         from cluster_reconciler.executors.providers.vast.login_key import login_key

@@ -1,0 +1,73 @@
+"""The key pairs for logins to rented machines: by `ssh-keygen`, or else by asyncssh."""
+
+import os
+import shutil
+import subprocess
+import tempfile
+import warnings
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+
+KEYGEN_S = 30.0
+
+
+def create(path: Path) -> None:
+    """Make a private key if there is none.  Of two processes that do this at once, both use the
+    key of the first.  Raises OSError."""
+    if path.exists():
+        if path.stat().st_mode & 0o077:  # A copy of the state directory may have lost the mode.
+            path.chmod(0o600)
+        return
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        new = Path(folder, "key")
+        if not shutil.which("ssh-keygen"):
+            new.touch(0o600)
+            new.write_bytes(_asyncssh().generate_private_key("ssh-ed25519").export_private_key())
+        elif (done := _keygen("-q", "-t", "ed25519", "-N", "", "-C", "", "-f", new)).returncode:
+            raise OSError(done.stderr.strip())
+        with new.open("rb") as file:
+            os.fsync(file.fileno())
+        with suppress(FileExistsError):
+            os.link(new, path)
+
+
+def public_key(path: Path) -> str | None:
+    """As in `ssh-ed25519 AAAA...`.  None: the private key is damaged, or has a passphrase.
+    Raises OSError."""
+    data = path.read_bytes()
+    if not shutil.which("ssh-keygen"):
+        with suppress(ValueError):
+            return _plain(_asyncssh().import_private_key(data).export_public_key().decode())
+        return None
+    done = _keygen("-y", "-P", "", "-f", path)
+    if "too open" in done.stderr:
+        raise PermissionError("others can read it, so `ssh` refuses it")
+    if done.returncode and "Load key" not in done.stderr:  # That says nothing about the key.
+        raise OSError(done.stderr.strip() or "`ssh-keygen` fails")
+    return _plain(done.stdout) or None
+
+
+def _plain(line: str) -> str:
+    return " ".join(line.split()[:2])
+
+
+def _keygen(*words: str | Path) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(
+            ["ssh-keygen", *words], input="", capture_output=True, text=True, errors="replace",
+            timeout=KEYGEN_S, check=False, start_new_session=True,
+        )  # fmt: skip
+    except subprocess.TimeoutExpired:
+        raise TimeoutError(f"`ssh-keygen` has not ended within {KEYGEN_S:g} s") from None
+
+
+def _asyncssh() -> ModuleType:
+    try:
+        with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
+            warnings.simplefilter("ignore")
+            import asyncssh  # noqa: PLC0415 - an extra
+    except ImportError:
+        raise FileNotFoundError("`ssh-keygen` is not installed") from None
+    return asyncssh

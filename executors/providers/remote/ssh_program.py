@@ -1,0 +1,178 @@
+"""Logs in with the installed `ssh`, so that whatever works for the user works for us."""
+
+import os
+import subprocess
+import tempfile
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.providers import ssh_agents
+from cluster_reconciler.executors.providers.remote import ssh_log
+from cluster_reconciler.executors.providers.remote.channel import (
+    END_S,
+    Channel,
+    Fault,
+    Phase,
+    Program,
+    started,
+)
+from cluster_reconciler.executors.providers.remote.host_names import parse_host
+from cluster_reconciler.executors.providers.remote.ssh_settings import (
+    Hop,
+    command_line,
+    naming,
+    pinned_keys,
+)
+from cluster_reconciler.executors.providers.remote.ssh_target import JUMPS_MAX, Target
+
+MASTER_S = 4.0
+"""A ControlMaster that opens no session in this time is passed over."""
+_FAILED = 255
+"""The exit code of `ssh` itself."""
+
+
+class _MasterIsSilent(Exception):
+    pass
+
+
+@asynccontextmanager
+async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
+    """Run a shell line on the host.  Raises Fault."""
+    try:
+        hops = await _way_to(target, 0)
+    except ValueError as error:
+        raise target.bad_settings(error) from error
+    async with AsyncExitStack() as opened:
+        try:
+            channel = await opened.enter_async_context(_session(hops, command, uses_master=True))
+        except _MasterIsSilent:
+            stale = ssh_log.stale_master(hops[-1])
+            try:
+                own = _session(hops, command, uses_master=False)
+                channel = await opened.enter_async_context(own)
+            except Fault as fault:  # The master may come back, so this does not last.
+                cause = fault.text.rpartition("; ")[0]
+                raise Fault(fault.phase, f"{cause}, and {stale}") from fault
+            logger.warning("a connection of our own is used, because {}", stale)
+        yield channel
+
+
+async def _way_to(target: Target, depth: int) -> list[Hop]:
+    """Its jump hosts in order, then itself.  Raises ValueError or Fault."""
+    if depth > JUMPS_MAX:
+        raise ValueError("ProxyJump leads in a circle")
+    hop = await _read(target)
+    jumps = [target.jump(parse_host(one)) for one in hop.get("proxyjump").split(",") if one]
+    if not jumps:
+        return [hop]
+    first = await _way_to(jumps[0], depth + 1)  # Only the first is reached by its own jump hosts.
+    return [*first, *[await _read(jump) for jump in jumps[1:]], hop]
+
+
+async def _read(target: Target) -> Hop:
+    target.check()
+    words, seconds = ["ssh", "-G", "-T", *naming(target)], target.seconds(0)
+    async with _ssh(words, target) as ssh:
+        if not await ssh.until(lambda: ssh.has_exited, seconds):
+            cause = f"its SSH settings are not read within {seconds:g} s"
+            raise target.failed(Phase.NAME, cause)
+        if ssh.process.get_returncode():
+            await ssh.until(lambda: ssh.stderr.has_ended, END_S)
+            if b"Could not resolve" in (said := ssh.stderr.unread):  # CanonicalizeHostname
+                raise target.not_found(target.address.host, lasts=False)
+            raise ValueError(
+                os.fsdecode(said).strip().partition("\n")[0].strip() or "`ssh -G` fails"
+            )
+        printed = os.fsdecode(await ssh.stdout.read())
+    settings = defaultdict(list)
+    for name, _, value in (line.partition(" ") for line in printed.splitlines()):
+        settings[name].append(value)
+    return Hop(target, dict(settings))
+
+
+@asynccontextmanager
+async def _session(
+    hops: Sequence[Hop], command: str, *, uses_master: bool
+) -> AsyncIterator[Channel]:
+    async with AsyncExitStack() as opened:
+        with _known_hosts(hops[-1]) as known_hosts:
+            # The empty line shows the login even if this `ssh` has other words for it.
+            words = [*command_line(hops, known_hosts, uses_master=uses_master), f"echo; {command}"]
+            ssh = await opened.enter_async_context(_ssh(words, hops[-1].target))
+            await _log_in(ssh, hops, has_master=uses_master and bool(hops[-1].master))
+        # What came before the command, such as a banner, is no output of it.
+        ssh.stderr.unread = ssh.stderr.unread.rpartition(b"debug1: Sending command")[2]
+        yield replace(ssh.channel(), stderr=ssh_log.RemoteErrors(ssh.stderr))
+
+
+async def _log_in(ssh: Program, hops: Sequence[Hop], *, has_master: bool) -> None:
+    log, seconds = ssh.stderr, sum(hop.seconds for hop in hops)
+
+    def is_in() -> bool:
+        has_run = ssh.has_exited and 0 <= (ssh.process.get_returncode() or 0) < _FAILED
+        return ssh.has_printed or has_run or bool(ssh_log.HAS_SESSION.search(log.unread))
+
+    def is_decided() -> bool:
+        if is_in() or ssh_log.KNOWS_HOST.search(log.unread):
+            hops[-1].target.heard()
+        return is_in() or ssh.has_exited
+
+    def has_begun() -> bool:
+        return is_decided() or bool(ssh_log.DIALS.search(log.unread))
+
+    if has_master and not await ssh.until(has_begun, MASTER_S):
+        raise _MasterIsSilent
+    await ssh.until(is_decided, seconds)
+    if ssh.has_exited:
+        await ssh.until(lambda: log.has_ended, END_S)
+    if not is_in():
+        raise ssh_log.fault_of(hops, log.unread, waited=None if ssh.has_exited else seconds)
+
+
+@contextmanager
+def _known_hosts(hop: Hop) -> Iterator[Path | None]:
+    """The file for a pinned host.  `ssh` adds a first key to it, also if the login then fails."""
+    if not hop.target.is_pinned:
+        yield None
+        return
+    with tempfile.NamedTemporaryFile(prefix="known-hosts-") as file:
+        file.write(ours := pinned_keys(hop))
+        file.flush()
+        try:
+            yield Path(file.name)
+        finally:
+            added = Path(file.name).read_bytes().removeprefix(ours).decode().split()[1:3]
+            hop.target.host_key = hop.target.host_key or " ".join(added) or None
+
+
+@asynccontextmanager
+async def _ssh(words: Sequence[str], target: Target) -> AsyncIterator[Program]:
+    # These stop the questions of an `ssh` in the user's ProxyCommand, which gets no option of ours.
+    unset = {"DISPLAY", "WAYLAND_DISPLAY", "SSH_ASKPASS", ssh_agents.VARIABLE}
+    environment = {name: value for name, value in os.environ.items() if name not in unset}
+    environment["SSH_ASKPASS_REQUIRE"] = "never"
+    if target.agent:
+        environment[ssh_agents.VARIABLE] = target.agent
+    with _watchman() as watchman:
+        async with started(words, environment) as ssh:
+            with suppress(OSError):
+                os.write(watchman, f"{ssh.process.get_pid()}\n".encode())
+            yield ssh
+
+
+@contextmanager
+def _watchman() -> Iterator[int]:
+    """A pipe.  The process group that is named on it is killed when it closes, also by our death:
+    an `ssh` that waits for a silent host does not notice the end of its input."""
+    script = 'read -r group || exit; read -r _; kill -s KILL -- "-$group"'
+    with subprocess.Popen(
+        ["/bin/sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL, start_new_session=True,
+    ) as shell:  # fmt: skip
+        assert shell.stdin, "a pipe was asked for"
+        yield shell.stdin.fileno()

@@ -1,0 +1,38 @@
+"""Prints the verdict of `ssh HOST true` and ours for many SSH configurations, on real servers.
+
+Kerberos is among them if krb5kdc, kdb5_util, kadmin.local and kinit are in PATH.
+"""
+
+import os
+import sys
+import tempfile
+
+from tests.proofs.command_line import parser_of
+from tests.ssh.configurations import CASES, verdicts
+from tests.ssh.hosts import Lab
+
+WORDS = {True: "logs in", False: "refuses"}
+
+
+def main():
+    parser = parser_of(".ssh_configurations", __doc__)
+    parser.add_argument("-v", action="store_true", help="also print our messages")
+    is_verbose, wrong = parser.parse_args().v, 0
+    os.environ.pop("SSH_AUTH_SOCK", None)
+    print(f"{'configuration':46} {'ssh':8} ours")
+    for case in CASES:
+        with tempfile.TemporaryDirectory() as folder, Lab(folder) as lab:
+            os.environ["XDG_STATE_HOME"] = folder
+            works, said = verdicts(lab, case)
+        is_right = works == (not said or case.is_stricter) and bool(said) == bool(case.refusal)
+        wrong += not is_right
+        note = " (on purpose)" * case.is_stricter if is_right else " (WRONG)"
+        print(f"{case.name:46} {WORDS[works]:8} {WORDS[not said]}{note}", flush=True)
+        if said and is_verbose:
+            print(f"    {said}")
+    print(f"{len(CASES)} configurations, {wrong} wrong")
+    return bool(wrong)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
