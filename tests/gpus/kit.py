@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from unittest import mock
 
+from cluster_reconciler.executors.providers.common.gpu import is_shortage
 from tests.docker_engine.engines import IMAGE, own_engine, until
 from tests.ssh.hosts import Lab
 
@@ -197,7 +198,7 @@ class Run:
             assert self.process.poll() is None, self.log.read_text()
             nodes[:] = self.nodes()
             found = [one for one in nodes if one["state"] == "running"]
-            short = [one for one in nodes if " free " in (one["waits_for"] or "")]
+            short = [one for one in nodes if is_shortage(one["waits_for"])]
             return (len(found), len(short)) == (running, waiting) and (found, short)
 
         nodes = []

@@ -5,6 +5,7 @@ import re
 EXPECTED = 'a model, a number or both, such as "A100:2"'
 
 _GPU = re.compile(r"(?:(?P<name>[^:A-Za-z]*[A-Za-z][^:]*|\d{4,})(?::|$))?(?P<count>[1-9]\d{0,2})?")
+_SHORTAGE = re.compile(r"\d+ free [^(]*GPU")
 _MAKERS_WORDS = frozenset({"nvidia", "geforce", "tesla"})
 _OTHER_MODEL = frozenset({"ti", "super", "d"})
 """Behind a model's name, these make it the name of another."""
@@ -30,6 +31,11 @@ def is_model(wanted: str, name: str) -> bool:
             return following not in _OTHER_MODEL
         rest = rest.removeprefix(word)
     return not rest
+
+
+def is_shortage(waits_for: str | None) -> bool:
+    """Whether this wait of a node is for devices that others use, which has no time limit."""
+    return bool(_SHORTAGE.match(waits_for or ""))
 
 
 def _words(text: str) -> list[str]:

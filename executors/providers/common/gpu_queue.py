@@ -97,6 +97,8 @@ class GpuQueue:
         """By `_key`, as are the next two."""
         self._leased: dict[str, AttemptIdentity] = {}
         self._waiters: dict[str, _Waiter] = {}
+        self._told: set[str] = set()
+        """The groups whose wait has had its line, since they last had no waiting node."""
         self._janitor: threading.Thread | None = None
 
     # -- before the lease -------------------------------------------------------------------------
@@ -154,7 +156,11 @@ class GpuQueue:
         if plan is None:
             for key in keys if not lacking else ():  # Who waits must not hold what others lack.
                 self._drop(key)
-            return shortage(wish, len(keys) + lacking, surveys)
+            what = shortage(wish, len(keys) + lacking, surveys)
+            if spec.group_id not in self._told and any(one["devices"] for one in surveys.values()):
+                self._told.add(spec.group_id)
+                self._notices().progress(f"{waiter.identity.node} waits for {what}")
+            return what
         if lacking and monotonic() < waiter.since + LATE_S:
             return "the other members of its gang, to get their GPUs together"
         grants = [
@@ -369,6 +375,7 @@ class GpuQueue:
                     if now > waiter.until:
                         del self._waiters[key]
                         self._notices().waits(waiter.identity, None)
+                self._told &= {group_of(one.identity.node) for one in self._waiters.values()}
                 for key, one in [*self._grants.items()]:
                     is_unwanted = knows_shape and self._group_of(one.identity) is None
                     if one.until is not None and (now > one.until or is_unwanted):
