@@ -36,7 +36,7 @@ from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import OF_THE_LOGIN
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
-from cluster_reconciler.executors.node.places import START_FILE, Places
+from cluster_reconciler.executors.node.places import KEPT, START_FILE, Places
 from cluster_reconciler.executors.node.timer import find_timer, renew
 from cluster_reconciler.executors.node.tunnels import Tunnels, become_visitor
 
@@ -118,6 +118,12 @@ class Agent:
         places = self._places.listing()
         dead = (name for name, place in places.items() if not place["alive"])
         return {"places": places, "ends": {one: self._places.read(one, STATE_FILE) for one in dead}}
+
+    def on_kept(self, _request: Message) -> Message:
+        """Say which working folders have stayed because their outputs were not fetched."""
+        kept = self._places.folder(KEPT)
+        names = sorted(os.listdir(kept)) if os.path.isdir(kept) else []
+        return {"folders": [os.path.join(kept, name) for name in names]}
 
     def on_claim(self, request: Message) -> Message:
         """See `Places.claim`."""
