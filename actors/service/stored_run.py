@@ -1,11 +1,7 @@
 """The reconciler's hold on the folder of its run: the lock, and the record for later processes."""
 
-import os
-import signal
 import threading
-import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -14,9 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.archive import archive
-from cluster_reconciler.actors.control.connection import ANSWER_S, Connection, damaged
-from cluster_reconciler.actors.control.ending import down, way_out
-from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.connection import damaged
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.folder import VERSION, Origin, Record, RunFolder, is_command
 from cluster_reconciler.actors.control.projects import (
     changes_hands,
@@ -37,16 +32,13 @@ from cluster_reconciler.actors.service.resume_rules import (
     resumed,
     with_earlier_providers,
 )
-from cluster_reconciler.actors.service.spent_totals import mark_if_spent, stored_in
+from cluster_reconciler.actors.service.spent_totals import stored_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.providers import ssh_agents
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
-RETRY_PATIENCE_S = 10.0
-"""How long a start waits for a reconciler whose drain has failed already."""
 
 
 class RunKept(RequestRefused):
@@ -210,37 +202,3 @@ def _background_unattended(loaded: LoadedShape) -> timedelta:
     lifecycles = (group.boot.lifecycle for group in loaded.shape.groups if group.provider in own)
     limits = (one.time_limit for one in lifecycles if one and one.is_job and one.time_limit)
     return max([BACKGROUND_UNATTENDED, *limits])
-
-
-def finish_down(folder: RunFolder, say: Callable[[str], None]) -> None:
-    """Let a `down` that was begun come to its end, so that none of its nodes is kept.  Raises
-    ControlError if the budget has stopped a run whose machines cannot be removed."""
-    is_spent = mark_if_spent(folder)
-    if folder.is_ending():
-        say("`down` was begun for this run; it is finished first, then the run starts anew")
-        folder.mark_told()
-        patience = RETRY_PATIENCE_S if _retrying(folder) else None
-        # One that only keeps trying is followed by this start itself, with the corrected file.
-        run = Connection(folder, None)
-        report = down(run, patience, abandon_outputs=False, replaces=patience is None)
-        if is_spent and not report.drained:
-            raise ControlError(f"{report.error}\n{way_out(folder)}")
-        if not report.drained and (pid := _retrying(folder)):
-            _stop_retrying(folder, pid)
-        if not report.drained and folder.pid() is None:
-            # The file may have the correction that is needed to reach the machines.
-            say(printable(f"{report.error}; this start takes over what is left"))
-            (folder.path / "down").unlink(missing_ok=True)
-
-
-def _retrying(folder: RunFolder) -> int | None:
-    """The pid of a reconciler that only keeps trying to remove machines."""
-    return folder.pid() if (record := folder.record()) and record.keeps_trying else None
-
-
-def _stop_retrying(folder: RunFolder, pid: int) -> None:
-    with suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGTERM)
-    deadline = time.monotonic() + ANSWER_S
-    while folder.pid() == pid and time.monotonic() < deadline:
-        time.sleep(0.05)

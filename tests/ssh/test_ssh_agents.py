@@ -56,7 +56,7 @@ def warnings():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", [["status", "--run", "train"], ["up", "-d"], ["down", "--yes"]])
+@pytest.mark.parametrize("verb", [["status", "-r", "train"], ["up", "-d"], ["down", "--yes"]])
 def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb):
     with agent_with(key) as old:
         typed("up", "-d", agent=old)
@@ -64,7 +64,7 @@ def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb
     node = host.processes("sleep")
     host.hang_up()
     wait_until(lambda: f"the ssh-agent at {old.path} has ended" in warnings(), "it is named")
-    assert "run `status --run train` in a shell whose agent has the key" in warnings()
+    assert "run `status -r train` in a shell whose agent has the key" in warnings()
 
     with agent_with(key) as new:
         typed(*verb, agent=new)

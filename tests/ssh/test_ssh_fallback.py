@@ -63,7 +63,7 @@ def test_without_both_the_message_says_what_to_install(no_ssh, monkeypatch):
         (plain(known="* {other}"), "differs from the one in known_hosts"),
         (plain(known="* {key}@revoked * {key}"), "revoked"),
         (plain("HostKeyAlgorithms rsa-sha2-512"), "check HostKeyAlgorithms"),
-        (plain("ProxyCommand sh -c 'echo token expired >&2'"), "token expired"),
+        (plain("ProxyCommand false"), "its ProxyCommand fails"),
         (plain("RevokedHostKeys {at}/other.pub"), NEEDS_SSH),
         (plain("RequiredRSASize 3072"), NEEDS_SSH),
         (plain("CheckHostIP yes"), NEEDS_SSH),

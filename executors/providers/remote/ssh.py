@@ -1,7 +1,7 @@
 """Runs programs on an SSH host: with the installed `ssh`, or else with asyncssh.
 
 ssh_program.py   runs `ssh`; ssh_settings.py has its options, ssh_log.py reads what it says
-ssh_fallback.py  asyncssh; proxy_command.py belongs to it
+ssh_fallback.py  does the same with asyncssh
 ssh_target.py    what both share
 """
 

@@ -15,7 +15,6 @@ from typing import Any
 
 from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase
 from cluster_reconciler.executors.providers.remote.host_names import parse_host
-from cluster_reconciler.executors.providers.remote.proxy_command import ProxyCommand
 from cluster_reconciler.executors.providers.remote.ssh_target import (
     JUMPS_MAX,
     NEW_KEY,
@@ -28,6 +27,7 @@ with warnings.catch_warnings():  # It names ciphers that its own library has dep
     import asyncssh
 
 _KEY_FILES = ("~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa")
+_ALGORITHMS = "check HostKeyAlgorithms and KexAlgorithms, or install OpenSSH's `ssh`"
 _NEEDS_SSH = re.compile(
     r"(?im)^\s*(RevokedHostKeys|RequiredRSASize|CASignatureAlgorithms|KnownHostsCommand"
     r"|CheckHostIP(?=[\s=]+yes))\b"
@@ -76,7 +76,7 @@ async def _log_in(
             through = await _log_in(_Login(jump, is_bulk=login.is_bulk), through, opened, depth + 1)
         except Fault as fault:
             raise jump.as_jump_host(fault) from fault
-    connection = await login.connect(through, opened)
+    connection = await login.connect(through)
     opened.callback(connection.abort)
     return connection
 
@@ -106,7 +106,6 @@ class _Login(asyncssh.SSHClient):
         self._read = asyncssh.SSHClientConnectionOptions(**self._options, client_keys=None)
         config: Any = self._read.config
         self._seconds = target.seconds(config.get("ConnectTimeout") or 0)
-        self._proxy = str(config.get("ProxyCommand") or "")
         files = [key_file] if key_file else config.get("IdentityFile", _KEY_FILES)
         self._keys, self._public = _keys(files, _existing(config.get("CertificateFile", ())))
         self._only_these = bool(config.get("IdentitiesOnly") or key_file)
@@ -148,14 +147,10 @@ class _Login(asyncssh.SSHClient):
         return [*{key.public_data: key for key in keys}.values()]
 
     async def connect(
-        self, through: asyncssh.SSHClientConnection | None, lasting: AsyncExitStack
+        self, through: asyncssh.SSHClientConnection | None
     ) -> asyncssh.SSHClientConnection:
         """Raises Fault."""
-        proxy = None
         try:
-            if self._proxy and through is None:
-                proxy = ProxyCommand(self._proxy, lasting)
-                self._options["sock"] = proxy.socket
             async with asyncio.timeout(self._seconds), AsyncExitStack() as opened:
                 return await asyncssh.connect(
                     **self._options, tunnel=through, client_factory=lambda: self,
@@ -164,9 +159,10 @@ class _Login(asyncssh.SSHClient):
                 )  # fmt: skip
         except (OSError, ValueError, asyncssh.Error) as error:
             fault = self._fault(error)
-            if self._proxy and through is None and fault.phase is Phase.CONNECTION:
-                said = (proxy.last_words() if proxy else "") or str(error) or "no answer"
-                fault = Fault(fault.phase, f"its ProxyCommand fails: {said}; check that command")
+            if self._read.proxy_command and through is None and fault.phase is Phase.CONNECTION:
+                cause = f"its ProxyCommand fails ({str(error) or 'no answer'})"
+                advice = "try it by hand, or install OpenSSH's `ssh`, which gives it a shell"
+                fault = Fault(fault.phase, f"{cause}; {advice}")
             raise fault from error
 
     def connection_made(self, conn: asyncssh.SSHClientConnection) -> None:
@@ -195,7 +191,7 @@ class _Login(asyncssh.SSHClient):
         if isinstance(error, asyncssh.HostKeyNotVerifiable):
             return self._key_fault(cause)
         if isinstance(error, asyncssh.KeyExchangeFailed):
-            return Fault(Phase.HOST_KEY, f"{cause}; install OpenSSH's `ssh`", lasts=True)
+            return Fault(Phase.HOST_KEY, f"{cause}; {_ALGORITHMS}", lasts=True)
         if isinstance(error, asyncssh.PermissionDenied):
             return target.denied(self._read.username)
         if "authentication failures" in cause:
@@ -203,8 +199,7 @@ class _Login(asyncssh.SSHClient):
         if self._has_begun_login:
             return Fault(Phase.LOGIN, f"{cause}; see the log of its sshd")
         if self._connection and self._connection.get_extra_info("server_version"):
-            advice = "check HostKeyAlgorithms, or install OpenSSH's `ssh`"
-            return Fault(Phase.CONNECTION, f"the key exchange fails ({cause}); {advice}")
+            return Fault(Phase.CONNECTION, f"the key exchange fails ({cause}); {_ALGORITHMS}")
         return (target.not_ssh if self._connection else target.not_connected)(place, cause)
 
     def _key_fault(self, cause: str) -> Fault:

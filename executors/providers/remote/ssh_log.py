@@ -30,8 +30,8 @@ _KEY_FAULTS = {
     r"host key for .* is marked as (revoked)": "is {} by @revoked in known_hosts; " + NEW_KEY,
     r"^Bad server host key: (.*)": "is refused ({}); check RequiredRSASize, or " + NEW_KEY,
     r"^Certificate invalid: (.*)": "has a certificate that is refused ({}); " + NEW_KEY,
-    r"^Certificate signed with disallowed algorithm|certificate signature algorithm (.*):":
-        "has a certificate signed with {}, which CASignatureAlgorithms excludes; "
+    r"^Certificate signed with (disallowed) algorithm":
+        "has a certificate signed with an algorithm that CASignatureAlgorithms excludes; "
         "allow it there, or " + NEW_KEY,
     r"no matching host key type found. Their offer: (.*)":
         "is of type {}, which HostKeyAlgorithms excludes; allow it there, or " + NEW_KEY,
