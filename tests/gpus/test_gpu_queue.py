@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import ClusterShape, Group, ProcessProvider, ProviderError
+from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.provider import NoNotices
 from cluster_reconciler.executors.providers.common import gpu_queue, gpu_sites
 from cluster_reconciler.messages import AttemptIdentity
@@ -19,7 +19,13 @@ class Run(NoNotices):
     def __init__(self, provider, group):
         self.provider, self.group, self.waits_for = provider, group, {}
         provider.send_notices_to(self)
-        provider.watch_shape(lambda: ClusterShape(groups=(self.group,)))
+        provider.watch_demand(1, self)
+
+    def groups(self):
+        return [self.group]
+
+    def needs_place(self, node, provider):
+        return int(node.rpartition("-")[2]) < self.group.count
 
     def waits(self, identity, wait):
         self.waits_for[identity.node] = wait and wait.what
@@ -52,10 +58,11 @@ def run(bench, monkeypatch):
 
 def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machine, run):
     machine.set(1, processes=[{"pid": 7, "process_name": "python"}])
-    first, second = run("first", gpu="A100:2", restart="never"), run("second", gpu=2)
+    first, second = run("first", gpu="A100:2"), run("second", gpu=2)
 
     assert first.ask() == "0,2"
     assert second.ask() == "2 free GPUs (GPU 0,2: w-0 of run first; GPU 1: process 7 (python))"
+    first.group = replace(first.group, count=0)
     first.end()
     wait_until(lambda: second.ask() == "0,2", "it gets them")
 

@@ -16,6 +16,7 @@ from time import monotonic
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node.gpus import Claim, Survey
 from cluster_reconciler.executors.provider import BootstrapContext, Notices, ProviderError, Wait
@@ -32,11 +33,9 @@ from cluster_reconciler.executors.providers.common.gpu_sites import Site, Survey
 from cluster_reconciler.executors.redaction.secret_references import HiddenValues
 from cluster_reconciler.messages import (
     AttemptIdentity,
-    ClusterShape,
     CreateDeferred,
     Disposition,
     LogicalNodeSpec,
-    RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.addresses import group_of
 
@@ -88,7 +87,7 @@ class GpuQueue:
         notices: Callable[[], Notices],
     ) -> None:
         """No other provider of the user has this `scope`.  `home` gives `Claim.home`."""
-        self.shape: Callable[[], ClusterShape] = lambda: ClusterShape(groups=())
+        self.demand: Demand | None = None
         self.surveys = Surveys()
         self._kind, self._scope, self._run_name = kind, scope, run_name
         self._rooms, self._home, self._notices = rooms, home, notices
@@ -106,6 +105,7 @@ class GpuQueue:
     def prepare(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> CreateDeferred | None:
         """See `Rents.prepare_lease`."""
         if (wish := wish_of(spec)) is None:
+            self._forget_kept(identity)
             return None
         what = None
         try:
@@ -113,6 +113,13 @@ class GpuQueue:
         finally:
             self._notices().waits(identity, Wait(what) if what else None)
         return CreateDeferred(timedelta(seconds=pause)) if what else None
+
+    def _forget_kept(self, identity: AttemptIdentity) -> None:
+        """Its last attempt may have had `gpu`."""
+        if self._grants:
+            with self._lock:
+                if (kept := self._grants.get(self._key(identity))) and kept.until is not None:
+                    self._drop(self._key(identity))
 
     def _reserve(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, wish: Wish
@@ -171,12 +178,13 @@ class GpuQueue:
 
     def _party(self, waiter: _Waiter, spec: LogicalNodeSpec) -> tuple[int, list[_Waiter], int]:
         """How many nodes need devices at once, which of them ask, and how many are yet to."""
-        group, lifecycle = self._group_of(waiter.identity), spec.boot.lifecycle
+        groups, lifecycle = self.demand.groups() if self.demand else (), spec.boot.lifecycle
+        group = next((one for one in groups if one.group_id == spec.group_id), None)
         if group is None or lifecycle is None or not lifecycle.together:
             return 1, [waiter], 0
 
         def is_member(identity: AttemptIdentity) -> bool:
-            return self._group_of(identity) is group
+            return group_of(identity.node) == spec.group_id and self._is_needed(identity)
 
         asking = [one for one in self._waiters.values() if is_member(one.identity)]
         served = {key for key, one in self._leased.items() if is_member(one)}
@@ -293,7 +301,7 @@ class GpuQueue:
         return {"gpus": f"{indexes} ({models})", "gpu_uuids": uuids}
 
     def release(self, identity: AttemptIdentity) -> None:
-        """Its lease is gone.  The devices wait for its next attempt, unless it is a job."""
+        """Its lease is gone.  The devices wait for its next attempt, if there is one."""
         if not (self._grants or self._leased):
             return
         with self._lock:
@@ -303,7 +311,7 @@ class GpuQueue:
             if grant is None:
                 return
             with suppress(ProviderError):
-                if self._restarts(identity) and grant.site.take(self._claim(grant), grant.uuids):
+                if self._is_needed(identity) and grant.site.take(self._claim(grant), grant.uuids):
                     grant.until = monotonic() + KEPT_S
                     self._tidy_later()
                     return
@@ -349,17 +357,8 @@ class GpuQueue:
             grant.site.let_go(key)
             self.surveys.outdate(grant.site)
 
-    def _group_of(self, identity: AttemptIdentity) -> RunNodeGroupSpec | None:
-        """None if the present shape does not want this node with GPUs of this provider."""
-        shape, name, index = self.shape(), group_of(identity.node), identity.node.rpartition("-")[2]
-        group = next((one for one in shape.groups if one.group_id == name), None)
-        if group is None or group.provider != self._kind or not group.shape.options.get("gpu"):
-            return None
-        return group if int(index) < group.count and identity.node not in shape.stopped else None
-
-    def _restarts(self, identity: AttemptIdentity) -> bool:
-        group = self._group_of(identity)
-        return group is not None and not (group.boot.lifecycle and group.boot.lifecycle.is_job)
+    def _is_needed(self, identity: AttemptIdentity) -> bool:
+        return self.demand is not None and self.demand.needs_place(identity.node, self._kind)
 
     def _tidy_later(self) -> None:
         if self._janitor is None:
@@ -370,15 +369,16 @@ class GpuQueue:
         """A provider is not told that a node without a lease has left the shape."""
         while not self._closed.wait(PAUSE_S):
             with self._lock:
-                now, knows_shape = monotonic(), bool(self.shape().groups)
+                now = monotonic()
                 for key, waiter in [*self._waiters.items()]:
                     if now > waiter.until:
                         del self._waiters[key]
                         self._notices().waits(waiter.identity, None)
                 self._told &= {group_of(one.identity.node) for one in self._waiters.values()}
                 for key, one in [*self._grants.items()]:
-                    is_unwanted = knows_shape and self._group_of(one.identity) is None
-                    if one.until is not None and (now > one.until or is_unwanted):
+                    if one.until is None:
+                        continue
+                    if now > one.until or (self.demand and not self._is_needed(one.identity)):
                         self._drop(key)
 
 

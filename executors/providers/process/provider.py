@@ -10,13 +10,14 @@ See "The process provider" in docs/design.md.
 import os
 import socket
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.files import has_unfetched, left_behind
 from cluster_reconciler.executors.node.gpus import uuids_in
@@ -65,7 +66,6 @@ from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
-    ClusterShape,
     CreateDeferred,
     DestroyHandle,
     Disposition,
@@ -185,9 +185,9 @@ class ProcessProvider:
         """See `GivesNotices`."""
         self._notices = notices
 
-    def watch_shape(self, shape: Callable[[], ClusterShape]) -> None:
-        """See `WatchesShape`."""
-        self._gpus.shape = shape
+    def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
+        """See `KeepsPlaces`."""
+        self._gpus.demand = demand
 
     # -- leases -----------------------------------------------------------------------------------
 
