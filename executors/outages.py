@@ -30,7 +30,7 @@ class Silence(Struct, frozen=True):
 
 @runtime_checkable
 class HasOutages(Protocol):
-    """Optional.  The methods return at once, and may run beside any other call."""
+    """Optional.  The methods may run beside any other call."""
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
         """Those that wait for their host, because they may still run there."""
@@ -38,6 +38,10 @@ class HasOutages(Protocol):
     def give_up(self, identity: AttemptIdentity) -> None:
         """Wait no longer for this node's host, unless it answers by now.  If it ever does, end the
         node there and keep its outputs."""
+
+    def kept_outputs(self) -> Mapping[str, Sequence[str]]:
+        """By host, the folders with outputs that were never fetched.  Unlike the other methods it
+        asks the hosts, and first lets them remove the nodes that were given up."""
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
         """The hosts for which `list_leases` cannot speak."""

@@ -23,6 +23,8 @@ class HostView(Struct, frozen=True):
     others: int = 0
     """How many places other runs hold."""
     gpus: tuple[HostGpu, ...] = ()
+    kept_outputs: tuple[str, ...] = ()
+    """Working folders there whose outputs were never fetched.  Only a person removes them."""
 
 
 class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):

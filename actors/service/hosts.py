@@ -10,6 +10,7 @@ from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.fleet import HasHosts, HostReport
 from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.outages import HasOutages
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.messages import RunId
 
@@ -69,13 +70,17 @@ def _mark(fleets: dict[str, HasHosts], run_id: RunId, request: protocol.MarkHost
 
 
 def _listed(fleets: dict[str, HasHosts], run_id: RunId, marked: Sequence[str] = ()) -> HostList:
-    hosts = (_view(kind, host) for kind, one in fleets.items() for host in one.list_hosts(run_id))
+    hosts: list[HostView] = []
+    for kind, fleet in fleets.items():
+        listed = fleet.list_hosts(run_id)
+        kept = fleet.kept_outputs() if isinstance(fleet, HasOutages) else {}
+        hosts += (_view(kind, host, kept.get(host.name, ())) for host in listed)
     return HostList(tuple(hosts), tuple(marked))
 
 
-def _view(provider: str, host: HostReport) -> HostView:
+def _view(provider: str, host: HostReport, kept: Sequence[str]) -> HostView:
     return HostView(
         host.name, provider, host.state, host.cause or None, host.address or None, host.labels,
         host.slots, tuple(sorted({one.node for one in host.nodes})), host.kept_for, host.others,
-        host.gpus,
+        host.gpus, tuple(kept),
     )  # fmt: skip

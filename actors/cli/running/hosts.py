@@ -169,6 +169,8 @@ def host_lines(found: Sequence[HostView]) -> Iterator[str]:
         yield row
         if host.cause:
             yield f"    {printable(host.cause)}"
+        if host.kept_outputs:
+            yield printable(f"    keeps outputs that were not fetched: {some(host.kept_outputs)}")
 
 
 def _gpus(gpus: Sequence[HostGpu]) -> str | None:

@@ -5,6 +5,7 @@ from time import monotonic
 
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, ClusterStatus
+from cluster_reconciler.executors.providers.common.gpu import is_shortage
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.addresses import group_of
 
@@ -46,5 +47,6 @@ class JobLimit:
             node.desired
             and not (node.is_job or node.node in self._started or node.group in later)
             and not (node.phase or (node.waits_for or "").endswith(TO_BE_RUNNING))
+            and not is_shortage(node.waits_for)
             for node in status.nodes
         )

@@ -85,6 +85,10 @@ class Links:
         self._users[address] += 1
         return self._links[address]
 
+    def connected(self) -> list[Link]:
+        """Those that are up."""
+        return [link for link in self._links.values() if link.up.is_set()]
+
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
         """`Link.abandon`, for a place in which a node may have run."""
         if isinstance(link.abandoned, Abandoned):

@@ -1,15 +1,20 @@
 """The part of `SshProvider` that tells which hosts are silent, and what may be left on them."""
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from cluster_reconciler.executors.outages import Silence, Unchecked
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE
 from cluster_reconciler.executors.providers.remote.abandoned import abandoned_places
+from cluster_reconciler.executors.providers.remote.link import Link
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec, RunId
 
 NAMED_MAX = 5
+REMOVAL_S, ANSWER_S = 20.0, 1.0
 
 
 class Outages(MachinesProvider):
@@ -42,6 +47,16 @@ class Outages(MachinesProvider):
         if (node := self._nodes.get(identity)) is not None:
             self._links.run(node.host_is_gone())
 
+    def kept_outputs(self) -> Mapping[str, Sequence[str]]:
+        """See `HasOutages`."""
+
+        async def of_all() -> dict[str, Sequence[str]]:
+            links = self._links.connected()
+            folders = await asyncio.gather(*map(_kept_on, links))
+            return {link.name: kept for link, kept in zip(links, folders, strict=True)}
+
+        return self._links.run(of_all())
+
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
         """See `HasOutages`."""
         own, marks = self._ownership.tags_of_run(run_id).items(), self.marks(run_id)
@@ -61,6 +76,17 @@ class Outages(MachinesProvider):
             text = f"no answer from {_some(others)}; run `gc FILE` when that has changed"
             found.append(Unchecked(text, is_doubtful=False))
         return found
+
+
+async def _kept_on(link: Link) -> Sequence[str]:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REMOVAL_S):
+            while link.abandoned and link.up.is_set():  # noqa: ASYNC110 - it has no event
+                await asyncio.sleep(0.05)
+    with suppress(ProviderError, TimeoutError):
+        async with asyncio.timeout(ANSWER_S):
+            return list((await link.ask("kept"))["folders"])
+    return ()
 
 
 def _some(names: set[str]) -> str:
