@@ -1,11 +1,12 @@
 """Optional methods of a provider that has a list of hosts, on which the verb `hosts` is built."""
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, Protocol, runtime_checkable
+from typing import Annotated, Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.messages import AttemptIdentity, RunId
+from cluster_reconciler.executors.kinds.key import FROM_ONE, Key
+from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, RunId, RunNodeGroupSpec
 
 HostMark = Literal["drained", "gone"]
 """What a person has declared.  Either keeps new nodes off the host.  "gone" also says that nothing
@@ -14,6 +15,19 @@ runs there any more, so nobody waits for its answer."""
 HostState = Literal["up", "connecting", "unreachable", "draining", "drained", "gone", "removed"]
 """A drained host is "draining" while it has nodes of the run.  A "removed" one has left the list,
 and is shown until its nodes have."""
+
+
+class SshHost(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """An entry of `hosts` that has settings of its own."""
+
+    host: Annotated[str, Key('As for ssh, or a range such as "gpu[01-16]".')]
+    slots: Annotated[
+        int | None, Key("How many nodes it runs.  Default: the provider's slots.", bounds=FROM_ONE)
+    ] = None
+    address: Annotated[
+        str, Key("Where other nodes reach it.  Default: where it has accepted the login.")
+    ] = ""
+    labels: Annotated[tuple[str, ...], Key("Words by which a group's hosts can choose it.")] = ()
 
 
 class HostGpu(Struct, frozen=True):
@@ -57,12 +71,34 @@ class HasHosts(Protocol):
     def list_hosts(self, run_id: RunId) -> Sequence[HostReport]:
         """In the order of the list.  A silent host delays the answer by a few seconds at most."""
 
+    def marks(self, run_id: RunId) -> Mapping[str, HostMark]:
+        """By host; answer at once.  One that has left the list with nodes counts as drained."""
+
     def mark_host(self, run_id: RunId, host: str, mark: HostMark | None) -> Sequence[str]:
         """Set the mark of each host that matches this name, pattern or label; None puts them back
         in use.  Returns their names.  It moves no node.
 
-        Raises ProviderError if no host matches.
+        Raises ProviderError if no host matches, or if one that is to be gone answers.
         """
+
+
+class Demand(Protocol):
+    """What a provider knows of the run's needs.  For any thread; never blocks."""
+
+    def groups(self) -> Sequence[RunNodeGroupSpec]:
+        """Those of the present shape."""
+
+    def needs_place(self, node: LogicalNodeId, provider: str) -> bool:
+        """Whether the node runs at this provider, or is going to start there again.  Not while it
+        is queued behind other nodes, which may need its place."""
+
+
+@runtime_checkable
+class KeepsPlaces(Protocol):
+    """Optional: a provider that keeps the place of a node from one attempt to the next."""
+
+    def watch_demand(self, run_id: RunId, demand: Demand) -> None:
+        """Called once, before the first create."""
 
 
 @runtime_checkable

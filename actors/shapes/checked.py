@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from types import UnionType
 from typing import Any, get_args, get_origin
 
 from msgspec import Struct
@@ -143,7 +144,8 @@ class Checked:
                 self._document.fault(place, wanted, quoted(name), nearest=near, hint=hint)
             else:
                 self._unknown(ProviderEntry, {"kind": KIND_KEY, **keys}, table, place)
-        return ProviderEntry(kind, settings, arguments)
+        completed = kinds.kind_of(kind).completed(self._document, path, settings)
+        return ProviderEntry(kind, completed, arguments)
 
     def _note_texts(self, value: object, path: Path) -> None:
         if isinstance(value, str):
@@ -232,6 +234,9 @@ def _has_keys(key: Key, value: object) -> bool:
 def _form(key: Key, value: object) -> tuple[type, Key]:
     """The class that the value must have and, for a list or a dict, the key of its entries."""
     wanted = key.types[key.name == "groups" and type(value) is list]
+    if get_origin(wanted) is UnionType:  # An entry of a list that is a text or a table.
+        wanted = get_args(wanted)[isinstance(value, dict)]
+        key = replace(key, types=(wanted,))
     form: Any = get_origin(wanted) or getattr(wanted, "__supertype__", wanted)
     if form is tuple and NumbersToo in key.types:
         return form, Key(types=(str, int))

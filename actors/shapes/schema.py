@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from inspect import cleandoc
+from types import UnionType
 from typing import Any, get_args, get_origin
 
 from msgspec.structs import replace
@@ -86,9 +87,12 @@ def _add_table(title: str, description: str, keys: Keys, tables: Schema) -> Sche
         "description": description,
         "type": "object",
         "properties": {name: _of_key(key, tables) for name, key in keys.items()},
-        "required": [name for name, key in keys.items() if key.required],
+        "required": [name for name, key in keys.items() if key.required and not key.or_else],
         "additionalProperties": False,
     }
+    for name, key in keys.items():
+        if key.or_else:
+            table |= {"if": {"required": [key.or_else]}, "else": {"required": [name]}}
     return table
 
 
@@ -120,6 +124,8 @@ def _of_type(wanted: Any, tables: Schema) -> Schema:  # noqa: ANN401
         return {"type": _SCALARS[form]}
     if form is timedelta:
         return dict(_DURATION)
+    if form is UnionType:
+        return {"anyOf": [_of_type(each, tables) for each in get_args(wanted)]}
     if form is tuple:
         return {"type": "array", "items": _of_type(get_args(wanted)[0], tables)}
     if form is dict:

@@ -54,15 +54,15 @@ def looks_like_a_key(name: str, keys: Keys) -> bool:
 
 def misplaced(name: str) -> str | None:
     """What to do about one of our keys that is in the wrong table."""
+    owners = [owner for owner, kind in kinds.built_in().items() if name in kind.settings]
     homes: dict[str, Collection[str]] = {
         "the top of the file": keys_of(ShapeFile),
-        "[groups.NAME]": GROUP_KEYS | kinds.all_group_keys(),
+        "[groups.NAME]": GROUP_KEYS | ({} if owners else kinds.all_group_keys()),
         "[groups.NAME.boot]": keys_of(BootSpec),
         "[groups.NAME.shape]": keys_of(DesiredNodeShape),
     }
     if home := next((home for home, keys in homes.items() if name in keys), None):
         return f"move it to {home}"
-    owners = [owner for owner, kind in kinds.built_in().items() if name in kind.settings]
     table = kinds.DEFAULT if owners == [kinds.DEFAULT] else "NAME"
     return f"move it to [providers.{table}]" if owners else None
 

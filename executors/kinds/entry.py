@@ -54,6 +54,21 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         }
         return {"kind": self.kind, **settings, **arguments}
 
+    def live_settings(self) -> dict[str, Any]:
+        """Those that a running provider can take."""
+        keys = kind_of(self.kind).settings
+        return {name: self.settings.get(name) for name in keys if keys[name].is_live}
+
+    def following(self, new: "ProviderEntry") -> Self:
+        """What a running provider has when it has taken what it can of the new table."""
+        live = new.live_settings() if new.kind == self.kind else {}
+        return type(self)(self.kind, {**self.settings, **live}, self.arguments)
+
+    def watched_files(self) -> list[str]:
+        """See `Key.is_watched`."""
+        keys = kind_of(self.kind).settings
+        return [path for name, path in self.settings.items() if name in keys and keys[name].is_watched]
+
     def stored(self) -> dict[str, Any]:
         """The table that `run.json` has.  This is the `enc_hook` for msgspec."""
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}

@@ -79,6 +79,12 @@ class Key(Struct, frozen=True):
     # Only for settings of a provider:
     required: tuple[str, str] | None = None
     """What is expected when it is missing, and an example of a value."""
+    or_else: str = ""
+    """Another key that will do in place of a required one."""
+    is_live: bool = False
+    """A running provider takes a new value; see `fleet.ChangesSettings`."""
+    is_watched: bool = False
+    """It names a file that is read with the shape file, so `--watch` follows that too."""
     unique: bool = False
     """No two providers may have the same value."""
     secret: bool = False

@@ -114,6 +114,14 @@ class Kind(ABC):
         """All keys of the provider's table, apart from `kind`."""
         return {**self.group_keys, **self.settings}
 
+    def completed(self, findings: Findings, place: Path, settings: Values) -> Values:
+        """The settings of a table as a run stores them: with what its files and short forms say."""
+        return settings
+
+    def compared(self, settings: Values) -> Values:
+        """The settings as a plan compares them.  The keys of a dict among them are not shown."""
+        return settings
+
     def check(self, findings: Findings, usage: Usage) -> None:  # noqa: B027  # optional
         """Check how keys go together.  It must not connect anywhere."""
 

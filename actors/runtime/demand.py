@@ -1,0 +1,64 @@
+"""Tells providers that keep places which nodes are going to need theirs again."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from cluster_reconciler.actors.system.clock import Clock
+from cluster_reconciler.decider import ClusterState, ManagedNode
+from cluster_reconciler.decider.life import JobResult
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.state import DESTROYED
+from cluster_reconciler.executors.fleet import KeepsPlaces
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.messages import LogicalNodeId, RunNodeGroupSpec
+
+
+class RunDemand:
+    """See `executors.fleet.Demand`."""
+
+    def __init__(
+        self, clock: Clock, desired: Callable[[], ExpandedShape], state: Callable[[], ClusterState]
+    ) -> None:
+        self._clock, self._desired, self._state = clock, desired, state
+
+    def tell(self, providers: Iterable[Provider]) -> None:
+        """Call it before the first pass."""
+        for provider in providers:
+            if isinstance(provider, KeepsPlaces):
+                provider.watch_demand(self._desired().shape.run_id, self)
+
+    def groups(self) -> Sequence[RunNodeGroupSpec]:
+        """See `Demand`."""
+        return self._desired().shape.groups
+
+    def needs_place(self, node: LogicalNodeId, provider: str) -> bool:
+        """See `Demand`."""
+        desired, managed = self._desired(), self._state().nodes.get(node)
+        if (spec := desired.nodes.get(node)) is None or spec.provider != provider:
+            return False
+        if (group := desired.lives.get(spec.group_id)) is None:
+            return True
+        if managed is not None and managed.life is not None and managed.life.result is not None:
+            return False
+        jobs = (job for name in group.after for job in self._members(desired.lives[name]))
+        return all(map(_has_succeeded, jobs)) and not self._is_queued(managed, group)
+
+    def _is_queued(self, node: ManagedNode | None, group: RunNodeGroupSpec) -> bool:
+        """Whether its backoff is over, and `parallel` others have taken their turn meanwhile."""
+        if group.parallel is None or _is_at_work(node):
+            return False
+        ends = (node.retry.restart_at, node.life and node.life.next_at) if node else ()
+        if any(end and end > self._clock.now() for end in ends):
+            return False
+        return sum(map(_is_at_work, self._members(group))) >= group.parallel
+
+    def _members(self, group: RunNodeGroupSpec) -> Iterator[ManagedNode | None]:
+        nodes = self._state().nodes
+        return (nodes.get(LogicalNodeId(f"{group.group_id}-{n}")) for n in range(group.count))
+
+
+def _is_at_work(node: ManagedNode | None) -> bool:
+    return node is not None and node.record.stage is not DESTROYED
+
+
+def _has_succeeded(job: ManagedNode | None) -> bool:
+    return job is not None and job.life is not None and job.life.outcome is JobResult.SUCCEEDED
