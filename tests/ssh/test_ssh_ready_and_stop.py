@@ -1,0 +1,32 @@
+"""`ready.http`, `stop_signal` and the order of stops, on SSH hosts and on a cloud."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import MachinesProvider, ReadyCheck
+from tests.docker_engine.docker_kit import free_port
+from tests.process.test_process_ready_http import serve
+from tests.process.test_process_stop_signal import IN_ORDER, master_in, record_in
+from tests.ssh.ssh_kit import workers
+from tests.ssh.test_ssh_cloud import Cloud
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["hosts", "cloud"])
+def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_path, kind):
+    # Given a server, and a client that names it and has a stop_signal
+    port, env = free_port(), master_in(tmp_path)
+    command = f"trap 'echo server >>$RECORD; exit' TERM; ({serve(port)}) & wait"
+    shape = workers(1, command, env=env, ready=ReadyCheck(http=f"http://localhost:{port}/200"))
+    boot = {"env": {**env, "SERVER": "address:w-0"}, "ready": ReadyCheck(output="up")}
+    [client] = workers(1, "$MASTER; true", stop_signal="SIGQUIT", **boot).groups
+    shape = replace(shape, groups=(*shape.groups, replace(client, group_id="client")))
+    if kind == "cloud":
+        cluster = start(shape, provider=MachinesProvider(Cloud(lab)))
+    else:
+        cluster = start(shape, hosts=[lab.host().name], slots=2)
+    cluster.wait_converged(60)
+
+    cluster.drain()
+
+    assert record_in(tmp_path) == [*(line.format("QUIT") for line in IN_ORDER), "server"]
