@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.inherited import inherit
+from cluster_reconciler.actors.runtime.demand import RunDemand
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
@@ -200,6 +201,7 @@ class Assembly:
             if isinstance(provider, FindsNamesakes) and prices_of(provider) != "free":
                 watch_namesakes(provider, self.driver.desired.shape, self._warn, self._closed)
         self._spending.begin()
+        RunDemand(self.clock, lambda: self.driver.desired, self.state).tell(self._providers)
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
