@@ -33,9 +33,11 @@ _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not
 def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
     """The group as the cluster gets it.  Digests of running nodes depend on every detail."""
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
+    own_settings = kinds.kind_of(provider.kind).settings  # Such as `hosts`: they are no defaults.
     for name, key in {**_OUTSIDE_LIFECYCLE, **_kind_keys(group, provider)}.items():
         long = long_form(group, key)
-        value = _merged(file, key, group.short.get(name), long, provider.settings.get(name))
+        default = None if name in own_settings else provider.settings.get(name)
+        value = _merged(file, key, group.short.get(name), long, default)
         if value is not long:
             spec = _with(spec, key.destination, value)
     boot, join = spec.boot, spec.swarm_join
