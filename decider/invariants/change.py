@@ -363,7 +363,8 @@ def _check_counts(
         assert needed or unsure, (
             f"{node_id}: failed or deleting, and counts a failure of {answered.kind}"
         )
-    if new.retry.next_effect_at != old.retry.next_effect_at and not becomes_ready:
+    is_unblocked = new.intent is NodeIntent.DELETING and new.retry.next_effect_at is None
+    if new.retry.next_effect_at != old.retry.next_effect_at and not (becomes_ready or is_unblocked):
         assert answered is not None, f"{node_id}: next_effect_at changed without a result"
     cancels = new.cancel_failures - old.cancel_failures
     if cancels != 0:
