@@ -5,13 +5,16 @@
     ROOT/NAME/place.json  its tags and slot
     ROOT/NAME/start.json  which start its keeper belongs to
     ROOT/NAME/held        locked by each agent that wants the place
+    ROOT/NAME/until.json  how long it stays taken after its last agent has left
     ROOT/NAME/busy        locked while files are unpacked or removed
+    ROOT/next-NODE/       a place without a node: it keeps the slot from one attempt to the next
     ROOT/ended/NAME/      the logs of a node that has failed
     ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it
 
 A place is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash or a
 reboot frees the slot without anybody's help.  A place with the record of a life (see `life.py`) is
-alive until it is removed, because its next life, its result and its outputs need it.
+alive until it is removed, because its next life, its result and its outputs need it.  A dead
+place stays taken while its run may be taken over, because its node would then start there again.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Place
 
 PLACE_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
+UNTIL_FILE, NEXT = "until.json", "next-"
 ENDED_MAX = 20
 LOCK_S = 2.0
 """The agent answers nothing while it waits for ROOT/lock."""
@@ -108,21 +112,60 @@ class Places:
                 held.enter_context(self._locked())
             return self._listing()
 
-    def claim(self, name: str, tags: dict[str, str], slots: int | None) -> int | None:
-        """Make the place unless it exists, and hold it.  Returns its slot; None: all are taken."""
+    def claim(
+        self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
+    ) -> int | None:
+        """Make the place unless it exists, and hold it.  Returns its slot; None: all are taken.
+
+        `takes`: a place of the same node, whose slot passes to this one.  If it has only kept that
+        slot, it is removed.  Without `slots` there is no limit, and it counts against none.
+        """
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():
-            taken = {other: one["slot"] for other, one in self._listing().items() if one["alive"]}
-            if name not in taken:
-                if slots is not None and len(taken) >= slots:
-                    return None
-                taken[name] = next(n for n in itertools.count() if n not in taken.values())
+            own = self._place(name)
+            slot = own["slot"] if own and own["taken"] else self._free_slot(slots, takes or name)
+            if slot is None:
+                return None
+            if not (own and own["taken"]):
                 os.makedirs(self.folder(name), 0o700, exist_ok=True)
-                tags = {**self.read(name, PLACE_FILE).get("tags", {}), **tags}
-                self.write(name, PLACE_FILE, {"tags": tags, "slot": taken[name]})
+                tags = {**own["tags"], **tags} if own else tags
+                self.write(name, PLACE_FILE, {"tags": tags, "slot": slot, "counts": slots is not None})
+            self.hold(name)
+            if takes and takes.startswith(NEXT):
+                self.drop(takes)
+            return slot
+
+    def _free_slot(self, slots: int | None, earlier: str) -> int | None:
+        """That of the earlier place if it can be had, even if runs with more `slots` have come."""
+        places = self._listing()
+        before = places.pop(earlier, None)
+        used = {one["slot"]: one["counts"] for one in places.values() if one["taken"]}
+        has_room = slots is None or sum(used.values()) < slots
+        if before and before["slot"] not in used:
+            is_within = slots is not None and before["counts"] and before["slot"] < slots
+            if has_room or (before["taken"] and is_within):
+                return before["slot"]
+        return next(n for n in itertools.count() if n not in used) if has_room else None
+
+    def hold(self, name: str) -> None:
+        """Keep it alive for as long as this process is."""
+        held = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
+        self.release(name)
+        self._held[name] = held
+        with suppress(FileNotFoundError):
+            os.unlink(os.path.join(self.root, name, UNTIL_FILE))
+
+    def drop(self, name: str) -> None:
+        """Remove a place that has only kept a slot."""
+        if name.startswith(NEXT):
             self.release(name)
-            self._held[name] = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
-            return taken[name]
+            _remove_tree(self.folder(name))
+
+    def leave(self, seconds: float) -> None:
+        """The places that are held stay taken for so long."""
+        for name in self._held if seconds else ():
+            with suppress(OSError):
+                self.write(name, UNTIL_FILE, {"at": time.time() + seconds})
 
     def release(self, name: str) -> None:
         """Do not hold it any more."""
@@ -202,10 +245,11 @@ class Places:
 
     def _sweep(self) -> None:
         old = time.time() - KEPT_S
-        for name, place in self.listing().items():
-            is_old = not place["alive"] and os.stat(self.folder(name)).st_mtime < old
-            if is_old and not has_unfetched(self.folder(name), self.work(name)):
-                _remove_tree(self.folder(name))
+        if any(one.stat().st_mtime < old for one in os.scandir(self.root) if _is_place(one)):
+            for name, place in self.listing().items():
+                is_old = not place["taken"] and os.stat(self.folder(name)).st_mtime < old
+                if is_old and not has_unfetched(self.folder(name), self.work(name)):
+                    _remove_tree(self.folder(name))
         ended = sorted((one.stat().st_mtime, one.path) for one in os.scandir(self.folder(ENDED)))
         for index, (changed, path) in enumerate(reversed(ended)):
             if index >= ENDED_MAX or changed < old:
@@ -239,15 +283,26 @@ class Places:
             os.close(lock)
 
     def _listing(self) -> dict[str, Place]:
-        records = {name: self.read(name, PLACE_FILE) for name in os.listdir(self.root)}
+        places = ((name, self._place(name)) for name in os.listdir(self.root))
+        return {name: place for name, place in places if place is not None}
+
+    def _place(self, name: str) -> Place | None:
+        record = self.read(name, PLACE_FILE)
+        if not (isinstance(record.get("tags"), dict) and isinstance(record.get("slot"), int)):
+            return None
+        is_alive = self._is_alive(name)
         return {
-            name: {"tags": one["tags"], "slot": one["slot"], "alive": self._is_alive(name)}
-            for name, one in records.items()
-            if isinstance(one.get("tags"), dict) and "slot" in one
-        }
+            "tags": record["tags"], "slot": record["slot"], "counts": record.get("counts", True),
+            "alive": is_alive, "taken": is_alive or self._lingers(name),
+        }  # fmt: skip
+
+    def _lingers(self, name: str) -> bool:
+        """Whether the time that its last agent has left with is not over."""
+        until = self.read(name, UNTIL_FILE).get("at")
+        return isinstance(until, float) and time.time() < until
 
     def _is_alive(self, name: str) -> bool:
-        if self.has_lived(name):
+        if name in self._held or self.has_lived(name):
             return True
         path = os.path.join(self.root, name, "held")
         mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS locks only what may be written.
@@ -260,6 +315,10 @@ class Places:
         if keeper is not None:
             keeper.close()
         return keeper is not None
+
+
+def _is_place(entry: os.DirEntry[str]) -> bool:
+    return entry.is_dir() and entry.name not in {ENDED, KEPT}
 
 
 def _without_waiting(path: str, flags: int) -> int:
