@@ -56,7 +56,7 @@ def warnings():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", [["status", "-r", "train"], ["up", "-d"], ["down", "--yes"]])
+@pytest.mark.parametrize("verb", [["status", "-r", "train"], ["up", "-d"], ["down"]])
 def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb):
     with agent_with(key) as old:
         typed("up", "-d", agent=old)
@@ -72,7 +72,7 @@ def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb
         if "down" not in verb:
             wait_until(lambda: not warnings(), "it has logged in")
             assert host.processes("sleep") == node
-            typed("down", "--yes")
+            typed("down")
     assert_clean([host])
 
 

@@ -78,6 +78,8 @@ class Link:
     ) -> None:
         """`changed` is called when `fault` has.  Raises ProviderError if SSH is not installed."""
         self.address, self.settings, self._changed = address, settings, changed
+        self.given_peer_host = ""
+        """The `address` of an SSH host, which may change while it is connected."""
         self.heard = asyncio.Event()
         """Its sshd has answered once."""
         self._dialer: Dialer | CommandDialer
@@ -116,7 +118,8 @@ class Link:
         """Where other nodes reach the machine.  Its name may be known only to the user's `ssh`."""
         if isinstance(self.address, CommandAddress):
             return self.address.peer_host
-        return self.address.peer_host or self.machine.get("address") or self.address.host
+        given = self.given_peer_host or self.address.peer_host
+        return given or self.machine.get("address") or self.address.host
 
     def host_key(self) -> str | None:
         """The one that its provider has given, or that was trusted as the first."""
