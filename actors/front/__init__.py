@@ -61,6 +61,7 @@ __all__ = [
     "ShapeFileError",
     "ShapeRefused",
     "SshAddress",
+    "SshHost",
     "SshProvider",
     "StartFailed",
     "VastProvider",
@@ -109,6 +110,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.shapes.group import Group
     from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape
     from cluster_reconciler.decider import RetryPolicy
+    from cluster_reconciler.executors.fleet import SshHost
     from cluster_reconciler.executors.machines import CommandAddress, Machine, Machines, SshAddress
     from cluster_reconciler.executors.provider import Provider, ProviderError
     from cluster_reconciler.executors.providers.docker import DockerProvider
@@ -181,6 +183,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             ),
             "cluster_reconciler.executors.providers.docker": ("DockerProvider",),
             "cluster_reconciler.executors.providers.process": ("ProcessProvider",),
+            "cluster_reconciler.executors.fleet": ("SshHost",),
             "cluster_reconciler.executors.providers.remote": ("MachinesProvider", "SshProvider"),
             "cluster_reconciler.executors.providers.vast": ("VastProvider",),
             "cluster_reconciler.messages": (

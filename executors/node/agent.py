@@ -69,6 +69,8 @@ class Agent:
         """Requests that are answered when a keeper or child says something."""
         self._archives: dict[str, IO[bytes]] = {}
         self._after_hang_up: float | None = None
+        self._places_stay = 0.0
+        """For so many seconds after this agent, nobody else gets the places that it holds."""
         self._pinged_at = 0.0
         self._timer: int | None = None
         self._tunnels = Tunnels(
@@ -83,6 +85,7 @@ class Agent:
         has_hung_up = not (self._reconciler.is_open or self._reconciler.was_silent)
         if has_hung_up and self._after_hang_up is not None:
             self._tell_keepers({"t": "orphan_after", "seconds": self._after_hang_up})
+        self._places.leave(self._places_stay)
 
     # -- the requests -----------------------------------------------------------------------------
 
@@ -93,7 +96,7 @@ class Agent:
         found = self._places.root  # The search also brings the host's record up to date.
         self._places.root = request["root"] or found
         self._reconciler.silence = request["silence"]
-        self._after_hang_up = request["after_hang_up"]
+        self._after_hang_up = self._places_stay = request["after_hang_up"]
         address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])
         return {"root": self._places.root, "boot": _boot_id(), "address": address}
 
@@ -111,6 +114,8 @@ class Agent:
     def on_leave(self, request: Message) -> None:
         """End; the keepers wait so long for the next agent.  None: as they were told before."""
         self._after_hang_up = request["seconds"]
+        if self._after_hang_up is not None:
+            self._places_stay = self._after_hang_up
         self._reconciler.close()
 
     def on_list(self, _request: Message) -> Message:
@@ -127,7 +132,13 @@ class Agent:
 
     def on_claim(self, request: Message) -> Message:
         """See `Places.claim`."""
-        return {"slot": self._places.claim(request["name"], request["tags"], request["slots"])}
+        asked = request["name"], request["tags"], request["slots"], request.get("takes")
+        return {"slot": self._places.claim(*asked)}
+
+    def on_drop(self, request: Message) -> Message:
+        """See `Places.drop`."""
+        self._places.drop(request["name"])
+        return {}
 
     def on_gpus(self, request: Message) -> None:
         """See `Ledger.survey`."""
@@ -165,6 +176,8 @@ class Agent:
             is_known = start.get("protocol", 1) <= request["protocol"]
             # The reports of another command would show the node as ready.
             if keeper is not None and fits and is_known:
+                with suppress(OSError):  # Its place then outlasts its keeper, for a restart.
+                    places.hold(name)
                 limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
                 hold = {"t": "hold", "seconds": request.get("hold", 0)}
                 relay = self._relay(name, keeper.detach(), request["key"])

@@ -190,4 +190,8 @@ class Place(TypedDict):
 
     tags: dict[str, str]
     slot: int
+    counts: bool
+    """Against the `slots` of its host."""
     alive: bool
+    taken: bool
+    """Alive, or kept for a reconciler that may take its run over."""
