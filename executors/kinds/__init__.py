@@ -25,9 +25,11 @@ EXAMPLE = "ssh"
 """The kind that messages suggest."""
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import docker, ec2, process, vast
+    from cluster_reconciler.executors.kinds import docker, ec2, process, ssh, vast
 
-    class KindKeys(docker.GroupKeys, process.GroupKeys, vast.GroupKeys, ec2.GroupKeys):
+    class KindKeys(
+        docker.GroupKeys, process.GroupKeys, ssh.GroupKeys, vast.GroupKeys, ec2.GroupKeys
+    ):
         """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
 
 

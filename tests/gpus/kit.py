@@ -1,18 +1,22 @@
 """A machine with made-up GPUs, on which runs of all three kinds can be started as a user would."""
 
+import io
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
+import tarfile
 import uuid
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
 from unittest import mock
 
+from cluster_reconciler.executors.node.nvidia_smi import FORMAT, read
 from cluster_reconciler.executors.providers.common.gpu import is_shortage
-from tests.docker_engine.engines import IMAGE, own_engine, until
+from tests.docker_engine.engines import IMAGE, own_engine, root_files, until
 from tests.ssh.hosts import Lab
 
 A100 = "NVIDIA A100-SXM4-80GB"
@@ -110,14 +114,37 @@ class Bench(ExitStack):
         with mock.patch.dict(os.environ, PATH=self.env["PATH"]):
             return self.enter_context(own_engine())
 
+    @cached_property
+    def image_with_nvidia_smi(self):
+        """NVIDIA's runtime would add the program.  This one repeats the stand-in's answers."""
+        script = "#!/bin/sh\n"
+
+        def ask(query):
+            nonlocal script
+            said = subprocess.check_output(
+                [self.machine.bin / "nvidia-smi", query, FORMAT], text=True
+            )
+            script += f'[ "$1" != {query} ] || printf %s {shlex.quote(said)}\n'
+            return said
+
+        read(ask)
+        files, program = io.BytesIO(root_files()), tarfile.TarInfo("bin/nvidia-smi")
+        program.mode, program.size = 0o755, len(script)
+        with tarfile.open(fileobj=files, mode="a") as tar:
+            tar.addfile(program, io.BytesIO(script.encode()))
+        return self.engine.add_image("localhost/cuda:test", files.getvalue())
+
     def run(self, name, kind, group, provider=""):
-        """`group` and `provider` are further lines of those tables."""
-        env = f"SHARED = '{self.shared}'"
+        """The kind "remote" is Docker on another machine.  `group` and `provider` are further lines of those tables."""
+        env, own = f"SHARED = '{self.shared}'", {}
+        image = self.image_with_nvidia_smi if kind == "remote" else IMAGE
+        if kind == "remote":  # A reconciler that knows nothing but the engine.
+            kind, own = "docker", {"PATH": os.defpath, "HOME": str(self.folder / name)}
         if kind == "ssh":
             hosts = [host.name for host in self.lab.hosts]
             provider += f"\nhosts = {hosts}\nssh_config = '{self.lab.config}'"
         elif kind == "docker":
-            provider += f"\nhost = '{self.engine.host}'\nimage = '{IMAGE}'\nnetwork = 'host'"
+            provider += f"\nhost = '{self.engine.host}'\nimage = '{image}'\nnetwork = 'host'"
             provider += f"\nmounts = ['{self.shared}:{self.shared}']"
             env += ", IN_CONTAINER = '1'"
         (self.folder / name).mkdir(exist_ok=True)
@@ -127,7 +154,7 @@ class Bench(ExitStack):
             f"[groups.w]\nprovider = 'it'\ncommand = 'exec sh {self.shared}/node.sh'\n"
             f"env = {{ {env} }}\nshape.options.join_after = '0.1s'\n{group}\n"
         )
-        self.callback((run := Run(self, name, file)).down)
+        self.callback((run := Run(self, name, file, own)).down)
         return run
 
     def cli(self, *words, env=(), check=True):
@@ -164,9 +191,9 @@ def parent_of(pid):
 
 
 class Run:
-    def __init__(self, bench, name, file):
+    def __init__(self, bench, name, file, env):
         self.bench, self.name, self.file, self.process = bench, name, file, None
-        self.log, self.env = file.with_name("log"), {}
+        self.log, self.env = file.with_name("log"), env
 
     def up(self, *words):
         with self.log.open("a") as log:

@@ -106,6 +106,9 @@ PROOFS = {
     "planted": Proof("which proof notices which planted fault", "tests.proofs.planted_faults"),
     "survivors": Proof("no process of a node outlives `up`", "tests.proofs.survivors --seed SEED"),
     "ssh": Proof("many SSH hosts, a partition and a power cut", "tests.proofs.ssh_hosts"),
+    "ssh-logins": Proof("our verdict on a login is that of ssh", "tests.proofs.ssh_configurations"),
+    "ssh-start": Proof("100 nodes on 10 hosts, in turns with a release", "tests.proofs.ssh_start"),
+    "gpus": Proof("two runs compete for four GPUs, with kills", "tests.proofs.gpus --seed SEED"),
     "kills": Proof(
         "real nodes outlast 200 kills of their reconciler", "tests.proofs.real_kills --seed SEED"
     ),

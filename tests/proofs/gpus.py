@@ -19,7 +19,7 @@ from tests.docker_engine.engines import until
 from tests.gpus.kit import Bench, parent_of
 from tests.proofs.command_line import parser_of
 
-PAIRS = "process", "ssh", "docker", "process+ssh", "ssh+docker", "docker+process"
+PAIRS = "process", "ssh", "docker", "remote", "process+ssh", "ssh+docker", "docker+process"
 FAULTS = "command", "keeper", "reconciler", "reconciler and nodes", "scale"
 UNATTENDED = "--unattended", "5m"
 

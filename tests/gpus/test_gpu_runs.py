@@ -1,0 +1,118 @@
+"""Real nodes, an sshd and a dockerd, with the GPUs of the stand-in."""
+
+import random
+from contextlib import contextmanager
+from datetime import timedelta
+
+import pytest
+
+from cluster_reconciler import (
+    Cluster,
+    ClusterShape,
+    Group,
+    ProcessProvider,
+    RetryPolicy,
+    SshProvider,
+)
+from cluster_reconciler.executors.providers.remote import link
+from tests.docker_engine.engines import until
+from tests.gpus.kit import Machine
+from tests.proofs.gpus import compete, kill
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def started(bench, provider, run_id=1, **keys):
+    group = Group(
+        "w", provider=provider.kind, command=f"exec sh {bench.shared}/node.sh",
+        env={"SHARED": str(bench.shared)}, shape={"options": {"join_after": "0.05s"}}, **keys,
+    )  # fmt: skip
+    shape, retry = (
+        ClusterShape(run_id, groups=[group]),
+        RetryPolicy(initial_delay=timedelta(seconds=0.05)),
+    )
+    with Cluster.start(shape, providers=[provider], retry=retry) as cluster:
+        yield cluster
+
+
+def on_hosts(bench, **settings):
+    names = [host.name for host in bench.lab.hosts]
+    return SshProvider(names, ssh_config=bench.lab.config, **settings)
+
+
+def waits(cluster):
+    return " ".join(node.waits_for or "" for node in cluster.status().nodes)
+
+
+@pytest.mark.parametrize("kinds", [("process", "ssh"), ("ssh", "docker")], ids="+".join)
+def test_two_runs_with_kills_never_get_the_same_device(bench, kinds):
+    compete(bench, kinds, ["command", "reconciler"], random.Random(1))
+
+
+def test_a_remote_engine_tells_its_devices_through_a_container(bench, machine):
+    machine.set(0, **{"memory.used": 9000})
+    run = bench.run("a", "remote", "count = 2\ngpu = 'A100:2'").up()
+
+    [running], [waiting] = run.await_nodes(running=1, waiting=1)
+
+    assert f"(GPU 0: 9000 MiB in use; GPU 1,2: {running['node']} of run a)" in waiting["waits_for"]
+    assert bench.starts() == [(f"a/{running['node']}", ["1", "2"])]
+    assert "1,2 (NVIDIA A100-SXM4-80GB)" in bench.cli("status", "a")
+    run.down()
+    assert not bench.engine.containers()
+
+
+def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
+    machine.set(0, **{"memory.used": 9000})
+    with started(bench, ProcessProvider(), gpu=1, restart_on="same-machine") as cluster:
+        cluster.wait_converged(60)
+        machine.set(0, **{"memory.used": 0})
+        kill(*bench.commands())
+        until(lambda: len(bench.starts()) == 2)
+        machine.set(1, has_fallen_off=True)
+
+        def has_moved():
+            for pid in bench.commands() if bench.starts()[-1][1] == ["1"] else ():
+                kill(pid)
+            return bench.starts()[-1][1] == ["0"]
+
+        until(has_moved)
+
+    assert [devices for _, devices in bench.starts()[:2]] == [["1"], ["1"]]
+
+
+def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
+    second = Machine(bench.folder / "second", ["NVIDIA L4"] * 2)
+    bench.add_host(bench.lab, second)
+    gang = {"count": 2, "gpu": 2, "together": True, "restart": "never"}
+    bench.machine.set(0, processes=[{"pid": 7}])
+    for index, uuid in enumerate(second.uuids):
+        (bench.shared / f"index-{uuid}").write_text(str(index))
+
+    with (
+        started(bench, on_hosts(bench), 1, **gang) as one,
+        started(bench, on_hosts(bench), 2, **gang) as two,
+    ):
+        until(lambda: "4 free GPUs for its gang" in waits(one) + waits(two))
+        (bench.shared / "end-1").touch()
+        (bench.shared / "end-2").touch()
+        nodes = [node for cluster in (one, two) for node in cluster.wait_finished(90).nodes]
+
+    assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 4
+    assert len(bench.starts()) == 4
+
+
+def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):
+    monkeypatch.setattr(link, "PING_S", 0.3)
+    with started(bench, on_hosts(bench), 1, gpu=1) as one:
+        one.wait_converged(60)
+        before = bench.commands()
+        bench.machine.set(fault="hang")
+        with started(bench, on_hosts(bench), 2, gpu=1) as two:
+            until(lambda: "h0 has not listed its GPUs yet" in waits(two))
+            bench.machine.set(fault="")
+            two.wait_converged(60)
+
+        assert (bench.commands(), bench.lab.hosts[0].logins()) == (before, 2)
+        assert [devices for _, devices in bench.starts()] == [["0"], ["1"]]
