@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Cluster, RetryPolicy, SshProvider
-from cluster_reconciler.executors.providers.remote import hosts, link, node
+from cluster_reconciler.executors.providers.remote import host_pool, link, node
 from tests.ssh.hosts import QUICK, Lab
 
 SOON = timedelta(seconds=0.1)
@@ -21,7 +21,7 @@ def own_user(tmp_path, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def time_for_a_loaded_machine(monkeypatch):
-    monkeypatch.setattr(hosts, "SILENT_S", hosts.FIRST_HOST_S)
+    monkeypatch.setattr(host_pool, "SILENT_S", host_pool.FIRST_HOST_S)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
-from cluster_reconciler.executors.providers.remote import hosts, ssh_target
+from cluster_reconciler.executors.providers.remote import host_pool, ssh_target
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from tests.process.process_kit import wait_until
 from tests.ssh.agents import agent_with
@@ -128,7 +128,7 @@ def test_an_unknown_name_is_named(start):
 
 def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, start, monkeypatch):
     monkeypatch.setattr(ssh_target, "LOGIN_S", 3)
-    monkeypatch.setattr(hosts, "NEXT_HOST_S", 0.1)
+    monkeypatch.setattr(host_pool, "NEXT_HOST_S", 0.1)
     lab.host(
         "AuthorizedKeysFile none\nAuthorizedKeysCommand /bin/sleep 60\nAuthorizedKeysCommandUser nobody"
     )
@@ -199,8 +199,8 @@ def test_an_account_that_runs_no_command_is_not_told_to_install_python(lab, star
 
 
 def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start, monkeypatch):
-    monkeypatch.setattr(hosts, "SILENT_S", 0.1)
-    monkeypatch.setattr(hosts, "FIRST_HOST_S", 600)
+    monkeypatch.setattr(host_pool, "SILENT_S", 0.1)
+    monkeypatch.setattr(host_pool, "FIRST_HOST_S", 600)
     monkeypatch.setattr(ssh_target, "LOGIN_S", 600)
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
