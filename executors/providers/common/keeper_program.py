@@ -7,6 +7,8 @@ that is updated during a run does not change that run's keepers.
 """
 
 import marshal
+import sys
+import zlib
 from functools import cache
 from importlib.resources import files
 
@@ -34,7 +36,15 @@ if sys.version_info < (3, 8):
 data = b""
 while len(data) < {size}:
     data += os.read(0, {size} - len(data)) or sys.exit("the input ended inside the keeper")
-for name, code in marshal.loads(data):
+data = marshal.loads(data)
+if isinstance(data, dict):
+    try:
+        import zlib
+    except ImportError:
+        sys.exit("a node needs Python with the module zlib")
+    data = data.get((sys.implementation.cache_tag, sys.version_info.releaselevel), data[None])
+    data = marshal.loads(zlib.decompress(data))
+for name, code in data:
     sys.modules[name] = module = type(sys)(name)
     exec(compile(code, name, "exec") if isinstance(code, str) else code, vars(module))
 del data
@@ -53,9 +63,18 @@ def keeper_program(*, compiled: bool) -> bytes:
 
 @cache
 def agent_program() -> bytes:
-    """The same for the agent, which starts the keepers of another machine."""
+    """The same for the agent, which starts the keepers of another machine.
+
+    It has the source, and compiled code for a machine with this release of Python.  Compressed,
+    both together are about as large as the source.
+    """
     own = "identity", "files", "places", "tunnels", "nvidia_smi", "gpus", "agent"
-    return _packed((*MODULES, *own), compiled=False)
+    forms = {
+        key: zlib.compress(_marshalled((*MODULES, *own), compiled=key is not None))
+        for key in (None, (sys.implementation.cache_tag, "final"))
+        if key is None or sys.version_info.releaselevel == "final"
+    }
+    return _with_loader(marshal.dumps(forms, 4))
 
 
 @cache
@@ -68,11 +87,18 @@ def visitor_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
 
 def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
     """The `main` of the last module is run."""
+    return _with_loader(_marshalled(names, compiled=compiled))
+
+
+def _marshalled(names: tuple[str, ...], *, compiled: bool) -> bytes:
     modules = []
     for module in names:
         name = f"{PACKAGE}.{module}"
         source = files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8")
         modules.append((name, compile(source, name, "exec", optimize=2) if compiled else source))
     # Every Python since 3.4 reads texts in version 4.  Compiled code may need a later one.
-    data = marshal.dumps(modules, marshal.version if compiled else 4)
+    return marshal.dumps(modules, marshal.version if compiled else 4)
+
+
+def _with_loader(data: bytes) -> bytes:
     return f"{_LOADER.format(size=len(data))!r}\n".encode() + data
