@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Self
 
+from cluster_reconciler.actors.control.connection import Connection
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.visits import (
     PIECE_BYTES,
@@ -35,7 +36,12 @@ class Forward:
     """
 
     def __init__(
-        self, visits: Visits, node: str, port: int, local_port: int, on_error: Callable[[str], None]
+        self,
+        run: Connection,
+        node: str,
+        port: int,
+        local_port: int,
+        on_error: Callable[[str], None],
     ) -> None:
         """Raises RequestRefused."""
         for number, least in (port, 1), (local_port, 0):
@@ -46,7 +52,7 @@ class Forward:
         self.local_host, self.local_port = LOOPBACK, int(self._listener.getsockname()[1])
         self.last_error: str | None = None
         """Why the latest connection has failed.  None: it has not."""
-        self._visits, self._on_error = visits, on_error
+        self._visits, self._on_error = Visits(run), on_error
         self._clients: set[socket.socket] = set()
         self._closed, self._telling = threading.Event(), threading.Lock()
         self._thread = in_background(self._accept)

@@ -102,8 +102,7 @@ class LooksInside:
     ) -> Forward:  # fmt: skip
         """Listen on 127.0.0.1, by default on a free port, and pass connections on to this port of
         the node.  `on_error` is told, on another thread, why one has failed."""
-        visits = self._visits(None)
-        return Forward(visits, visits.only_node(node), port, local_port, on_error)
+        return Forward(self._run, Visits(self._run).only_node(node), port, local_port, on_error)
 
     def _visits(self, timeout: Span | None) -> Visits:
         return Visits(self._run, None if timeout is None else duration("timeout", timeout))

@@ -93,23 +93,27 @@ class Visits:
         """The results of `work`, in the order of the nodes.  An exception ends all visits."""
         waiting, results, errors = iter(nodes), dict[str, T](), list[BaseException]()
 
-        def serve() -> None:
+        def serve(ended: threading.Event) -> None:
             try:
                 for node in waiting:
                     results[node] = work(node)
             except BaseException as error:  # noqa: BLE001 - raised below
                 errors.append(error)
                 self.close()
+            ended.set()
 
-        threads = [in_background(serve) for _ in nodes[:parallel]]
+        # Events, because a thread counts as ended once a signal has interrupted its `join`.
+        ends = [threading.Event() for _ in nodes[:parallel]]
         try:
-            for thread in threads:
-                thread.join()
+            for end in ends:
+                in_background(serve, end)
+            for end in ends:
+                end.wait()
         except BaseException:
             self.close()
             deadline = monotonic() + TIDY_S
-            for thread in threads:
-                thread.join(max(0.0, deadline - monotonic()))
+            for end in ends:
+                end.wait(max(0.0, deadline - monotonic()))
             raise
         if errors:
             raise errors[0]

@@ -23,7 +23,11 @@ VERBS = [
     "start",
     "wait",
     "down",
+    "hosts",
     "gc",
+    "exec",
+    "cp",
+    "port-forward",
     "validate",
     "plan",
     "offers",
@@ -83,7 +87,7 @@ def test_the_help_of_a_verb_has_examples_and_fits_a_terminal(capsys, monkeypatch
 
 def test_the_help_of_the_program_names_every_verb(capsys):
     assert main(["--help"]) == 0
-    assert re.findall(r"^ {4}(\w+) {2,}", capsys.readouterr().out, re.MULTILINE) == VERBS
+    assert re.findall(r"^ {4}([\w-]+) {2,}", capsys.readouterr().out, re.MULTILINE) == VERBS
 
 
 def test_no_color_reaches_help_texts(capsys, monkeypatch):

@@ -58,10 +58,13 @@ def typed(line, folder):
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (ALL, sorted(["bench", "doctor", "gc", "init", "offers", "plan", "replay", "run", "schema", "trace", "up", "validate", *VERBS])),
+        (ALL, sorted({"bench", "cp", "doctor", "exec", "gc", "hosts", "init", "offers", "plan", "port-forward", "replay", "run", "schema", "trace", "up", "validate", *VERBS})),
         (f"down {ALL}", ["down", "job", "other"]),
         (f"logs -r j{TAB} {ALL}", ["logs", "-r", "job", "web", "web-0"]),
         (f"restart a{TAB}", ["restart", "a b-0"]),
+        (f"exec -n web-{TAB}-- cat x{TAB}", ["exec", "-n", "web-0", "--", "cat", "x.txt"]),
+        (f"cp x{TAB} web-{TAB}data", ["cp", "x.txt", "web-0:data"]),
+        (f"port-forward web-{TAB}80", ["port-forward", "web-0", "80"]),
         (f"scale w{TAB}3", ["scale", "web=3"]),
         (f"apply q{TAB}", ["apply", "q'x.toml"]),
         (f"--ver{TAB}", ["--version"]),

@@ -63,8 +63,9 @@ def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of t
         return NOT_RUN
     codes = [result.exit_code for result in results]
     code = NOT_RUN if None in codes else max(filter(None, codes), default=0)
-    if NOT_FOUND in codes and len(options.command) == 1 and _OF_A_SHELL.search(*options.command):
-        line = _hint(visits, name, ["sh", "-c", *options.command])
+    words = options.command
+    if NOT_FOUND in codes and len(words) == 1 and _OF_A_SHELL.search(words[0]):
+        line = _hint(visits, name, ["sh", "-c", *words])
         tell(output, f"no shell reads the command, so it was taken as one name; try {line}")
     if options.json:
         output.data(as_json(ExecReport(tuple(results), code, members.idle)))

@@ -65,6 +65,8 @@ def cp(options: Options, output: Output) -> int:
     code = LEFT_OR_DIED if any(result.error for result in results) else DONE
     for error in dict.fromkeys(result.error for result in results if result.error):
         tell(output, error)
+    if code != DONE and not target.name and any({*"*?["} & {*path} for _, path in sources):
+        tell(output, "a path in a node is no pattern; name each file, or copy their folder")
     if options.json:
         output.data(as_json(CopyReport(tuple(results), code, idle)))
     elif (done := [result for result in results if not result.error]) and not options.quiet:

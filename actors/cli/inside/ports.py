@@ -30,7 +30,7 @@ def port_forward(options: Options, output: Output) -> int:
         forwards = []
         for local, port in ports:
             try:
-                forward = Forward(visits, node, port, local, partial(tell, output))
+                forward = Forward(visits.run, node, port, local, partial(tell, output))
             except PortRefused as refused:
                 words = (f"{0 if one == local else one}:{its}" for one, its in ports)
                 again = visits.run.hint("port-forward", node, *words)
