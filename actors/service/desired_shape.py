@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.reports import Quote, RunPlan
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
+from cluster_reconciler.actors.service import live_settings
 from cluster_reconciler.actors.service.blocks import Blocks
 from cluster_reconciler.actors.service.outcome import has_jobs
 from cluster_reconciler.actors.service.quotes import quote_change
@@ -79,7 +80,7 @@ class DesiredShape:
     def __init__(self, cluster: Cluster, file: LoadedShape) -> None:
         self.cluster = cluster
         self.file = self.started = file
-        """The file that was used last, and the one with the settings of the start."""
+        """The file that was used last, and the one with the settings that the providers have."""
         self.lock = threading.RLock()
         self.changed: Callable[[], None] = lambda: None
         """Called after another file was used."""
@@ -113,7 +114,8 @@ class DesiredShape:
         shape = self.shape_for(new, keeps_scales=keeps_scales)
         old = replace(self.started, shape=running, retry=self.retry)
         new = replace(new, shape=shape, generation=shape.generation)
-        return plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
+        report = plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
+        return live_settings.with_moves(report, live_settings.displaced(self.cluster, old, new))
 
     def shape_for(self, new: LoadedShape, *, keeps_scales: bool) -> ClusterShape:
         """What the cluster would get."""
@@ -126,12 +128,21 @@ class DesiredShape:
         with self.lock:
             self.refuse_if_sealed()
             shape = self.shape_for(new, keeps_scales=keeps_scales)
-            # The shape first: it may be refused, and then nothing changes.
+            displaced = live_settings.displaced(self.cluster, self.started, new)
+            started = live_settings.following(self.started, new)
+            # New nodes need the new hosts.  But the shape may be refused, and then nothing changes.
+            live_settings.tell_providers(self.cluster, self.started, started)
             if is_new := shape != self.cluster.shape:
                 corrected = self._corrected(shape)
-                self.cluster.update_desired(shape)
+                try:
+                    self.cluster.update_desired(shape)
+                except BaseException:
+                    live_settings.tell_providers(self.cluster, started, self.started)
+                    raise
                 if corrected:
                     self.cluster.restart(corrected)
+            self.started = started
+            live_settings.evict_jobs(self.cluster, displaced)
             if new.retry != self.retry:
                 self.cluster.update_retry(new.retry)
             self.file = replace(new, shape=next_generation(self.file.shape, new))

@@ -1,4 +1,4 @@
-"""`up --watch`: detects edits of the shape file, and applies them to the running cluster.
+"""`up --watch`: applies edits of the shape file and its host files to the running cluster.
 
 Only the content is compared.  Editors may replace the file or rewrite it in place, and the times of
 network file systems are not exact.
@@ -21,7 +21,7 @@ from cluster_reconciler.actors.service.desired_shape import DesiredShape, scales
 from cluster_reconciler.actors.shapes.comparison import node_lines
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.plans import PlanSummary
-from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import ClusterShape, ShapeRefused
 
@@ -82,6 +82,14 @@ def content_of(file: str) -> bytes | str:
         return str(error)
 
 
+Content = tuple[bytes | str, ...]
+"""Of the shape file, and then of the files that are read with it."""
+
+
+def _files_of(loaded: LoadedShape) -> list[str]:
+    return [path for entry in loaded.providers.values() for path in entry.watched_files()]
+
+
 class FileWatcher:
     """Finds edits of the file and applies them to the cluster, on a thread of its own."""
 
@@ -92,7 +100,8 @@ class FileWatcher:
         concerns money, for the events of a run whose output nobody reads."""
         self._note = note
         self._file = file
-        self.used = self._content = content_of(file)
+        self._others: list[str] = []
+        self.used = self._content = self._read()
         """What the cluster runs.  `_content` is what was used or refused last."""
         self._listener = listener
         self.ended = threading.Event()
@@ -101,22 +110,33 @@ class FileWatcher:
     def run(self, desired: DesiredShape, applied: Callable[[], None]) -> None:
         """Follow the file that `up` has started with.  Calls `applied` after each new shape."""
         self._desired = desired
+        if others := _files_of(desired.file):
+            # They were not known before the start, and may have been edited since.
+            self._others, now = others, load(self._file).loaded
+            if now is not None and now.providers == desired.file.providers:
+                self.used = self._content = (*self.used, *self._read()[1:])
         for loading in self.edits():
             try:
                 self._apply(loading, applied)
             except (ShapeRefused, ClusterError, RequestRefused) as error:
                 self._refuse(str(error))
 
+    def _read(self) -> Content:
+        return tuple(map(content_of, (self._file, *self._others)))
+
     def edits(self) -> Iterator[Loading]:
         """Yield new content of the file when it no longer changes."""
         last, rested = self._content, 0
         while not self.ended.wait(INTERVAL_S):
-            seen = content_of(self._file)
+            seen = self._read()
             last, rested = seen, rested + 1 if seen == last else 0
-            rests = SHORTER_RESTS if len(seen) < len(self.used) else RESTS
+            is_shorter = any(len(new) < len(old) for new, old in zip(seen, self.used, strict=False))
+            rests = SHORTER_RESTS if is_shorter else RESTS
             if seen != self._content and rested >= rests:
                 loading = load(self._file)
-                if content_of(self._file) == seen:  # Otherwise it changed while it was read.
+                if loading.loaded is not None:
+                    self._others = _files_of(loading.loaded)
+                if self._read() == seen:  # Otherwise it changed while it was read.
                     self._content = seen
                     yield loading
 
@@ -169,7 +189,7 @@ class FileWatcher:
         self._listener.warn(self._said(f"{plan.removed} of {total} nodes are removed {when}"))
         if self.ended.wait(SECOND_THOUGHTS_S):
             return "`up` ends"
-        return "" if content_of(self._file) == self._content else "the file has changed again"
+        return "" if self._read() == self._content else "the file has changed again"
 
     def _said(self, *lines: str) -> str:
         return f"{printable(self._file)}: " + "\n  ".join(lines)

@@ -140,6 +140,14 @@ def as_started(record: Record) -> LoadedShape | None:
     return replace(loaded, providers=providers, file=record.first_file) if loaded else None
 
 
+def providers_after(record: Record, file: LoadedShape) -> dict[str, Any]:
+    """`Record.providers` when the running providers have taken what they can of this file."""
+    if (started := as_started(record)) is None:
+        return record.providers
+    providers = started.providers.items()
+    return plain({name: one.following(file.providers.get(name, one)) for name, one in providers})
+
+
 def plain(value: object) -> dict[str, Any]:
     """For a `Record`."""
     return dict(msgspec.to_builtins(value, enc_hook=ProviderEntry.stored))

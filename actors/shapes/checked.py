@@ -4,7 +4,7 @@ import json
 import math
 import re
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from types import UnionType
@@ -166,6 +166,8 @@ class Checked:
         else:
             table, below = {"group_id": path[-1], **table}, []
         own = {name: value for name, value in table.items() if name not in below}
+        if kinds.kind_of(kind).sets_any_variable and isinstance(own.get("env"), dict):
+            own["env"] = dict(_dotted(own["env"]))
         values = self._values(RunNodeGroupSpec, keys, own, path)
         if "group_id" not in values:
             hint = "or leave out the list, in YAML the dash" if below else None
@@ -209,6 +211,15 @@ class Checked:
         from cluster_reconciler.actors.shapes.unknown_keys import report_unknown
 
         return report_unknown(self._document, path, wanted, keys, table)
+
+
+def _dotted(table: dict[str, Any], above: str = "") -> Iterator[tuple[str, object]]:
+    """TOML reads `a.b = "x"` as a table `a`."""
+    for name, value in table.items():
+        if isinstance(value, dict) and value:
+            yield from _dotted(value, f"{above}{name}.")
+        else:
+            yield f"{above}{name}", value
 
 
 def _is_group(name: str, keys: Keys, table: dict[str, Any]) -> bool:

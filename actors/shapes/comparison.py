@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import timedelta
 from itertools import groupby
 from typing import Any
@@ -21,6 +21,7 @@ from cluster_reconciler.actors.shapes.start_order import (
 )
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration, parse_duration
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
 from cluster_reconciler.executors.text import quoted
@@ -71,6 +72,7 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
             if plan.is_job:
                 yield "    nodes that have finished run again"
         yield from address_lines(plan, fate)
+    yield from report.moves
 
 
 def change_words(change: plans.ValueChange) -> str:
@@ -222,18 +224,27 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[plans.ValueChange, ..
             "swarm": file.swarm,
             "unattended": file.unattended,
             "providers": {
-                name: each.stored()
+                name: kind_of(each.kind).compared(each.stored())
                 for name, each in file.providers.items()
                 if name in new.providers
             },
         }
         for file in (old, new)
     )
-    return _changes(before, after, {})
+    live: set[Path] = {
+        ("providers", name, key)
+        for name, each in new.providers.items()
+        if name in old.providers and old.providers[name].kind == each.kind
+        for key in each.live_settings()
+    }
+    return _changes(before, after, {}, live)
 
 
-def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[plans.ValueChange, ...]:
-    """Return the values that differ in two tables or Structs, with secrets hidden."""
+def _changes(
+    old: object, new: object, short: dict[Path, Path], live: Collection[Path] = ()
+) -> tuple[plans.ValueChange, ...]:
+    """Return the values that differ in two tables or Structs, with secrets hidden.  `live`: the
+    settings that a running provider takes."""
     before, after = dict(_values(old)), dict(_values(new))
     for place, default in _CHECK_DEFAULTS.items():
         # Of a check that comes or goes, only the keys that were written are news.
@@ -246,11 +257,13 @@ def _changes(old: object, new: object, short: dict[Path, Path]) -> tuple[plans.V
                 del one[place]
     return tuple(
         plans.ValueChange(
-            format_path(_as_written(place, short)),
+            format_path(place[:3] if place[:3] in live else _as_written(place, short)),
             was := value_without_secrets(before, place),
             becomes := value_without_secrets(after, place),
             hidden=(was, becomes) != (before.get(place), after.get(place)),
-            takes_effect="at_a_new_start" if place[0] in _OF_THE_START else "at_once",
+            takes_effect="at_a_new_start"
+            if place[0] in _OF_THE_START and place[:3] not in live
+            else "at_once",
         )
         for place in after | before
         if before.get(place) != after.get(place) and old != new

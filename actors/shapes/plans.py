@@ -120,6 +120,8 @@ class PlanReport(Struct, frozen=True):
     """Known only with --trace."""
     restarted: int = 0
     """How many of the kept nodes start their command again, on the same machine."""
+    moves: tuple[str, ...] = ()
+    """Lines about the nodes of removed hosts, which `nodes` leaves out.  Only a run knows them."""
 
     @property
     def summary(self) -> str:

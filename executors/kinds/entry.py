@@ -67,7 +67,9 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
     def watched_files(self) -> list[str]:
         """See `Key.is_watched`."""
         keys = kind_of(self.kind).settings
-        return [path for name, path in self.settings.items() if name in keys and keys[name].is_watched]
+        return [
+            path for name, path in self.settings.items() if name in keys and keys[name].is_watched
+        ]
 
     def stored(self) -> dict[str, Any]:
         """The table that `run.json` has.  This is the `enc_hook` for msgspec."""

@@ -105,6 +105,8 @@ class Kind(ABC):
     """The default for a group that has no other reason to keep its machine."""
     rents = False
     """Whether its machines are known to cost money."""
+    sets_any_variable = False
+    """Whether variables with names such as `a.b`, which shells drop, reach its commands."""
 
     @abstractmethod
     def make(self, request: Request) -> "Provider":
@@ -119,7 +121,7 @@ class Kind(ABC):
         return settings
 
     def compared(self, settings: Values) -> Values:
-        """The settings as a plan compares them.  The keys of a dict among them are not shown."""
+        """The settings as a plan compares them.  A list of hosts is a dict by their names."""
         return settings
 
     def check(self, findings: Findings, usage: Usage) -> None:  # noqa: B027  # optional

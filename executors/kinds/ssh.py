@@ -1,73 +1,151 @@
-"""The kind `ssh`: nodes run on a fixed list of hosts."""
+"""The kind `ssh`: nodes run on a list of hosts."""
 
+from collections.abc import Collection, Mapping
 from typing import Annotated
 
-from cluster_reconciler.executors.kinds import login
-from cluster_reconciler.executors.kinds.key import FROM_ONE, Findings, Key, Path, declared, entries
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.fleet import SshHost
+from cluster_reconciler.executors.kinds import gpu, login
+from cluster_reconciler.executors.kinds.key import (
+    FROM_ONE,
+    Findings,
+    Key,
+    Path,
+    Texts,
+    declared,
+    entries,
+)
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Usage, Values
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.executors.text import nearest, quoted
 
 _MORE_ROOM = "add hosts, or raise slots"
 
 
-def _check_hosts(findings: Findings, place: Path, hosts: tuple[str, ...]) -> None:
-    from cluster_reconciler.executors.providers.remote.host_names import parse_host
-
-    first: dict[object, Path] = {}
-    for path, text in entries(findings, place, hosts):
-        try:
-            address = parse_host(text)
-        except ValueError as error:
-            findings.fault(path, str(error), quoted(text))
-            continue
-        if first.setdefault((address.host.lower(), address.port, address.user), path) != path:
-            hint = "for several nodes on a host, set slots"
-            findings.fault(path, "each host only once", f"{quoted(text)} again", hint=hint)
-
-
 class _Settings:
     hosts: Annotated[
-        tuple[str, ...] | None,
+        tuple[str | SshHost, ...] | None,
         Key(
-            'Hosts as for ssh, such as "gpu1" or "me@10.0.0.7:2222".',
+            'Hosts as for ssh, such as "gpu1" or "me@10.0.0.7:2222", or ranges such as '
+            '"gpu[01-16]".  A table gives a host its own slots, address and labels.',
             required=("at least one host", '["gpu1", "me@10.0.0.7:2222"]'),
-            check=_check_hosts,
+            or_else="hosts_file",
+            is_live=True,
         ),
     ]
-    slots: Annotated[int | None, Key("How many nodes a host runs.  Default: 1.", bounds=FROM_ONE)]
+    hosts_file: Annotated[
+        str | None,
+        Key(
+            'A file with further hosts, one a line, as for MPI: "gpu1 slots=8".',
+            is_path=True,
+            is_live=True,
+            is_watched=True,
+        ),
+    ]
+    slots: Annotated[
+        int | None, Key("How many nodes a host runs.  Default: 1.", bounds=FROM_ONE, is_live=True)
+    ]
+
+
+def _check_choice(findings: Findings, place: Path, words: tuple[str, ...]) -> None:
+    from cluster_reconciler.executors.providers.remote.host_list import HostsError, names_in
+
+    for path, word in entries(findings, place, words):
+        try:
+            if word.split() != [word]:
+                raise HostsError("one name, range, pattern or label", quoted(word))
+            names_in(word)
+        except HostsError as error:
+            findings.fault(path, error.expected, error.found, hint=error.hint)
+
+
+class GroupKeys(gpu.GroupKeys, total=False):
+    """The keys that this kind adds to a group."""
+
+    hosts: Annotated[
+        Texts | str | None,
+        Key(
+            'The hosts that its nodes may use: names, ranges, patterns such as "gpu*", or labels.  '
+            "Default: all of its provider.",
+            to="shape.options.hosts",
+            check=_check_choice,
+        ),
+    ]
 
 
 class _Ssh(Kind):
     settings = declared(_Settings) | login.SETTINGS
-    group_keys = login.GROUP_KEYS
+    group_keys = declared(GroupKeys)
     extras = {"ssh": "asyncssh"}
 
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.remote import SshProvider
 
-        return SshProvider(owner=request.owner, **request.common(), **request.settings)
+        # `hosts` has those of the file, which a later `down` must not depend on.
+        settings = {name: value for name, value in request.settings.items() if name != "hosts_file"}
+        return SshProvider(owner=request.owner, **request.common(), **settings)
+
+    def completed(self, findings: Findings, place: Path, settings: Values) -> Values:
+        """One entry for each host: a text if it has no settings, as older releases read it."""
+        from cluster_reconciler.executors.providers.remote import host_list
+
+        given = dict(entries(findings, (*place, "hosts"), settings.get("hosts") or ()))
+        if file := settings.get("hosts_file"):
+            given[*place, "hosts_file"] = file
+        hosts: dict[object, SshHost] = {}
+        for path, entry in given.items():
+            if findings.has_fault(path):
+                continue
+            read = host_list.read_host_file if path[-1] == "hosts_file" else host_list.hosts_in
+            try:
+                for host in read(entry):
+                    if hosts.setdefault(host_list.login_of(host), host) is not host:
+                        hint = "for several nodes on a host, set slots"
+                        found = f"{quoted(host.host)} again"
+                        raise host_list.HostsError("each host only once", found, hint)
+                host_list.check_count(len(hosts))
+            except host_list.HostsError as error:
+                findings.fault(path, error.expected, error.found, hint=error.hint)
+                if len(hosts) > host_list.HOSTS_MAX:
+                    break
+        plain = tuple(one.host if one == SshHost(one.host) else one for one in hosts.values())
+        has_fault = any(findings.has_fault((*place, key)) for key in ("hosts", "hosts_file"))
+        return {**settings, "hosts": ("",) if has_fault else plain}
+
+    def compared(self, settings: Values) -> Values:
+        from cluster_reconciler.executors.providers.remote.host_list import line_of
+
+        lines = {name: line_of(replace(one, host=name)) for name, one in _hosts(settings).items()}
+        return {**settings, "hosts": lines}
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        room = len(usage.settings.get("hosts", ())) * usage.settings.get("slots", 1)
-        if not room or findings.has_fault(usage.place):
+        if findings.has_fault(usage.place) or not (hosts := _hosts(usage.settings)):
             return
-        too_large = {path: group for path, group in usage.groups.items() if group.at_once > room}
-        has_room = f"but these hosts have room for {room}"
-        for path, group in too_large.items():
-            if group.of_lifecycle("together"):
-                cause = f"a gang needs all its {group.count} nodes at once, {has_room}"
-                findings.conflict((*path, "count"), cause, f"lower count, {_MORE_ROOM}")
-            elif group.parallel:
-                cause = f"{group.at_once} nodes are to run at once, {has_room}"
-                findings.conflict((*path, "parallel"), cause, f"lower parallel, {_MORE_ROOM}")
-        if any(group.parallel or group.of_lifecycle("together") for group in too_large.values()):
+        for path, group in usage.groups.items():
+            _check_words(findings, path, group, hosts)
+        if any(findings.has_fault(_choice_at(*one)) for one in usage.groups.items()):
             return
-        if (nodes := usage.most_at_once()) > room:
-            has_jobs = any(g.of_lifecycle("restart") != "always" for g in usage.groups.values())
-            remedy = f"give the jobs parallel or after, {_MORE_ROOM}" if has_jobs else _MORE_ROOM
-            text = f"these hosts have room for {room} of {nodes} nodes; {remedy}"
-            findings.caution((*usage.place, "hosts"), text)
+        limited = [
+            (path, group)
+            for path, group in usage.groups.items()
+            if not _has_no_limit(group, hosts, usage.settings)
+        ]
+        chosen = {group.group_id: _chosen(group, hosts) for _, group in limited}
+        rooms = {one: _room(one, hosts, usage.settings) for one in chosen.values()}
+        fit = [_fits(findings, at, group, rooms[chosen[group.group_id]]) for at, group in limited]
+        if not all(fit):
+            return
+        has_jobs = any(g.of_lifecycle("restart") != "always" for g in usage.groups.values())
+        remedy = f"give the jobs parallel or after, {_MORE_ROOM}" if has_jobs else _MORE_ROOM
+        rooms.setdefault(frozenset(hosts), _room(hosts, hosts, usage.settings))
+        for names, room in rooms.items():
+            inside = {group for group, its in chosen.items() if its <= names}
+            if (nodes := usage.most_at_once(lambda g: g.group_id in inside)) > room:  # noqa: B023
+                choosy = (one for one in limited if chosen[one[1].group_id] == names)
+                key = "hosts_file" if "hosts_file" in usage.settings else "hosts"
+                at = _choice_at(*next(choosy)) if len(names) < len(hosts) else (*usage.place, key)
+                findings.caution(at, f"these hosts have room for {room} of {nodes} nodes; {remedy}")
 
     def unread(self, part: str) -> str:
         if part == "boot.ssh_user":
@@ -75,7 +153,80 @@ class _Ssh(Kind):
         return "an ssh provider does not read this: its nodes are its hosts as they are"
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
-        return settings.get("slots", 1) > 1 and group.at_once > len(settings.get("hosts", ()))
+        names = _chosen(group, hosts := _hosts(settings))
+        room = (
+            group.at_once
+            if _has_no_limit(group, hosts, settings)
+            else _room(names, hosts, settings)
+        )
+        return len(names) < min(group.at_once, room)
+
+
+def _hosts(settings: Values) -> dict[str, SshHost]:
+    """Of completed settings, by name."""
+    from cluster_reconciler.executors.providers.remote.host_list import name_of
+
+    given = filter(None, settings.get("hosts") or ())
+    hosts = (SshHost(one) if isinstance(one, str) else one for one in given)
+    return {name_of(host): host for host in hosts}
+
+
+def _room(names: Collection[str], hosts: Mapping[str, SshHost], settings: Values) -> int:
+    return sum(hosts[name].slots or settings.get("slots", 1) for name in names)
+
+
+def _has_no_limit(group: GroupTable, hosts: Mapping[str, SshHost], settings: Values) -> bool:
+    """Where `slots` is not written, GPUs alone limit the nodes that have some."""
+    forms = group.short, group.shape.options, settings
+    has_gpu = next((form["gpu"] for form in forms if form.get("gpu") is not None), None)
+    is_unwritten = any(hosts[name].slots is None for name in _chosen(group, hosts))
+    return bool(has_gpu) and is_unwritten and "slots" not in settings
+
+
+def _words(group: GroupTable) -> list[str]:
+    words = group.short.get("hosts") or group.shape.options.get("hosts", "").split()
+    return [word for word in words if word]
+
+
+def _choice_at(path: Path, group: GroupTable) -> Path:
+    return (*path, "hosts") if "hosts" in group.short else (*path, "shape", "options", "hosts")
+
+
+def _chosen(group: GroupTable, hosts: Mapping[str, SshHost]) -> frozenset[str]:
+    from cluster_reconciler.executors.providers.remote.host_list import HostsError, chosen_by
+
+    try:
+        return frozenset(chosen_by(words, hosts) if (words := _words(group)) else hosts)
+    except HostsError:  # `_check_choice` reports it.
+        return frozenset()
+
+
+def _check_words(
+    findings: Findings, path: Path, group: GroupTable, hosts: Mapping[str, SshHost]
+) -> None:
+    from cluster_reconciler.executors.providers.remote.host_list import choices, chosen_by
+
+    at = _choice_at(path, group)
+    for word in () if findings.has_fault(at) else _words(group):
+        if not chosen_by([word], hosts):
+            known = choices(hosts)
+            near, listed = nearest(word, known), ", ".join(known[:8]) + ", ..." * bool(known[8:])
+            hint = f"did you mean {quoted(near)}?" if near else f"it has {listed}"
+            findings.fault(at, f"a host or label of {group.provider}", quoted(word), hint=hint)
+
+
+def _fits(findings: Findings, path: Path, group: GroupTable, room: int) -> bool:
+    """Whether the nodes that must run at once can."""
+    has_room = f"but these hosts have room for {room}"
+    if group.at_once > room and group.of_lifecycle("together"):
+        cause = f"a gang needs all its {group.count} nodes at once, {has_room}"
+        findings.conflict((*path, "count"), cause, f"lower count, {_MORE_ROOM}")
+    elif group.at_once > room and group.parallel:
+        cause = f"{group.at_once} nodes are to run at once, {has_room}"
+        findings.conflict((*path, "parallel"), cause, f"lower parallel, {_MORE_ROOM}")
+    else:
+        return True
+    return False
 
 
 KIND = _Ssh()

@@ -129,7 +129,9 @@ class Places:
             if not (own and own["taken"]):
                 os.makedirs(self.folder(name), 0o700, exist_ok=True)
                 tags = {**own["tags"], **tags} if own else tags
-                self.write(name, PLACE_FILE, {"tags": tags, "slot": slot, "counts": slots is not None})
+                self.write(
+                    name, PLACE_FILE, {"tags": tags, "slot": slot, "counts": slots is not None}
+                )
             self.hold(name)
             if takes and takes.startswith(NEXT):
                 self.drop(takes)

@@ -1,15 +1,14 @@
 """What `doctor` finds out about a kind of machine, and about SSH hosts."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import wait
 from functools import partial
 
-from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
-from cluster_reconciler.executors.providers.remote.link import happens
-from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.providers.remote.host_pool import HostPool
+from cluster_reconciler.executors.providers.remote.link import Link, happens
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import RunNodeGroupSpec
@@ -35,26 +34,32 @@ def findings_of(
 
 
 async def findings_of_hosts(
-    links: Links, addresses: Sequence[SshAddress], slots: int, nodes: int
+    pool: HostPool, groups: Sequence[tuple[RunNodeGroupSpec, Collection[str]]]
 ) -> list[Finding]:
-    """All hosts are tried at once."""
-    findings = await asyncio.gather(*(_about_host(links, one) for one in addresses))
-    if nodes > (places := slots * len(addresses)):
+    """All hosts are tried at once.  Each group comes with the hosts that it may use."""
+    pool.begin()
+    findings = await asyncio.gather(*(_about_host(pool.hosts[name].link) for name in pool.listed))
+    for group, names in groups:
+        if not names:
+            text = f'no host matches hosts = "{group.shape.options.get("hosts")}"'
+            findings.append(Finding(f"hosts of {group.group_id}", "error", text, "change `hosts`"))
+    counted = (
+        group.count
+        for group, names in groups
+        if not group.shape.options.get("gpu") or all(map(pool.written_slots, names))
+    )
+    if (nodes := sum(counted)) > (places := sum(map(pool.slots_of, pool.listed))):
         text = f"the groups have {nodes} nodes, but the hosts have places for {places}"
         findings.append(Finding("places", "warning", text, "add hosts, or raise `slots`"))
     return findings
 
 
-async def _about_host(links: Links, address: SshAddress) -> Finding:
-    link = links.take(address)
-    try:
-        await happens(link.tried, HOST_S)
-        if link.up.is_set():
-            return Finding(f"host {link.name}", "ok", "the login works, and Python runs")
-        text = str(link.fault or f"no answer within {HOST_S:g} s")
-        return _error(f"host {link.name}", text, "see whether `ssh` gets a shell there")
-    finally:
-        await links.give_back(link)
+async def _about_host(link: Link) -> Finding:
+    await happens(link.tried, HOST_S)
+    if link.up.is_set():
+        return Finding(f"host {link.name}", "ok", "the login works, and Python runs")
+    text = str(link.fault or f"no answer within {HOST_S:g} s")
+    return _error(f"host {link.name}", text, "see whether `ssh` gets a shell there")
 
 
 def _error(topic: str, message: str, usual_advice: str) -> Finding:

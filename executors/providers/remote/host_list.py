@@ -102,7 +102,9 @@ def hosts_in(entry: str | SshHost) -> list[SshHost]:
         return [replace(table, host=name) for name in names]
     addresses = names_in(table.address)
     if not all(map(is_host, addresses)):
-        raise HostsError("an address: a name or an IP address, without a port", quoted(table.address))
+        raise HostsError(
+            "an address: a name or an IP address, without a port", quoted(table.address)
+        )
     if len(addresses) != len(names):
         hint = 'give each host an entry, or write a range such as "10.0.0.[1-16]"'
         raise HostsError(f"an address for each of {len(names)} hosts", str(len(addresses)), hint)
@@ -205,7 +207,7 @@ def _hosts_on(line: str) -> list[SshHost]:
                 raise HostsError(_A_LINE, quoted(word))
     hosts = hosts_in(host)
     port = parse_host(hosts[0].host).port
-    if port and port != 22 and port <= COUNT_LIKE and not host.host.startswith("ssh://"):  # noqa: PLR2004
+    if port and port != 22 and port <= COUNT_LIKE and not host.host.startswith("ssh://"):
         name = host.host.rpartition(":")[0]
         hint = f"write `{name} slots={port}`, or for a port `ssh://{host.host}`"
         raise HostsError("a number that is clearly slots or a port", quoted(host.host), hint)

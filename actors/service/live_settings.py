@@ -1,0 +1,83 @@
+"""Settings that running providers take from an edited file: the hosts of the kind `ssh`."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.lease_check import some_of
+from cluster_reconciler.actors.shapes.plans import PlanReport
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.fleet import ChangesSettings
+from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.messages import NodeStage
+from cluster_reconciler.messages.addresses import group_of
+
+Displaced = Mapping[str, list[str]]
+"""Each host that leaves the list, with its nodes."""
+
+
+def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
+    """`started`, with what its providers can take of the new file."""
+    providers = started.providers.items()
+    changed = {name: one.following(new.providers.get(name, one)) for name, one in providers}
+    return replace(started, providers=changed)
+
+
+def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:
+    """Give them the settings that differ.  Both files have the same providers."""
+    for provider in cluster._providers:
+        before, after = (file.providers.get(provider.kind) for file in (old, new))
+        if after is not None and after != before and isinstance(provider, ChangesSettings):
+            provider.change_settings(after.live_settings())
+
+
+def displaced(cluster: Cluster, started: LoadedShape, new: LoadedShape) -> Displaced:
+    """The nodes that lose their host by the new file."""
+    before, after = _hosts(started), _hosts(following(started, new))
+    found = defaultdict(list)
+    if removed := before - after:
+        for node in cluster.status(details=False).nodes:
+            is_there = node.desired and node.stage is not NodeStage.DESTROYED and not node.result
+            if is_there and node.host and (node.provider, node.host) in removed:
+                found[node.host].append(node.node)
+    return found
+
+
+def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
+    return {
+        (name, host)
+        for name, entry in file.providers.items()
+        for host in kind_of(entry.kind).compared(entry.settings).get("hosts", ())
+    }
+
+
+def with_moves(report: PlanReport, nodes: Displaced) -> PlanReport:
+    """The plan, in which these nodes are replaced unless it ends them anyway."""
+    kept = {node.node: node for node in report.nodes if node.change == "kept"}
+    moves = {host: [node for node in its if node in kept] for host, its in nodes.items()}
+    moved = {node for its in moves.values() for node in its}
+    counts = report.counts
+    return replace(
+        report,
+        counts=replace(
+            counts, kept=counts.kept - len(moved), replaced=counts.replaced + len(moved)
+        ),
+        restarted=report.restarted - sum(kept[node].restarted for node in moved),
+        nodes=tuple(node for node in report.nodes if node.node not in moved),
+        moves=tuple(
+            printable(f"~ {some_of(its)}: stopped on {host}, and replaced on another host")
+            for host, its in moves.items()
+            if its
+        ),
+    )
+
+
+def evict_jobs(cluster: Cluster, nodes: Displaced) -> None:
+    """Services leave a removed host by themselves, as they do a drained one.  Jobs would stay."""
+    lifecycles = ((group.group_id, group.boot.lifecycle) for group in cluster.shape.groups)
+    jobs = {name for name, lifecycle in lifecycles if lifecycle and lifecycle.is_job}
+    if hosts := [host for host, its in nodes.items() if not jobs.isdisjoint(map(group_of, its))]:
+        cluster._assembly.hosts.evict(hosts)
