@@ -1,9 +1,11 @@
 """SSH hosts at their real sizes and times.  Needs root.
 
-python -m tests.proofs.ssh_hosts [cost] [many] [partition] [power]
+python -m tests.proofs.ssh_hosts [cost] [many] [partition] [power] [outage] [restart]
 """
 
 import os
+import shlex
+import signal
 import statistics
 import subprocess
 import sys
@@ -11,11 +13,12 @@ import tempfile
 import time
 from contextlib import contextmanager
 
-from cluster_reconciler import Cluster, ReadyCheck, SshProvider
+from cluster_reconciler import Cluster, ReadyCheck, SshProvider, list_runs
 from cluster_reconciler.executors.node.machine import stat
 from tests.process.process_kit import wait_until
 from tests.proofs.command_line import parser_of
 from tests.ssh.hosts import Lab
+from tests.ssh import outage_kit
 from tests.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, states, workers
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
@@ -107,11 +110,72 @@ def power(lab):
         wait_until(lambda: not hosts[0].places(), "its old place is removed")
 
 
+def typed(lab, line, code=0, *, shows=True):
+    """What the command line prints in the lab's project."""
+    words = [sys.executable, "-m", "cluster_reconciler", *shlex.split(line)]
+    done = subprocess.run(words, cwd=lab.folder, check=False, timeout=300, **PIPES)
+    if shows:
+        print(f"$ cluster-reconciler {line}\n{done.stdout}", end="", flush=True)
+    assert code in {None, done.returncode}, (done.returncode, done.stdout)
+    return done.stdout
+
+
+@contextmanager
+def in_background(lab):
+    """Two nodes on three hosts, with all defaults."""
+    hosts = [lab.isolated_host() for _ in range(3)]
+    outage_kit.write_project(lab.folder, lab, {"w": outage_kit.workers(2)})
+    try:
+        typed(lab, "up -d -q")
+        await_commands(hosts, [1, 1, 0])
+        yield hosts
+    finally:
+        typed(lab, "down --timeout 20s", None)
+        for run in filter(lambda run: run.pid, list_runs()):
+            os.kill(run.pid, signal.SIGKILL)
+
+
+def outage(lab):
+    with in_background(lab) as hosts:
+        began = time.monotonic()
+        hosts[0].power_off()
+        while "hosts gone" not in typed(lab, "status", shows=False):
+            time.sleep(1)
+        noticed = time.monotonic() - began
+        typed(lab, outage_kit.hint_in(typed(lab, "status"), "hosts gone"))
+        assert "2 of 2 nodes are running" in typed(lab, "status", shows=False)
+        whole = time.monotonic() - began
+        await_commands(hosts, [0, 1, 1])
+        typed(lab, "hosts")
+
+        hosts[0].power_on()
+        wait_until(lambda: not hosts[0].places(), "its old place is removed")
+        typed(lab, "scale w=3 -q")
+        await_commands(hosts, [1, 1, 1])
+        typed(lab, "hosts")
+    print(f"the status names the command after {noticed:.0f} s; whole again after {whole:.0f} s")
+    assert whole < 60
+
+
+def restart(lab):
+    with in_background(lab) as hosts:
+        hosts[0].plug(False)
+        assert "hosts gone" in typed(lab, "down --timeout 15s", 1)
+        began = time.monotonic()
+        typed(lab, "up -d --timeout 30s")
+        seconds = time.monotonic() - began
+        await_commands(hosts, [1, 1, 1])
+
+        hosts[0].plug(True)
+        wait_until(lambda: not hosts[0].processes("sleep"), "its old node is ended", 60)
+    print(f"after a `down` that waits for a host, `up -d` takes {seconds:.0f} s")
+
+
 if __name__ == "__main__":
     parser = parser_of(".ssh_hosts", __doc__)
     parser.add_argument("parts", nargs="*")
     parts = parser.parse_args().parts
-    for proof in (cost, many, partition, power):
+    for proof in (cost, many, partition, power, outage, restart):
         if proof.__name__ in (parts or [proof.__name__]):
             with tempfile.TemporaryDirectory() as folder, Lab(folder) as made:
                 os.environ["XDG_STATE_HOME"] = folder

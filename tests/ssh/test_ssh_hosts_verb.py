@@ -1,0 +1,168 @@
+"""`hosts`, and a background run with a host that is dead or needs maintenance."""
+
+import pytest
+
+from cluster_reconciler import RequestRefused, connect
+from tests.control.conftest import user  # noqa: F401
+from tests.process.process_kit import wait_until
+from tests.ssh.outage_kit import cut_off, hint_in, workers, write_project
+from tests.ssh.ssh_kit import assert_clean, await_commands
+
+# ruff: noqa: F811  # `user` is a fixture
+
+JOB = "echo half >> model; until [ -e ~/end ]; do sleep 0.1; done"
+
+
+def up(user, lab, hosts, groups, provider=""):
+    made = [lab.host() for _ in range(hosts)]
+    write_project(user.folder, lab, groups, provider)
+    user("up -d")
+    return made
+
+
+def shown(run):
+    return {host.name: (host.state, *host.nodes) for host in run.hosts().hosts}
+
+
+def await_hint(user):
+    wait_until(lambda: "hosts gone" in user("status"), "the status names the way out")
+    return hint_in(user.out, "hosts gone")
+
+
+def test_a_project_that_is_not_up_shows_and_marks_its_hosts(user, lab):
+    lab.host(), lab.host().power_off()
+    write_project(user.folder, lab, {"w": workers(1)})
+
+    assert "h0 is empty; `hosts resume h0`" in user("hosts drain h0")
+
+    first, second = user.json("hosts")["hosts"]
+    assert (first["state"], first["cause"], second["state"]) == ("drained", None, "unreachable")
+    assert "h9" in user("hosts drain h9", 2)
+
+
+def test_wrong_words_are_refused_with_the_right_ones(user):
+    assert "did you mean resume?" in user("hosts uncordon h0", 2)
+    assert "a host is missing" in user("hosts gone", 2)
+    assert "only with `hosts drain`" in user("hosts gone h0 --force", 2)
+    assert "has no hosts" in user("hosts", 2)
+
+
+@pytest.mark.slow
+def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
+    hosts = up(user, lab, 3, {"w": workers(2)})
+    assert "answers" in user("hosts gone h0", 2)
+    mend = cut_off(lab, hosts[0])
+
+    assert "h0 is declared gone" in user(await_hint(user))
+
+    await_commands(hosts, [1, 1, 1])
+    assert shown(connect()) == {"h0": ("gone",), "h1": ("up", "w-1"), "h2": ("up", "w-0")}
+    mend()
+    await_commands(hosts, [0, 1, 1])
+    wait_until(lambda: shown(connect())["h0"] == ("up",), "it is in use again")
+    assert "nothing is left" in user("down")
+    assert_clean(hosts)
+
+
+@pytest.mark.slow
+def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, lab):
+    # given a `down` that waits for a host with unfetched outputs
+    command = "echo 1 > model; echo up; exec sleep 1000"
+    hosts = up(user, lab, 2, {"w": workers(1, command=command, outputs=["model"])})
+    mend = cut_off(lab, hosts[0])
+    said = user("down --timeout 1.5s", 1)
+    assert (hint_in(said, "hosts gone"), "nothing is left" in said) == (
+        "hosts gone -r lab h0",
+        False,
+    )
+
+    # when the run is started anew, it does not wait for that host
+    assert "not checked: h0 does not answer" in user("up -d --timeout 30s")
+    await_commands(hosts, [1, 1])
+
+    # then no `down` takes the host for clean, and its return ends the node
+    report = user.json("down", 1)
+    assert (report["drained"], report["left"], len(report["unchecked"])) == (False, [], 1)
+    mend()
+    user("hosts")
+    [kept] = hosts[0].home.glob("**/kept/*/model")
+    assert f"keeps outputs that were not fetched: {kept.parent}" in user.out
+    assert_clean(hosts)
+
+
+@pytest.mark.slow
+def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
+    hosts = up(user, lab, 2, {"w": workers(2)})
+    user.kill()
+    hosts[0].power_off()
+
+    connect().declare_gone("h0")
+
+    said = user("down")
+    assert ("not checked: h0" in said, "nothing is left" in said) == (True, False)
+    assert_clean(hosts[1:])
+
+
+@pytest.mark.slow
+def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
+    hosts = up(user, lab, 3, {"early": workers(1), "safe": workers(1)}, "slots = 2")
+    before = [host.processes("sleep") for host in hosts]
+    write_project(
+        user.folder, lab, {"early": workers(1, replace_after="1s"), "safe": workers(1)}, "slots = 2"
+    )
+    user("apply --yes")
+    assert [host.processes("sleep") for host in hosts] == before
+
+    hosts[0].power_off()
+    hosts[1].power_off()
+
+    await_commands(hosts, [0, 0, 1])
+    states = lambda: [(node.state, node.host) for node in connect().status().nodes]  # noqa: E731
+    wait_until(lambda: states()[0] == ("running", "h2"), "the early one runs")
+    assert states()[1][0] == "unreachable"
+
+
+@pytest.mark.slow
+def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
+    # given a service and a job on the only host in use
+    hosts = [lab.host(), lab.host()]
+    command = "echo more >> state; echo up; exec sleep 1000"
+    service = workers(1, command=command, outputs=["state"], restart_on="same-machine")
+    job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
+    write_project(user.folder, lab, {"job": job, "w": service}, "slots = 2")
+    user("hosts drain h1")
+    user("up -d --keep")
+    run = connect()
+    run.resume_hosts("h1")
+
+    # when it is drained, the service leaves with its files, also across a takeover
+    run.drain_hosts("h0", wait=False)
+    wait_until(lambda: shown(run) == {"h0": ("draining", "job-0"), "h1": ("up", "w-0")}, "it moves")
+    wait_until(lambda: hosts[1].processes("sleep"), "it runs")
+    assert (hosts[1].places()[0] / "work/state").read_text() == "more\nmore\n"
+    user.kill()
+    user("up -d")
+    assert "waits for the end of job-0" in user("hosts drain h0 --timeout 0.6s", 4)
+
+    # then the host is empty when the job has ended by itself
+    (hosts[0].home / "end").touch()
+    assert "h0 is empty" in user("hosts drain h0")
+    assert [path.read_text() for path in user.folder.glob("**/job-0*/model")] == ["half\n"]
+    user("down")
+    assert_clean(hosts)
+
+
+@pytest.mark.slow
+def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
+    job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
+    hosts = up(user, lab, 2, {"job": job})
+    wait_until(lambda: [*hosts[0].home.glob("**/model")], "it has begun")
+    (hosts[1].home / "end").touch()
+
+    assert "h0 is empty" in user("hosts drain --force h0")
+
+    [result] = connect().wait(30).nodes
+    assert (user.folder / result.outputs / "model").read_text() == "half\nhalf\n"
+    with pytest.raises(RequestRefused, match="h9"):
+        connect().resume_hosts("h9")
+    assert_clean(hosts)
