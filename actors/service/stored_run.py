@@ -153,8 +153,9 @@ class StoredRun:
         if file.file == self._given.file:
             self._given = file
         files = {each.file: run_identity.plain(each) for each in (self._given, file)}
+        providers = run_identity.providers_after(self.record, file) if self.record else {}
         self.update(
-            file=file.file, files=files, drain_seconds=drain.total_seconds(),
+            file=file.file, files=files, providers=providers, drain_seconds=drain.total_seconds(),
             machines_last=machines_last, **self._new_owner(Path(file.file)),
         )  # fmt: skip
 
