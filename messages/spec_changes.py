@@ -55,6 +55,12 @@ def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, s
     }
 
 
+def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
+    """For a group with a lifecycle: it stays equal as long as `code_that_stays` keeps its code."""
+    assert group.boot.lifecycle is not None, f"{group.group_id}: its machine keeps the whole spec"
+    return _of_the_command(_first(group), group.boot.lifecycle)
+
+
 def _first(group: RunNodeGroupSpec) -> LogicalNodeSpec:
     return expand_node_group(replace(group, count=1))[0]
 
