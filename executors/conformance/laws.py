@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 
 from cluster_reconciler.executors.conformance import (
+    inside_laws,
     life_laws,
     machine_laws,
     node_laws,
@@ -14,7 +15,7 @@ from cluster_reconciler.executors.conformance.trial import Trial
 
 LAWS: Mapping[str, Callable[[Trial], None]] = {
     name.removeprefix("law_"): law
-    for module in (machine_laws, node_laws, takeover_laws, life_laws, output_laws)
+    for module in (machine_laws, node_laws, takeover_laws, life_laws, output_laws, inside_laws)
     for name, law in vars(module).items()
     if name.startswith("law_")
 }

@@ -89,6 +89,17 @@ def law_a_node_joins_only_when_ready(trial: Trial) -> None:
     require(not node.joins(), "the node has joined although the check in boot.ready fails")
 
 
+def law_a_node_joins_only_when_its_url_answers(trial: Trial) -> None:
+    """A server listens long before it has loaded its model.  `ready.http` asks on its loopback."""
+    node = _web_server(trial, "/")
+    if not _joins_before_its_end(trial, node):
+        raise SkipTest(f"neither python3 nor httpd has started a server on the machine: {node}")
+    node = _web_server(trial, f"/{trial.word}")
+    line_of(trial, node, "started")
+    trial.subject.sleep(trial.subject.quiet_time)
+    require(not node.joins(), "the node has joined although ready.http is answered with 404")
+
+
 def law_a_running_node_is_not_listed_dead(trial: Trial) -> None:
     """The next process destroys a DEAD machine without asking."""
     lease = trial.machine()
@@ -293,6 +304,15 @@ def _require_valid(node: Node, report: object) -> None:
         raise LawBroken(f"a report is wrong, expected {wrong}") from None
     named = getattr(report, "session_id", None)
     require(named == node.session, f"session {node.session} has reported {report}")
+
+
+def _web_server(trial: Trial, path: str) -> Node:
+    """Machines may share their ports, so each server has one of its own."""
+    port = 20_000 + secrets.randbelow(10_000)
+    serve = f"python3 -m http.server {port} -b 127.0.0.1 || httpd -f -p 127.0.0.1:{port}"
+    ready = ReadyCheck(http=f"http://localhost:{port}{path}")
+    boot = trial.boot(f"echo started; touch index.html; {serve}", ready=ready)
+    return trial.start(trial.machine(trial.identity(f"w-{len(trial.nodes)}", len(trial.nodes) + 1), boot=boot))
 
 
 def _joins_before_its_end(trial: Trial, node: Node) -> bool:

@@ -53,6 +53,12 @@ class TarStream:
             self._unread -= len(piece)
             yield piece
 
+    def read(self, size: int) -> bytes:
+        """So many bytes of that content, as from a file."""
+        size = min(size, self._unread)
+        self._unread -= size
+        return b"".join(self._take(size))
+
     def _extension(self, member: tarfile.TarInfo) -> dict[str, str]:
         if not 0 <= member.size <= HEADER_BYTES_MAX:
             raise ValueError(f"a header of {member.size} bytes")

@@ -16,13 +16,14 @@ import resource
 import select
 import signal
 import socket
+import struct
 import termios
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Callable, NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, NODE_ENDED, Kind
+from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, NODE_ENDED, SIZE, Kind
 from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, OF_THE_LOGIN
 
@@ -38,7 +39,7 @@ def run(order: Order, client: Client) -> int:
     """Returns the exit code.  Raises OSError, and what the client does."""
     if order["terminal"]:
         master, slave = os.openpty()
-        fcntl.ioctl(master, termios.TIOCSWINSZ, order["terminal"])
+        _resize(master, order["terminal"])
         stdin, outputs, theirs = master, {master: Kind.DATA}, [slave] * 3
     else:
         (reads, stdin), (out, writes), (err, complains) = os.pipe(), os.pipe(), os.pipe()
@@ -48,7 +49,8 @@ def run(order: Order, client: Client) -> int:
     def carry() -> None:
         for descriptor in {stdin, *outputs, warden.detach(), client.connection.detach()}:
             os.close(descriptor)
-        _enter_namespaces(order.get("keeper"))
+        if keeper := order.get("keeper"):
+            _enter_namespaces(keeper)
         os.waitpid(_fork(lambda: _guard(order, theirs, visitor)), 0)
 
     if note := order.get("note"):
@@ -73,7 +75,7 @@ def run(order: Order, client: Client) -> int:
 def _pass_on_input(client: Client, stdin: int, warden: socket.socket) -> None:
     is_terminal, is_open = os.isatty(stdin), True
     for kind, data in client.frames:
-        with suppress(OSError, KeyError, ValueError):  # A command need not read its input.
+        with suppress(OSError, KeyError, ValueError, struct.error):  # A command need not read.
             if kind == Kind.DATA and is_open:
                 rest = memoryview(data)
                 while rest:
@@ -84,11 +86,15 @@ def _pass_on_input(client: Client, stdin: int, warden: socket.socket) -> None:
                 is_open = False
                 os.close(stdin)
             elif kind == Kind.RESIZE and is_terminal:
-                fcntl.ioctl(stdin, termios.TIOCSWINSZ, data)
+                _resize(stdin, data)
             elif kind == Kind.SIGNAL:
                 warden.send(bytes([signal.Signals[f"SIG{data.decode()}"]]))
     with suppress(OSError):
         warden.shutdown(socket.SHUT_WR)
+
+
+def _resize(terminal: int, size: bytes) -> None:
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", *SIZE.unpack(size), 0, 0))
 
 
 def _pass_on_output(client: Client, outputs: dict[int, Kind], warden: socket.socket) -> None:
@@ -110,7 +116,7 @@ def _pass_on_output(client: Client, outputs: dict[int, Kind], warden: socket.soc
                 del outputs[descriptor]
 
 
-def _enter_namespaces(keeper: int | None) -> None:
+def _enter_namespaces(keeper: int) -> None:
     """Only with its own /proc, where the warden looks for processes.  If the keeper has just ended,
     the command runs outside, as between two lives."""
     with suppress(OSError, ImportError):

@@ -3,12 +3,13 @@
 import os
 import sys
 import tempfile
+from functools import partial
 from unittest import SkipTest
 
 from loguru import logger
 
 from cluster_reconciler.executors.conformance import LAWS, LawBroken, check
-from tests.conformance import broken_machines, broken_nodes, subjects  # noqa: F401  they fill BROKEN
+from tests.conformance import broken_machines, broken_nodes, broken_visits, subjects  # noqa: F401  two fill BROKEN
 from tests.conformance.cloud import BROKEN, Cloud
 from tests.conformance.lives import WithLives
 
@@ -26,8 +27,8 @@ def outcome(law, subject):
     return "holds"
 
 
-def catching(subject):
-    return [law for law in LAWS if outcome(law, subject()) == "BROKEN"]
+def catching(subject, laws=LAWS):
+    return [law for law in laws if outcome(law, subject()) == "BROKEN"]
 
 
 def show(folder):
@@ -48,6 +49,9 @@ def show(folder):
         law: (one.__name__, catching(lambda: Cloud().subject(one))) for law, one in BROKEN.items()
     }
     caught[TAGS] = "ignores_tags", catching(lambda: subjects.machines(subjects.IgnoresTags))
+    for law, one in broken_visits.BROKEN_VISITS.items():
+        broken = partial(broken_visits.subject, one, folder)
+        caught[law] = one.__name__, catching(broken, broken_visits.BROKEN_VISITS)
     for law, (name, laws) in caught.items():
         wrong += laws != [law]
         print(f"{name:34}{', '.join(laws) or 'NO LAW'}")

@@ -34,14 +34,11 @@ class Setting(Struct, frozen=True):
             return cls(note="the node's variables are not set: its command has not started yet\n")
         return cls(spec["env"], spec.get("shell", []))
 
-    def words(self, run: Run) -> list[bytes]:
-        """Through the node's shell, which may set up an environment, as `bash -l` does."""
-        if not run.words:
-            words = self.shell or ["/bin/sh", "-c", _USERS_SHELL]
-        else:
-            line = "exec " + shlex.join(map(os.fsdecode, run.words))
-            words = [*(self.shell or ["/bin/sh"]), "-c", line]
-        return [*map(os.fsencode, words)]
+    def arguments(self, run: Run) -> list[str]:
+        """For the node's shell, which may set up an environment, as `bash -l` does."""
+        if run.words:
+            return ["-c", "exec " + shlex.join(map(os.fsdecode, run.words))]
+        return [] if self.shell else ["-c", _USERS_SHELL]
 
     def variables(self, run: Run) -> dict[str, str]:
         """The node's, and that of the terminal."""
@@ -60,7 +57,7 @@ def check(request: Request) -> None:
         case Run(words, terminal):
             if any(b"\0" in word for word in words) or (terminal and "\0" in terminal.name):
                 raise ProviderError("the command has a NUL character; remove it")
-            if len(Setting().words(request)[-1]) > WORDS_BYTES_MAX:
+            if len(os.fsencode(Setting().arguments(request)[-1])) > WORDS_BYTES_MAX:
                 raise ProviderError(
                     f"the command is longer than {WORDS_BYTES_MAX} bytes; give it as a file"
                 )
@@ -82,7 +79,8 @@ def first_bytes(request: Request, setting: Setting, where: Order, *, compiled: b
             order = {"t": "write", "path": path, "env": setting.env}
         case Run(_, terminal):
             size = SIZE.pack(terminal.rows, terminal.columns) if terminal else None
-            order = {"t": "run", "words": setting.words(request), "terminal": size}
+            words = [*(setting.shell or ["/bin/sh"]), *setting.arguments(request)]
+            order = {"t": "run", "words": [*map(os.fsencode, words)], "terminal": size}
             order |= {"env": setting.variables(request), "note": setting.note}
     # marshal takes no subclass of str, which a secret may be.
     env = {**where.get("env", {}), **order.get("env", {})}

@@ -1,0 +1,125 @@
+"""The laws of `OpensNodes`.  A failure shows the law's docstring."""
+
+import os
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeVar, cast
+from unittest import SkipTest
+
+from cluster_reconciler.executors.conformance.calls import Call
+from cluster_reconciler.executors.conformance.life_steps import life_to_its_end, machine_for_lives
+from cluster_reconciler.executors.conformance.node_laws import line_of
+from cluster_reconciler.executors.conformance.subject import require
+from cluster_reconciler.executors.conformance.trial import STAY, Lease, Trial
+from cluster_reconciler.executors.inside import (
+    OpensNodes,
+    Read,
+    Request,
+    Run,
+    Terminal,
+    Visit,
+    VisitFailed,
+    Write,
+)
+
+T = TypeVar("T")
+
+ODD = "-a 'b\" $(c) *\\n\nü"
+
+
+def law_a_visit_runs_as_the_node_does(trial: Trial) -> None:
+    """`exec` has the node's folder and secrets, and passes on words, bytes and the exit code."""
+    secret, data = secrets.token_hex(16), bytes(range(256))
+    lease = _running(trial, {"LAW_SECRET": secret})
+    script = 'cat mark -; printf %s "$LAW_SECRET $0" >&2; kill -KILL $$'
+    found = _result(trial, lease, _shell(script, ODD), data)
+    wanted = b"here\n" + data, f"{secret} {ODD}".encode(), 137
+    for what, one, other in zip(("output", "errors", "exit code"), found, wanted, strict=True):
+        shown = repr(one).replace(secret, "SECRET")
+        require(one == other, f"`{script}` has the wrong {what}: {shown}")
+    asks = Run(_shell("test -t 0 && exit 3").words, Terminal())
+    require(_result(trial, lease, asks)[2] == 3, "a command has not got the terminal it asked for")
+
+
+def law_a_visit_ends_with_its_client_or_its_node(trial: Trial) -> None:
+    """A forgotten command would hold the node's GPU, and an open shell must not keep a machine."""
+    lease, script = _running(trial), _shell(f"{STAY} & echo $!; wait")
+    with _open(trial, lease, script) as visit:
+        pid = _within(trial, lambda: next(visit.output())[1]).decode().strip()
+    trial.until(
+        lambda: _result(trial, lease, _shell('kill -0 "$0"', pid))[2],
+        "the command's child still runs after its client has left",
+    )
+    require(not trial.nodes[-1].is_lost(), "the node has ended with a visit")
+    with _open(trial, lease, script) as visit:
+        _within(trial, lambda: next(visit.output()))
+        trial.destroy(lease)
+
+        def to_its_end() -> None:
+            with suppress(VisitFailed):
+                [*visit.output()]
+
+        _within(trial, to_its_end)
+        require(visit.code != 0, "a command that has ended with its node counts as a success")
+
+
+def law_files_are_copied_after_a_crash(trial: Trial) -> None:
+    """That is when people want to look.  Names, modes and links arrive as they are, both ways."""
+    _require_visits(trial)
+    lease = machine_for_lives(trial, "mkdir logs; echo last > logs/words; exit 1")
+    life_to_its_end(trial, lease, 1)
+    with TemporaryDirectory(prefix=trial.word) as folder:
+        sent, back = Path(folder, "logs"), Path(folder, "back")
+        sent.mkdir()
+        (sent / ODD).write_bytes(data := os.urandom(100_000))
+        (sent / ODD).chmod(0o750)
+        (sent / "link").symlink_to(ODD)
+        with _open(trial, lease, Write(b".")) as visit:
+            _within(trial, lambda: visit.send_files(sent))
+        with _open(trial, lease, Read(b"logs")) as visit:
+            _within(trial, lambda: visit.receive_files(b"logs", back))
+        names = sorted(os.listdir(back))
+        require(names == [ODD, "link", "words"], f"the merged folder has come back as {names}")
+        require((back / ODD).read_bytes() == data, "a file has come back with other content")
+        require((back / ODD).stat().st_mode & 0o777 == 0o750, "a file has lost its mode")
+        require((back / "link").is_symlink(), "a link has come back as a file")
+
+
+def _require_visits(trial: Trial) -> None:
+    if not isinstance(trial.provider, OpensNodes):
+        raise SkipTest("the provider is no OpensNodes, which is optional")
+
+
+def _running(trial: Trial, env: dict[str, str] | None = None) -> Lease:
+    """A node that need not have joined yet."""
+    _require_visits(trial)
+    lease = trial.machine(boot=trial.boot(f"echo here > mark; echo started; {STAY}"))
+    line_of(trial, trial.start(lease, env), "started")
+    return lease
+
+
+def _shell(script: str, *words: str) -> Run:
+    return Run(tuple(map(os.fsencode, ("/bin/sh", "-c", script, *words))))
+
+
+def _open(trial: Trial, lease: Lease, request: Request) -> Visit:
+    return Visit(trial.call("open_node", lease.identity, request))
+
+
+def _within(trial: Trial, work: Callable[[], T]) -> T:
+    return cast("T", Call(trial.subject, "a visit", work).answer())
+
+
+def _result(
+    trial: Trial, lease: Lease, run: Run, data: bytes = b""
+) -> tuple[bytes, bytes, int | None]:
+    """Its standard output, standard error and exit code."""
+    with _open(trial, lease, run) as visit:
+        visit.send(data)
+        visit.end_input()
+        pieces = _within(trial, lambda: [*visit.output()])
+    out, err = (b"".join(one for kind, one in pieces if kind == it) for it in (False, True))
+    return out, err, visit.code
