@@ -62,7 +62,14 @@ def ignores_the_checks(p, real, boot, context):
 
 @breaks("a_node_joins_only_when_ready", "launch")
 def ignores_ready(p, real, boot, context):
-    real(replace(boot, ready=None), context)
+    real(replace(boot, ready=None) if boot.ready and boot.ready.command else boot, context)
+
+
+@breaks("a_node_joins_only_when_its_url_answers", "launch")
+def takes_any_answer(p, real, boot, context):
+    if boot.ready and boot.ready.http:
+        boot = replace(boot, ready=replace(boot.ready, http="http://localhost/"))
+    real(boot, context)
 
 
 @breaks("a_running_node_is_not_listed_dead", "list_leases")

@@ -61,6 +61,10 @@ class Session:
                         self.context.report(SwactorJoined(self.id, "a node"))
                     self.cloud.later(float(seconds), self.run)
                     return
+                case ["python3", "-m", "http.server", *_]:
+                    if self.boot.ready.http.endswith("/"):
+                        self.context.report(SwactorJoined(self.id, "a node"))
+                    return
                 case ["/bin/sh", "-c", script, word, "&", "wait"]:
                     self.command_line += word
                     self.steps = script.split(" && ")
@@ -72,7 +76,7 @@ class Session:
                 case ["printf", _, word, *_]:
                     self.say(f"got {self.context.env.get(word.removeprefix('$'), word)}")
                 case words:
-                    assert words[0] == "trap", words
+                    assert words[0] in {"trap", "touch"}, words
 
     def say(self, line, stream=Stream.STDOUT):
         self.context.output(stream, next(self.numbers[stream]), line)
