@@ -9,6 +9,7 @@ Outputs do not take this way: an agent on another connection gets `send` as its 
 from __future__ import annotations
 
 import base64
+import gc
 import os
 import select
 import signal
@@ -51,6 +52,9 @@ MANIFEST, FAILED = b"outputs: ", "cannot send: "
 
 def main() -> NoReturn:
     """Serve the reconciler on standard input and output."""
+    with suppress(ImportError):  # Otherwise each keeper, a fork of this process, would load it.
+        __import__("ctypes")
+    gc.freeze()  # A collection in a keeper would copy the pages that it shares with the others.
     Agent().serve()
     os._exit(0)
 
