@@ -44,7 +44,8 @@ def shape_of(**boot):
         ("healthcheck = { port = 1 }", "3:1", 'mean "ready"'),
         ('stop_grace_period = "1m"', "3:1", 'mean "stop_time"'),
         ('healthcheck = "x"\nready.port = 1', "3:1", "it is called ready"),
-        ('ready = { http = "/" }', "3:11", 'ready.command, such as "curl'),
+        ('ready = { http = "/" }', "3:11", 'such as "http://localhost:8000/health"'),
+        ('ready = { path = "/" }', "3:11", "give the whole URL in ready.http"),
         ('ready = { port = "$PORT" }', "3:11", 'ready.command, such as "curl'),
         ("port = 80", "3:1", "move it to [groups.NAME.ready]"),
         ('stop_time = "169h"', "3:1", "from 0 to 7 days"),
@@ -119,7 +120,7 @@ def test_the_schema_describes_the_keys(capsys):
     tables = json.loads(capsys.readouterr().out)["$defs"]
     short = [tables["Group"]["properties"][key] for key in ("ready", "stop_time", "verify_time")]
     ready = tables["ReadyCheck"]["properties"].values()
-    assert len({key["description"] for key in (*short, *ready)}) == 10
+    assert len({key["description"] for key in (*short, *ready)}) == 11
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_a_file_of_version_1_is_taken_over(store):
 def test_a_file_that_is_cut_off_or_has_a_changed_byte_is_refused():
     content = GOLDEN.read_bytes().strip()
     for at in range(len(content)):
-        for damaged in (content[:at], content[:at] + bytes([content[at] ^ 2]) + content[at + 1 :]):
+        for damaged in (content[:at], content[:at] + bytes([content[at] ^ 8]) + content[at + 1 :]):
             with pytest.raises(StoreRefused):
                 decoded(damaged, "it")
 

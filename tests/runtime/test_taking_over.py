@@ -93,12 +93,12 @@ def test_restart_counts_go_on_and_ids_do_not_repeat_after_a_drain(run):
 
 def test_a_file_of_a_newer_release_stops_the_start_and_nothing_changes(run):
     run.left_with(shape(group("a"), group("b")))
-    run.file.write_bytes(b'{"version": 3}')
+    run.file.write_bytes(b'{"version": 99}')
 
     with pytest.raises(StartFailed, match=r"newer release.*upgrade"):
         run.start(shape(group("a")))
 
-    assert run.file.read_bytes() == b'{"version": 3}'
+    assert run.file.read_bytes() == b'{"version": 99}'
     assert len(run.provider.list_leases(7)) == 2
 
 
