@@ -33,12 +33,12 @@ token="$me $(cat /proc/sys/kernel/random/uuid)" mine=
 for one in $(echo "$given" | tr , ' '); do
   case $one in GPU-*) one=$(cat "index-$one");; esac
   mine="$mine $one"
-  echo "$token" >>"user-$one"
+  echo "$token" >>"user$MACHINE-$one"
 done
 echo "$me$mine" >>starts
 while [ ! -e "end-$CLUSTER_RECONCILER_RUN_NAME" ]; do
   for one in $mine; do
-    last=$(tail -n 1 "user-$one")
+    last=$(tail -n 1 "user$MACHINE-$one")
     [ "$last" = "$token" ] || { echo "GPU $one: $token and $last" >>twice; exit 1; }
   done
   sleep 0.2
@@ -107,7 +107,7 @@ class Bench(ExitStack):
         """All hosts share the user's home."""
         python = os.environ.get("KEEPER_PYTHONS", "").split(":")[0] or PYTHON
         path = f"{machine.bin}:{os.path.dirname(python)}:/usr/bin:/bin"
-        return lab.host(f"SetEnv HOME={self.home} PATH={path}")
+        return lab.host(f"SetEnv HOME={self.home} PATH={path} MACHINE={'x' * len(lab.hosts)}")
 
     @cached_property
     def engine(self):

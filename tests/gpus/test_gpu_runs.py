@@ -87,8 +87,6 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
     bench.add_host(bench.lab, second)
     gang = {"count": 2, "gpu": 2, "together": True, "restart": "never"}
     bench.machine.set(0, processes=[{"pid": 7}])
-    for index, uuid in enumerate(second.uuids):
-        (bench.shared / f"index-{uuid}").write_text(str(index))
 
     with (
         started(bench, on_hosts(bench), 1, **gang) as one,
@@ -100,7 +98,7 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
         nodes = [node for cluster in (one, two) for node in cluster.wait_finished(90).nodes]
 
     assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 4
-    assert len(bench.starts()) == 4
+    assert (len(bench.starts()), bench.given_twice()) == (4, [])
 
 
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):

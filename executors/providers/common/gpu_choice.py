@@ -44,8 +44,8 @@ def wish_in(options: Mapping[str, str], env: Mapping[str, str]) -> Wish | None:
 def _limit_in(env: Mapping[str, str]) -> str | None:
     try:
         return resolve(env[VISIBLE]) if VISIBLE in env else None
-    except ReferenceUnresolved as error:
-        raise ProviderError(f"env {VISIBLE} = {error.reason}", needs_user=True) from None
+    except ReferenceUnresolved:
+        return None  # The node's start says so, and its removal must not fail for it.
 
 
 def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:

@@ -39,8 +39,8 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import group_of
 
-PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 60.0, 10
-"""Between two tries of a node.  Many nodes ask less often, but one of them always asks soon."""
+PAUSE_S, LONG_PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 3.0, 60.0, 10
+"""See `_pause`."""
 SURVEY_S, START_S = 2.0, 15.0
 """How long a try, and a start, wait for `nvidia-smi`."""
 LATE_S = 15.0
@@ -132,12 +132,10 @@ class GpuQueue:
         with self._lock:
             if self._grant_of(identity):  # Another member of its gang has asked meanwhile.
                 return None, 0.0
-            pause = min(max(PAUSE_S, len(self._waiters) / ASKS_A_SECOND), PAUSE_MAX_S)
-            pause *= random.SystemRandom().uniform(
-                0.5, 1.5
-            )  # Two runs must not collide again and again.
             now, earlier = monotonic(), self._waiters.get(key)
-            waiter = _Waiter(identity, earlier.since if earlier else now, now + pause + LATE_S)
+            since = earlier.since if earlier else now
+            pause = _pause(now - since, len(self._waiters))
+            waiter = _Waiter(identity, since, now + pause + LATE_S)
             self._waiters[key] = waiter
             self._leased.pop(key, None)
             self._tidy_later()
@@ -263,7 +261,7 @@ class GpuQueue:
             self._grants[self._key(identity)] = _Grant(identity, site, uuids)
             self.surveys.of([site], 0)  # For the status.
 
-    def hold(self, identity: AttemptIdentity) -> Sequence[str]:
+    def hold(self, identity: AttemptIdentity) -> tuple[Site, Sequence[str]]:
         """Before each start: the node's devices, which nobody takes from now on.  Raises GpusLost.
 
         They were open to others if the node was not running when its reconciler went away.
@@ -273,18 +271,17 @@ class GpuQueue:
             if grant is None or not grant.site.take(self._claim(grant), grant.uuids):
                 self.give_up(identity)
                 raise GpusLost("its GPUs have gone to another node")
-        return grant.uuids
+        return grant.site, grant.uuids
 
     def variables(self, identity: AttemptIdentity, wish: Wish | None) -> dict[str, str]:
         """`hold` its devices, and name them.  With a wish, they must still fit it."""
-        uuids, site = self.hold(identity), self.site_of(identity)
-        assert site is not None, "it is held"
+        site, uuids = self.hold(identity)
         survey = self.surveys.of([site], START_S)[site.name]
-        listed = {one["uuid"]: one for one in survey["devices"]}
-        for uuid in uuids if wish and listed else ():
-            assert wish is not None
-            if why := why_not(listed[uuid], wish, survey) if uuid in listed else "gone":
-                raise GpusLost(f"its device {uuid} is {why}")
+        if wish is not None and survey["devices"]:
+            faults = {one["uuid"]: why_not(one, wish, survey) for one in survey["devices"]}
+            for uuid in uuids:
+                if why := faults.get(uuid, "gone"):
+                    raise GpusLost(f"its device {uuid} is {why}")
         return variables(uuids, survey)
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
@@ -385,6 +382,13 @@ class GpuQueue:
 def with_variables(context: BootstrapContext, own: Mapping[str, str]) -> BootstrapContext:
     """They win over the group's `env`, where CUDA_VISIBLE_DEVICES only limits the choice."""
     return replace(context, env=HiddenValues({**context.env, **own}))
+
+
+def _pause(waited: float, waiters: int) -> float:
+    """Until a node's next try.  In a long wait it asks less often, and so do many nodes, of which
+    one still asks soon."""
+    pause = max(PAUSE_S, min(waited / 30, LONG_PAUSE_S), min(waiters / ASKS_A_SECOND, PAUSE_MAX_S))
+    return pause * random.SystemRandom().uniform(0.5, 1.5)  # Two runs must not keep colliding.
 
 
 def _plan(

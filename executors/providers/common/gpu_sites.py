@@ -10,7 +10,7 @@ from cluster_reconciler.executors.node.gpus import Claim, Ledger, Survey
 from cluster_reconciler.executors.node.nvidia_smi import failed
 from cluster_reconciler.executors.provider import ProviderError
 
-FRESH_S = 0.5
+FRESH_S = 1.0
 """A survey is not repeated sooner, or sooner than it took."""
 USABLE_S = 30.0
 """While the next one takes long, it counts for so long."""

@@ -383,8 +383,10 @@ class ProcessProvider:
         identity, folder = context.identity, str(self._leases.path(context.identity))
         self._gpus.note(identity, self._machine, uuids_in(folder))
         # A command that runs, or has a result, is not given up for what has changed meanwhile.
-        latest = read_life(folder)
-        is_new = session.life is not None and session.life.number > (latest or {}).get("number", 0)
+        last = latest["number"] if (latest := read_life(folder)) else 0
+        is_new = session.life is not None and session.life.number > last
+        if not is_new and self._gpus.site_of(identity) is None:
+            return context  # An earlier release has started it, and has ignored `gpu`.
         wish = wish_in(record.options, session.boot.env) if is_new else None
         return with_variables(context, self._gpus.variables(identity, wish))
 
