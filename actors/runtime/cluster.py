@@ -57,9 +57,10 @@ from cluster_reconciler.actors.runtime.errors import (
     left_unknown,
     possibly_left,
 )
+from cluster_reconciler.actors.runtime.images import Images
 from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
 from cluster_reconciler.actors.runtime.shape_edits import scaled
-from cluster_reconciler.actors.runtime.snapshots import Snapshots, edited
+from cluster_reconciler.actors.runtime.snapshots import Edit, Snapshots, edits
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import Found
@@ -84,7 +85,7 @@ from cluster_reconciler.messages import (
     UpdateDesired,
 )
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.spec_changes import COPY, code_that_stays
+from cluster_reconciler.messages.spec_changes import code_that_stays
 
 SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
@@ -130,6 +131,7 @@ class Cluster:
         self._news = assembly.host.news
         self._providers = tuple(providers)
         self._snapshots = snapshots or Snapshots(None)
+        self._images = Images(providers, lambda: self._driver.desired.shape, self._snapshots.images)
         # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
         # The default of `start` cannot be None, because its value is part of the released API.
         self._drain_timeout = None if drain_timeout is DRAIN_TIMEOUT else drain_timeout
@@ -337,16 +339,18 @@ class Cluster:
             self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
 
     def edited_code(self) -> dict[NodeGroupId, list[LogicalNodeId]]:
-        """The groups whose `copy` folder was edited, each with the nodes that `update_code` would
-        restart.  It reads the folders.  Raises ShapeError or DriverDied."""
-        shape = self._driver.desired.shape
-        if not any(group.shape.options.get(COPY) for group in shape.groups):
-            return {}
-        return edited(shape, self._assembly.state(), self.status().nodes)
+        """The groups whose `copy` folder was edited or whose image was built anew, each with the
+        nodes that `update_code` would restart.  It reads the folders, and asks the engines.  Raises
+        ShapeError or DriverDied."""
+        return {group: edit.nodes for group, edit in self._edits().items()}
+
+    def _edits(self) -> dict[NodeGroupId, Edit]:
+        shape, state = self._driver.desired.shape, self._assembly.state
+        return edits(shape, state, lambda: self.status().nodes, self._images)
 
     def update_code(self) -> None:
-        """Roll out the edits of `copy` folders, as a restart does.  A job that has succeeded keeps
-        its result."""
+        """Roll out edited `copy` folders and rebuilt images, as a restart does.  A job that has
+        succeeded keeps its result."""
         groups, lives = self.edited_code(), self._driver.desired.lives
         if names := tuple(group for group in groups if group in lives):
             self._order_with_code(OrderNodes("update", names))
@@ -364,7 +368,9 @@ class Cluster:
     def _order_with_code(self, order: OrderNodes) -> None:
         with self._snapshots.lock:
             groups = {*order.names, *map(group_of, order.names)}
-            self._ask(replace(order, code=self._snapshots.take(self._driver.desired.shape, groups)))
+            code = self._snapshots.take(self._driver.desired.shape, groups)
+            with self._images.renewed(groups, lambda: self.status().nodes) as unfit:
+                self._ask(replace(order, code=code, unfit=unfit))
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:

@@ -337,12 +337,15 @@ def _with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolde
     """A node without a lifecycle gets `copy` as it is at its start, so a group may run two
     versions."""
     try:
-        edited = desired.cluster.edited_code()
+        edited = desired.cluster._edits()
     except ShapeError:  # The folder is gone, which `_edits` reports.
         return status
-    old = {node for nodes in edited.values() for node in nodes}
+    old = {node for edit in edited.values() for node in edit.nodes}
     how = f"; {hint(folder, 'apply', anywhere=True)} rolls that out" if desired.file.file else ""
-    texts = (f"the files that {group} copies were edited{how}" for group in edited)
+    texts = dict.fromkeys(
+        edit.words(f"the files that {group} copies were edited") + how
+        for group, edit in edited.items()
+    )
     nodes = (replace(n, has_old_code=True) if n.node in old else n for n in status.nodes)
     return replace(status, nodes=tuple(nodes), differences=(*status.differences, *texts))
 
