@@ -27,6 +27,7 @@ from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
 from cluster_reconciler.actors.control import reports
+from cluster_reconciler.actors.control.host_reports import HostList
 from cluster_reconciler.actors.service.conformance import ConformanceReport
 from cluster_reconciler.actors.service.doctor import DoctorReport
 from cluster_reconciler.actors.service.file_watcher import ShapeLine
@@ -42,7 +43,8 @@ JSON = (
     ValidateReport, PlanReport, UpReport, EventLine, ShapeLine, HeaderEntry, Entry, TraceSummary,
     ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
     reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
-    DoctorReport, ConformanceReport,
+    DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
+    HostList,
 )  # fmt: skip
 """What a line or a document of `--json` can be."""
 
