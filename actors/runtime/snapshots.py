@@ -8,13 +8,15 @@ import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.status import NodeStatus
+from cluster_reconciler.actors.runtime.images import Images
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.provider import ProviderError
@@ -35,6 +37,8 @@ class Snapshots:
         """They are kept beside the store, for the next process.  Without one they are temporary."""
         self._folder = None if store is None else f"{store}.code"
         self.are_stored = store is not None
+        self.images = None if store is None else Path(f"{store}.code", "images.json")
+        """The file of `Images`, which is removed with the snapshots."""
         self.lock = threading.RLock()
 
     def completed(self, shape: ClusterShape, kept: Mapping[NodeGroupId, str]) -> ClusterShape:
@@ -64,8 +68,9 @@ class Snapshots:
             return
         used = {*shape.code.values(), *(n.life.code for n in state.nodes.values() if n.life)}
         with suppress(OSError):
-            for path in {entry.path for entry in os.scandir(self._folder)} - used:
-                os.unlink(path)
+            for entry in list(os.scandir(self._folder)):
+                if entry.path not in used and not entry.name.startswith("images."):
+                    os.unlink(entry.path)
 
     def remove(self) -> None:
         """Remove all."""
@@ -89,11 +94,47 @@ def _left_out(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
     ]
 
 
-def edited(
+class Edit(Struct, frozen=True):
+    """What is new in the code of a group."""
+
+    nodes: list[LogicalNodeId]
+    """Those that have other code.  Jobs that have succeeded do not count."""
+    of_files: bool
+    image: str = ""
+    """The name of its image, if that was built anew."""
+
+    def words(self, files: str) -> str:
+        """`files` says that those of `copy` were edited."""
+        image = [f"the image {self.image} was built anew"] if self.image else []
+        return " and ".join([files] * self.of_files + image)
+
+
+def edits(
+    shape: ClusterShape,
+    state: Callable[[], ClusterState],
+    nodes: Callable[[], Sequence[NodeStatus]],
+    images: Images,
+) -> dict[NodeGroupId, Edit]:
+    """The groups whose `copy` was edited, or whose image was built anew.  `nodes` need their
+    details.  Raises ShapeError."""
+    latest = images.latest()
+    if not (latest or any(group.shape.options.get(COPY) for group in shape.groups)):
+        return {}
+    now, statuses = state(), nodes()
+    found = {group: Edit(old, True) for group, old in _edited(shape, now, statuses).items()}
+    done = {name for name, node in now.nodes.items() if node.life and node.life.is_done}
+    for group, rebuilt in images.rebuilt(
+        latest, (n for n in statuses if n.node not in done)
+    ).items():
+        old = dict.fromkeys([*(found[group].nodes if group in found else ()), *rebuilt.nodes])
+        found[group] = Edit([*old], group in found, rebuilt.image.name)
+    return found
+
+
+def _edited(
     shape: ClusterShape, state: ClusterState, nodes: Iterable[NodeStatus]
 ) -> dict[NodeGroupId, list[LogicalNodeId]]:
-    """The groups whose `copy` was edited, each with the nodes that have other code.  Jobs that have
-    succeeded do not count.  `nodes` need their details.  Raises ShapeError."""
+    """The groups whose `copy` was edited, each with the nodes that have other code."""
     try:
         latest = {
             group.group_id: code.fingerprint(folder, _left_out(group, shape))

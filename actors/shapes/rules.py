@@ -1,7 +1,7 @@
 """Checks the rules of shape files that types cannot express, and warns about probable mistakes."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import timedelta
 
 from cluster_reconciler.actors.shapes import keys
@@ -16,6 +16,7 @@ from cluster_reconciler.actors.shapes.kind_rules import judge_kind_keys, judge_p
 from cluster_reconciler.actors.shapes.ready_rules import judge_readiness
 from cluster_reconciler.actors.shapes.shell_rules import judge_shell
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, full_reference
@@ -74,8 +75,10 @@ def judge_groups(document: Document, checked: Checked) -> None:
             found = f"{quoted(name)}, as on line {document.line_of(same)}"
             document.fault(path, "a group_id of its own", found)
     long_keys = (key.destination[-1] for key in SHORT_FORMS.values())
+    kinds = {path: checked.providers[group.provider].kind for path, group in checked.groups.items()}
+    lenient = {path for path, kind in kinds.items() if kind_of(kind).sets_any_variable}
     for name in dict.fromkeys(("", *SHORT_FORMS, *long_keys, "output", "join_token_ref")):
-        _judge_texts(document, checked.texts[name])
+        _judge_texts(document, checked.texts[name], lenient)
     judge_readiness(document, checked)
 
 
@@ -97,11 +100,14 @@ def _judge_names(document: Document, names: Mapping[Path, str]) -> None:
             document.fault(path, "a short name without spaces and slashes", quoted(name))
 
 
-def _judge_texts(document: Document, texts: Mapping[Path, str]) -> None:
+def _judge_texts(document: Document, texts: Mapping[Path, str], lenient: Collection[Path]) -> None:
+    """The variables of `lenient` groups may have names such as `a.b`."""
     for path, text in texts.items():
         *above, name = path
         in_env = above[-1:] == ["env"]
-        if in_env and not (str(name).isidentifier() and str(name).isascii()):
+        is_lenient = any(path[:length] in lenient for length in range(len(path)))
+        pattern = r"[\w.-]+" if is_lenient else r"[A-Za-z_]\w*"
+        if in_env and not re.fullmatch(pattern, str(name), re.ASCII):
             # After `=` in a name follows what should be the value.
             near = re.sub(r"^(?=\d)|\W", "_", re.split("[=:]", str(name))[0], flags=re.ASCII)
             document.fault(path, _VARIABLE_NAME, quoted(str(name)), nearest=near or None)

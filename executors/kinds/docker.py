@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Annotated
 
-from cluster_reconciler.executors.kinds import folders
+from cluster_reconciler.executors.kinds import gpu
 from cluster_reconciler.executors.kinds.key import (
     Findings,
     Key,
@@ -53,7 +53,7 @@ def _check_mounts(findings: Findings, place: Path, mounts: tuple[str, ...]) -> N
             findings.fault(path, "one mount for each path inside", quoted(text))
 
 
-class GroupKeys(folders.GroupKeys, total=False):
+class GroupKeys(gpu.GroupKeys, total=False):
     """The keys that this kind adds to a group."""
 
     image: Annotated[
@@ -86,9 +86,55 @@ class GroupKeys(folders.GroupKeys, total=False):
         str | None,
         Key('Who runs the command, such as "1000:1000".', to="shape.options.user", check=_check),
     ]
+    ipc: Annotated[
+        str | None,
+        Key('"host" shares the memory segments of the host.', to="shape.options.ipc", check=_check),
+    ]
     ports: Annotated[
         Texts | NumbersToo | None,
         Key('Published ports, such as "8080:80".', to="shape.options.ports", check=_check),
+    ]
+    devices: Annotated[
+        Texts | None,
+        Key(
+            'Devices of the host, such as "/dev/infiniband".',
+            to="shape.options.devices",
+            check=_check,
+        ),
+    ]
+    ulimits: Annotated[
+        Texts | None,
+        Key('Limits, such as "memlock=-1".', to="shape.options.ulimits", check=_check),
+    ]
+    cap_add: Annotated[
+        Texts | None,
+        Key(
+            'Further capabilities, such as "SYS_PTRACE".', to="shape.options.cap_add", check=_check
+        ),
+    ]
+    cap_drop: Annotated[
+        Texts | None,
+        Key('Capabilities to take away, or "ALL".', to="shape.options.cap_drop", check=_check),
+    ]
+    group_add: Annotated[
+        Texts | NumbersToo | None,
+        Key(
+            'Further groups of the user, such as "video".',
+            to="shape.options.group_add",
+            check=_check,
+        ),
+    ]
+    security_opt: Annotated[
+        Texts | None,
+        Key('Such as "label=disable".', to="shape.options.security_opt", check=_check),
+    ]
+    extra_hosts: Annotated[
+        Texts | None,
+        Key(
+            'Entries of /etc/hosts, such as "db:10.0.0.5".',
+            to="shape.options.extra_hosts",
+            check=_check,
+        ),
     ]
 
 
@@ -112,6 +158,7 @@ class _Docker(Kind):
     settings = declared(_Settings)
     group_keys = declared(GroupKeys)
     extras = {"docker": "docker"}
+    sets_any_variable = True
     variables = (
         "DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_CONFIG", "DOCKER_CERT_PATH", "DOCKER_TLS_VERIFY",
     )  # fmt: skip
@@ -130,6 +177,18 @@ class _Docker(Kind):
             _check_fixed_ports(findings, path, group.short, group.at_once)
         others = usage.most_at_once(lambda group: "ports" not in group.short)
         _check_fixed_ports(findings, usage.place, usage.settings, others)
+
+    def check_group(
+        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+    ) -> None:
+        own = {**group.shape.options, **group.short}
+        given = {**settings, **own}
+        if given.get("gpu") and as_text(given.get("gpus", "")) not in {"", "0"}:
+            cause = "gpu gives each node devices of its own, and gpus gives all nodes the same"
+            hint = "remove one of them"
+            if inherited := {"gpu", "gpus"} - own.keys():
+                hint += f', or undo that of the provider with {max(inherited)} = ""'
+            findings.conflict((*place, "gpu" if "gpu" in group.short else "gpus"), cause, hint)
 
     def unread(self, part: str) -> str:
         return "a docker provider does not read this; remove it"

@@ -28,7 +28,7 @@ def test_a_group_overrides_the_defaults_of_its_provider():
         ProviderMount("v", "/v"),
     )
     assert loading.cautions == ()
-    assert ["copy", "image", "mounts", *settings.OPTIONS, "ports"] == [
+    assert ["copy", "image", "mounts", *settings.OPTIONS, *settings.LISTS] == [
         *kinds.kind_of("docker").group_keys
     ]
 

@@ -60,10 +60,11 @@ def children(pid):
 
 
 @cache
-def root_files(shell="busybox", note=""):
+def root_files(shell="busybox", note="", programs=()):
     """A tar of busybox, with this program of the machine as /bin/sh.  `note` changes its digest."""
     busybox, data = shutil.which("busybox"), io.BytesIO()
-    programs = {"bin/busybox": busybox, "bin/sh": shutil.which(shell)}
+    programs = {f"bin/{name}": shutil.which(name) for name in ("busybox", *programs)}
+    programs["bin/sh"] = shutil.which(shell)
     needed = subprocess.run(
         ["ldd", *programs.values()], capture_output=True, text=True, check=False
     )
@@ -101,6 +102,17 @@ class OwnEngine:
 
     def add_image(self, name, files, changes=None):
         self.api.import_image_from_data(files, repository=name, changes=changes)
+        return name
+
+    def derive_image(self, name, base=IMAGE, **config):
+        """For what an import cannot set."""
+        made = self.api.create_container(base, "true", host_config={"NetworkMode": "host"})
+        is_podman = "Podman" in str(self.api.version()["Components"])  # It ignores `conf`.
+        stop = (
+            f"STOPSIGNAL {config['StopSignal']}" if is_podman and "StopSignal" in config else None
+        )
+        self.api.commit(made, *name.split(":"), conf=config, changes=stop)
+        self.api.remove_container(made)
         return name
 
     def containers(self, *, ended=True):

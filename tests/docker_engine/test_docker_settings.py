@@ -4,7 +4,7 @@ import docker
 import pytest
 
 from cluster_reconciler import DockerProvider, ProviderError
-from cluster_reconciler.executors.providers.docker import configuration, containers, settings
+from cluster_reconciler.executors.providers.docker import configuration, containers
 from tests.docker_engine.docker_kit import shape
 
 
@@ -36,7 +36,7 @@ def test_a_wrong_value_is_refused_with_its_key(key, good, bad):
 def test_gpus_are_requested(gpus, asked):
     spec = shape(image="a", options={"gpus": gpus}).expand()["web-0"]
 
-    request = containers.describe(spec, dict.fromkeys(settings.OPTIONS, ""), (), (), {}, 1)
+    request = containers.describe(spec, {}, (), {}, {}, 1)
 
     assert request["HostConfig"]["DeviceRequests"] == [{**asked, "Capabilities": [["gpu"]]}]
 

@@ -3,41 +3,45 @@
 import json
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from http.client import HTTPException
 
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker import mounts
 from cluster_reconciler.executors.providers.docker.configuration import login_headers
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S
-from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused, send
+from cluster_reconciler.executors.providers.docker.devices import PODMAN_WITH_CDI
+from cluster_reconciler.executors.providers.docker.engine import (
+    Engine,
+    Json,
+    Refused,
+    Version,
+    send,
+)
+from cluster_reconciler.executors.providers.docker.pull import CHECK_THE_NAME, advice_for
 from cluster_reconciler.executors.renting import Finding
 
 _REGISTRY_S = 20.0
-_REFUSALS = ("denied", "unauthorized", "manifest unknown", "no basic auth", "http 404")
 
 
 def diagnose(engine: Engine, requests: Mapping[str, Json]) -> Iterator[Finding]:
     """`requests` would make the containers, by group.  Raises ProviderError."""
-    version = engine.call("GET /version", seconds=ANSWER_S)
-    is_podman = "Podman" in str(version.get("Components"))
-    name = f"{'Podman' if is_podman else 'Docker'} {version.get('Version')}"
-    if version.get("Os", "linux") != "linux":
-        text = f"{name} at {engine.location.url} runs {version['Os']} containers"
+    version = engine.version()
+    if version.system not in {"", "linux"}:
+        text = f"{version} at {engine.location.url} runs {version.system} containers"
         yield Finding("engine", "error", text, "switch it to Linux containers")
         return
-    yield Finding("engine", "ok", f"{name} answers at {engine.location.url}")
+    yield Finding("engine", "ok", f"{version} answers at {engine.location.url}")
     for image in dict.fromkeys(request["Image"] for request in requests.values()):
-        yield _image(engine, image, str(version.get("Arch")))
+        yield _image(engine, image, version.architecture)
     configs = {group: request["HostConfig"] for group, request in requests.items()}
     if groups := [group for group, config in configs.items() if config.get("DeviceRequests")]:
-        yield _gpus(engine, ", ".join(groups), is_podman=is_podman)
+        yield _gpus(engine, ", ".join(groups), version)
     networks = {config["NetworkMode"] for config in configs.values()}
     for network in sorted(networks - {"default", "bridge", "host", "none"}):
         if _found(engine, f"/networks/{network}") is None:
             advice = f"run `docker network create {network}`, or change network"
             yield Finding("network", "error", f"the engine has no network {network}", advice)
-    mounts = (mount for config in configs.values() for mount in config["Mounts"])
-    for source in sorted({mount["Source"] for mount in mounts if mount["Type"] == "bind"}):
+    for source in sorted({path for config in configs.values() for path in mounts.sources(config)}):
         # A warning, because an engine behind a socket file may run in a virtual machine.
         if engine.location.url.startswith("unix:") and not os.path.exists(source):
             advice = "make it on the engine's machine, or change mounts"
@@ -52,11 +56,13 @@ def _found(engine: Engine, path: str) -> Json | None:
 
 
 def _image(engine: Engine, image: str, architecture: str) -> Finding:
-    if _found(engine, f"/images/{image}/json") is not None:
+    if engine.image(image) is not None:
         return Finding("image", "ok", f"{image} is present")
-    headers: dict[str, str] = {}
-    with suppress(ProviderError):  # A public image needs no login.
+    headers, no_login = {}, ""
+    try:
         headers = login_headers(image)
+    except ProviderError as error:  # A public image needs no login.
+        no_login = str(error)
     try:
         with (
             engine.connection() as connection,
@@ -64,11 +70,11 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
         ):
             platforms = json.load(said).get("Platforms") or ()
     except (Refused, OSError, HTTPException, ValueError) as error:
-        if any(sign in str(error).lower() for sign in _REFUSALS):
-            advice = "check its name, and run `docker login` if it is private"
+        if (advice := advice_for(str(error), image)) == CHECK_THE_NAME:
+            advice = no_login or advice
             return Finding("image", "error", f"{image} cannot be pulled: {error}", advice)
         text = f"{image} is not present, and the engine cannot tell if it can be pulled: {error}"
-        return Finding("image", "warning", text, f"try `docker pull {image}`")
+        return Finding("image", "warning", text, advice)
     built_for = {one.get("architecture") for one in platforms} - {None, "", "unknown"}
     if built_for and architecture not in built_for:
         text = f"{image} is built for {', '.join(sorted(built_for))}, not for {architecture}"
@@ -76,12 +82,15 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
     return Finding("image", "ok", f"{image} is in its registry, and is pulled at the first start")
 
 
-def _gpus(engine: Engine, groups: str, *, is_podman: bool) -> Finding:
+def _gpus(engine: Engine, groups: str, version: Version) -> Finding:
     """Only a container could prove it: Docker also finds a toolkit that it does not list."""
+    if version.is_podman and version.numbers < PODMAN_WITH_CDI:
+        text = f"{version} cannot give CDI devices to the containers of {groups} through its API"
+        return Finding("gpus", "error", text, "use Podman 5.4 or later, or Docker")
     info = engine.call("GET /info", seconds=ANSWER_S)
     if "nvidia" in f"{[*(info.get('Runtimes') or ())]} {info.get('DiscoveredDevices')}":
         return Finding("gpus", "ok", "the engine knows NVIDIA's runtime or devices")
     advice = "install the NVIDIA Container Toolkit on the engine's machine, or remove gpus"
-    if is_podman:
+    if version.is_podman:
         advice = "check that `nvidia-ctk cdi list` names them on the engine's machine"
     return Finding("gpus", "warning", f"the engine lists no GPUs for {groups}", advice)

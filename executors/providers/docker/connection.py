@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.messages.addresses import LOCALHOST
 
 ANSWER_S = 10.0
@@ -80,6 +81,8 @@ class Connection:
     def __init__(self, location: Location) -> None:
         """Raises OSError."""
         self._ssh: subprocess.Popen[bytes] | None = None
+        self.api = ""
+        """Stands before each path, such as "/v1.41".  The engine's first answer tells it."""
         self.http = HTTPConnection("docker")
         self.http.auto_open = 0
         self.socket = self.http.sock = self._connect(location)
@@ -103,6 +106,7 @@ class Connection:
         remote = ["docker", *([f"--host=unix://{path}"] if path else []), "system", "dial-stdio"]
         options = f"-oConnectTimeout={ANSWER_S:.0f}", "-oServerAliveInterval=15"
         ours, theirs = socket.socketpair()
+        agent = {"SSH_AUTH_SOCK": live[0]} if (live := ssh_agents.live()) else {}
         with ours, theirs:
             # In a session of its own, because the drain after Ctrl-C needs it.
             self._ssh = subprocess.Popen(
@@ -110,6 +114,7 @@ class Connection:
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
                 stderr=subprocess.PIPE,
+                env=os.environ | agent,
                 start_new_session=True,
             )
             ours.settimeout(LOGIN_S)

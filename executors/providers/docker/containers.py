@@ -8,8 +8,15 @@ from collections.abc import Mapping, Sequence
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
-from cluster_reconciler.executors.providers.docker import devices, life_scripts, scripts, settings
+from cluster_reconciler.executors.providers.docker import (
+    devices,
+    life_scripts,
+    mounts,
+    scripts,
+    settings,
+)
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json
+from cluster_reconciler.executors.providers.docker.first_process import FOLDER
 from cluster_reconciler.messages import LogicalNodeSpec
 from cluster_reconciler.messages.spec_changes import COPY
 
@@ -23,10 +30,21 @@ OWN_FOLDER = "/work"
 ENDED = frozenset({"exited", "dead", "stopped", "removing"})
 NOT_STARTED = frozenset({"created", "configured", "initialized"})
 
+_PASSED_ON = {
+    "cap_add": "CapAdd",
+    "cap_drop": "CapDrop",
+    "group_add": "GroupAdd",
+    "security_opt": "SecurityOpt",
+    "extra_hosts": "ExtraHosts",
+}
 _ADVICE = {
     "/bin/sh": "use an image that has /bin/sh",
+    'device driver "cdi"': "CDI names need Docker 28.2 or later; or name the device by its path",
     "device driver": "install the NVIDIA Container Toolkit on the engine's machine, or remove gpus",
-    "nvidia.com/gpu": "Podman needs a CDI file for GPUs; make it with nvidia-ctk, or remove gpus",
+    "nvidia.com/gpu": "the engine's machine needs a CDI file for GPUs; make it with nvidia-ctk",
+    "CDI devices": "see which CDI devices the engine's machine has in /etc/cdi and /var/run/cdi",
+    "/dev/": "check devices against the engine's machine",
+    "rlimit": "the engine may not allow so much; lower ulimits",
     "source path does not exist": "make it on the engine's machine, or change mounts",
     "already allocated": "only one node can have a port of the host; change ports",
     "already in use": "only one program can have a port of the host; change ports",
@@ -37,23 +55,27 @@ _ADVICE = {
 def describe(
     spec: LogicalNodeSpec,
     defaults: Mapping[str, str],
-    mounts: Sequence[str],
-    ports: Sequence[str],
+    common_mounts: Sequence[str],
+    default_lists: Mapping[str, Sequence[str]],
     tags: Mapping[str, str],
     alone_max: float,
 ) -> Json:
     """The request that makes the container.  It has no command and no variable of the node."""
-    own = {key: text for key, text in spec.shape.options.items() if key in settings.OPTIONS}
-    values = {**defaults, **own, "image": spec.shape.image or defaults["image"]}
+    options = spec.shape.options
+    values = {key: options.get(key, defaults.get(key, "")) for key in settings.OPTIONS}
+    values["image"] = spec.shape.image or defaults["image"]
     if not values["image"]:
         raise ProviderError("no image is named; set image for the provider or the group")
-    if "ports" in spec.shape.options:
-        ports = spec.shape.options["ports"].split()
-    for key, text in (*values.items(), *(("ports", one) for one in ports)):
-        if wanted := settings.expected(key, text):
-            raise ProviderError(f"{key}: expected {wanted}, found {text!r}")
+    lists = {
+        key: options[key].split() if key in options else default_lists.get(key, ())
+        for key in settings.LISTS
+    }
+    try:
+        settings.check(values, lists)
+    except ValueError as error:
+        raise ProviderError(str(error)) from None
     published: dict[str, list[Json]] = {}
-    for address, outer, inner in map(settings.port, ports):
+    for address, outer, inner in map(settings.port, lists["ports"]):
         published.setdefault(inner, []).append({"HostIp": address, "HostPort": outer})
     times = {JOIN_AFTER: join_after_of(spec.shape.options), STOP_TIME: spec.boot.stop_time}
     labels = {key: str(span.total_seconds()) for key, span in times.items()}
@@ -70,33 +92,34 @@ def describe(
         "Entrypoint": ["/bin/sh", "-c", first_process, "keeper"],
         "Cmd": [str(math.ceil(alone_max))],
         "Labels": {**spec.shape.provider_labels, **labels, **tags},
-        "StopSignal": "SIGTERM",
+        # The image's check would run without the node's variables, and also between lives.
+        "Healthcheck": {"Test": ["NONE"]},
+        "StopSignal": "SIGTERM",  # The first process sends the command's own.
         "StopTimeout": math.ceil(spec.boot.stop_time.total_seconds()) + 1,
         "ExposedPorts": {inner: {} for inner in published},
         "HostConfig": {
             "Init": False,
-            "Tmpfs": {scripts.FOLDER: "mode=1777,size=16m"},
+            "Tmpfs": {FOLDER: "mode=1777,size=16m"},
             "LogConfig": {"Type": "json-file", "Config": {"max-size": "8m", "max-file": "2"}},
             "NetworkMode": values["network"] or "default",
             "PortBindings": published,
-            "Mounts": _mounts(spec, mounts),
+            **mounts.describe(common_mounts, spec.boot.mounts),
+            **devices.describe(values["gpus"], lists["devices"]),
             **_resources(values),
+            **_rights(values["ipc"], lists),
         },
     }
 
 
-def _mounts(spec: LogicalNodeSpec, common: Sequence[str]) -> list[Json]:
-    own = [(one.host_path, one.container_path, one.readonly) for one in spec.boot.mounts]
-    by_target = {one[1].rstrip("/"): one for one in (*map(settings.mount, common), *own)}
-    return [
-        {
-            "Type": "bind" if "/" in source else "volume",
-            "Source": source,
-            "Target": target,
-            "ReadOnly": readonly,
-        }
-        for source, target, readonly in by_target.values()
-    ]
+def _rights(ipc: str, lists: Mapping[str, Sequence[str]]) -> Json:
+    """What is not set is left to the engine."""
+    limits = map(settings.ulimit, lists["ulimits"])
+    found = {
+        "IpcMode": ipc,
+        "Ulimits": [{"Name": name, "Soft": soft, "Hard": hard} for name, soft, hard in limits],
+        **{field: list(lists[key]) for key, field in _PASSED_ON.items()},
+    }
+    return {field: value for field, value in found.items() if value}
 
 
 def _resources(values: Mapping[str, str]) -> Json:
@@ -107,9 +130,16 @@ def _resources(values: Mapping[str, str]) -> Json:
         found |= {"CpuPeriod": 100_000, "CpuQuota": round(settings.cpus(text) * 100_000)}
     if text := values["shm_size"]:
         found["ShmSize"] = settings.size(text)
-    if gpus := settings.gpus(values["gpus"] or "0"):
-        found["DeviceRequests"] = [devices.gpu_request(gpus)]
     return found
+
+
+def warnings_for(request: Json, made: Json) -> list[str]:
+    """The engine's, and one that only Docker gives."""
+    config, said = request["HostConfig"], list(made.get("Warnings") or ())
+    is_shared = config["NetworkMode"] == "host" and config["PortBindings"]
+    if is_shared and not any("ports" in text for text in said):
+        said.append('ports has no effect with network = "host"')
+    return [" ".join(text.split()) for text in said]
 
 
 def with_folder(request: Json, engine: Engine) -> Json:

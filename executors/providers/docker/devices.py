@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker import settings
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json
 
 PODMAN_WITH_CDI = 5, 4
@@ -13,6 +14,20 @@ def gpu_request(gpus: int | Sequence[str]) -> Json:
     """For `DeviceRequests`: so many GPUs, -1 for all, or those with these indexes or UUIDs."""
     which = {"Count": gpus} if isinstance(gpus, int) else {"DeviceIDs": list(gpus)}
     return {**which, "Capabilities": [["gpu"]]}
+
+
+def describe(gpus: str, texts: Sequence[str]) -> Json:
+    """For `HostConfig`, from the settings `gpus` and `devices`."""
+    named, wanted = [*map(settings.device, texts)], settings.gpus(gpus or "0")
+    asked = [gpu_request(wanted)] if wanted else []
+    if names := [name for name, inside, _ in named if not inside]:
+        asked.append({"Driver": "cdi", "DeviceIDs": names})
+    paths = [
+        {"PathOnHost": path, "PathInContainer": inside, "CgroupPermissions": rights}
+        for path, inside, rights in named
+        if inside
+    ]
+    return {key: value for key, value in (("DeviceRequests", asked), ("Devices", paths)) if value}
 
 
 def with_gpus(request: Json, gpus: int | Sequence[str]) -> Json:

@@ -141,7 +141,7 @@ class Disk:
 
             with _broken_as_no_answer():
                 connection.socket.settimeout(WORK_S)
-                http.putrequest("PUT", url)
+                http.putrequest("PUT", connection.api + url)
                 http.putheader("Content-Type", "application/x-tar")
                 http.putheader("Transfer-Encoding", "chunked")
                 http.endheaders()

@@ -133,6 +133,8 @@ class Engine:
                 # A failure of this request is known to have changed nothing.
                 with send(connection, "GET /_ping", None, connection.socket.gettimeout()) as pong:
                     pong.read()
+                if re.fullmatch(r"\d+\.\d+", version := pong.headers.get("Api-Version", "")):
+                    connection.api = f"/v{version}"
             finally:
                 self._logins.release()
         except (OSError, HTTPException, ValueError, Refused) as error:
@@ -195,7 +197,8 @@ def send(
     method, _, path = request.partition(" ")
     data = None if body is None else json.dumps(body).encode()
     connection.socket.settimeout(seconds)
-    connection.http.request(method, path, data, {"Content-Type": "application/json", **headers})
+    headers = {"Content-Type": "application/json", **headers}
+    connection.http.request(method, connection.api + path, data, headers)
     return answer(connection)
 
 

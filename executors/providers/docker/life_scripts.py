@@ -24,13 +24,8 @@ from collections.abc import Iterable
 from shlex import quote
 
 from cluster_reconciler.executors.node.protocol import Spec
-from cluster_reconciler.executors.providers.docker.scripts import (
-    FOLDER,
-    GIVE,
-    KEPT,
-    MARK,
-    write_job,
-)
+from cluster_reconciler.executors.providers.docker.first_process import COMMON, FOLDER
+from cluster_reconciler.executors.providers.docker.scripts import GIVE, KEPT, write_job
 
 NO_SLEEP, NO_RECORD = 97, 98
 """Exit codes of a first process that cannot work."""
@@ -44,72 +39,61 @@ LISTED_MAX = 3000
 # two sees the other.
 # An exit counts if it comes before TERM, so no slow write stands between the last look and TERM.
 FIRST_PROCESS = f"""
-cr_wake() {{ cr_woken=1; [ -z "$cr_nap" ] || kill -KILL $cr_nap; }}
+cr_wake() {{ cr_woken=1; cr_end_nap; }}
+{COMMON}
 trap 'cr_last_end=stopped; cr_wake' TERM INT
 trap cr_wake USR1
-exec 3>&2 2>/dev/null
-cr_dir={FOLDER} cr_kept={KEPT} cr_limit=$1 cr_silent=0
-cr_say() {{ echo "{MARK}$*"; echo "{MARK}$*" >&3; }}
-cr_clock() {{
-  read cr_now cr_x </proc/uptime; cr_now=$((${{cr_now%.*}} * 100 + 1${{cr_now#*.}}))
-}}
+cr_kept={KEPT}
 cr_record() {{
   printf '%s\\n' "$cr_life $cr_digest $cr_grace $*" 1<>$cr_kept/life || exit {NO_RECORD}
-  sync $cr_kept/life
+  (sync $cr_kept/life; :) 2>/dev/null
 }}
 cr_clear() {{
-  for cr_x in job code ready since stage stop stopping; do : >$cr_dir/$cr_x; done
+  for cr_x in job code main pid ready since stage stop stopping; do : >$cr_dir/$cr_x; done
   cr_job= cr_end= cr_why= cr_since=
 }}
 cr_begin() {{
-  read cr_life cr_digest cr_grace cr_most <$cr_dir/given
+  cr_read given cr_life cr_digest cr_grace cr_most
   read cr_fence <$cr_kept/fence
   read cr_x cr_y <$cr_kept/life
   if [ $cr_life -le ${{cr_fence:-0}} ] || [ $cr_life -le ${{cr_x:-0}} ]; then cr_clear; return; fi
   cr_later=$cr_x
   echo 1<>$cr_kept/began
   cr_record begun 0 -1
-  (trap : TERM; (. $cr_dir/job); echo $? >$cr_dir/code; kill -USR1 1) &
-  cr_job=$!
+  cr_start
 }}
 cr_look() {{
   cr_clock; cr_code=143 cr_ran=-1 cr_exited=
-  read cr_since <$cr_dir/since && cr_ran=$((cr_now - cr_since))
-  if [ -s $cr_dir/code ] || ! kill -0 $cr_job; then
-    read cr_end <$cr_dir/stage || cr_end=running
-    read cr_code <$cr_dir/code || cr_code=137
+  cr_read since cr_since && cr_ran=$((cr_now - cr_since))
+  if [ -s $cr_dir/code ] || [ ! -e /proc/$cr_job ]; then
+    cr_read stage cr_end || cr_end=running
+    cr_read code cr_code || cr_code=137
     cr_exited=1
   elif [ -s $cr_dir/stop ]; then
-    read -r cr_end cr_why <$cr_dir/stop
+    cr_read stop cr_end cr_why
   elif [ $cr_most -gt 0 ] && [ $cr_ran -ge $cr_most ]; then
     cr_end=time-limit
   else
     cr_end=$cr_last_end
   fi
 }}
-cr_outlast() {{
-  cr_clock; cr_until=$((cr_now + $1))
-  while kill -0 -1; do
-    [ $cr_now -le $cr_until ] || return 1
-    sleep $cr_short
-    cr_clock
-  done
-}}
 cr_finish() {{
-  echo >$cr_dir/stopping
-  cr_say ended $cr_end $cr_code
+  (echo >$cr_dir/stopping)
+  cr_say_ended
   if [ "$cr_exited" ]; then cr_record $cr_end $cr_code $cr_ran; fi
-  kill -TERM -1; kill -CONT -1
+  cr_stop_first
   [ "$cr_exited" ] || cr_record $cr_end $cr_code $cr_ran "$cr_why"
-  cr_outlast $cr_grace || {{ cr_say killed; kill -KILL -1; cr_outlast 150 || exit 137; }}
-  wait
+  cr_stop_rest
+  if ! cr_outlast; then
+    cr_say killed; cr_kill -KILL -1
+    cr_until=$((cr_now + 150)); cr_outlast || exit 137
+  fi
   cr_clear
 }}
-sleep 0 || exit {NO_SLEEP}
-cr_short=0.02; sleep 0.001 || cr_short=1
+[ "$cr_short" ] || exit {NO_SLEEP}
 while :; do
   cr_woken= cr_pause=1
-  if read cr_beat cr_x cr_y <$cr_dir/beat && [ "$cr_beat" != "$cr_last" ]; then
+  if cr_read beat cr_beat cr_x cr_y && [ "$cr_beat" != "$cr_last" ]; then
     cr_last=$cr_beat cr_limit=$cr_x cr_silent=0
   fi
   [ $cr_silent -le $cr_limit ] || cr_last_end=alone
@@ -125,7 +109,7 @@ while :; do
   [ -z "$cr_last_end" ] || [ "$cr_job" ] || exit 143
   sleep $cr_pause &
   cr_nap=$!
-  [ -z "$cr_woken" ] || kill -KILL $cr_nap
+  [ -z "$cr_woken" ] || cr_end_nap
   if wait $cr_nap && [ $cr_pause = 1 ]; then cr_silent=$((cr_silent + 1)); fi
   cr_nap=
 done

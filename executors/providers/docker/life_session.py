@@ -136,6 +136,7 @@ class LifeSession(Session):
         if end.cause is EndCause.TIME_LIMIT:
             limit = f" of {self.spec.get('time_limit', 0):g} s"
             reason = self._with_details(end.reason + limit)
+            reason = self._for_memory(reason) if self.output.lacked_memory else reason
         elif latest.is_exit:
             reason = self._why_exited(found, latest.end, latest.code, latest.ran or 0.0).reason
         else:

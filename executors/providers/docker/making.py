@@ -7,10 +7,12 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.provider import Notices, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.ownership import Ownership
-from cluster_reconciler.executors.providers.docker import containers, devices
+from cluster_reconciler.executors.providers.docker import containers, devices, mounts
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused
 from cluster_reconciler.executors.providers.docker.pull import Pull
+from cluster_reconciler.executors.providers.docker.tags import Tags
 from cluster_reconciler.messages import AttemptIdentity, Disposition
+from cluster_reconciler.messages.addresses import group_of
 
 
 class _Pending(Struct, frozen=True):
@@ -27,6 +29,7 @@ class Making:
         self, engine: Engine, ownership: Ownership, notices: Callable[[], Notices]
     ) -> None:
         self._engine, self._ownership, self._notices = engine, ownership, notices
+        self.tags = Tags(engine)
         self._lock = threading.Lock()
         self._pulls: dict[str, Pull] = {}
         self._pending: dict[AttemptIdentity, _Pending] = {}
@@ -43,6 +46,19 @@ class Making:
     def has_image(self, request: Json) -> bool:
         """Raises NoAnswer."""
         return self._engine.image(request["Image"]) is not None
+
+    def wait_for_image(self, image: str) -> Wait | None:
+        """Pull it for a node that has no lease yet.  None: it is there.  Raises ProviderError."""
+        is_there = self._engine.image(image) is not None
+        with self._lock:
+            pull = self._pulls.get(image)
+            if is_there:
+                return None
+            if pull is None or not pull.thread.is_alive():
+                if pull and self._pulls.pop(image).fault:
+                    raise ProviderError(str(pull.fault))
+                pull = self._pulls[image] = Pull(self._engine, image, self._notices().progress)
+        return Wait(f"the image {image}: {pull.state}")
 
     def pull(self, identity: AttemptIdentity, request: Json) -> None:
         """Begin to pull its image.  `go_on` makes the container."""
@@ -75,14 +91,21 @@ class Making:
     def _create(self, identity: AttemptIdentity, request: Json) -> None:
         name, engine = self._ownership.name(identity), self._engine
         try:
-            request = containers.with_folder(devices.for_engine(request, engine), engine)
-            engine.call(f"POST /containers/create?name={name}", request)
+            request = self.tags.pinned(identity, devices.for_engine(request, engine))
+            request = containers.with_folder(request, engine)
+            mounts.check_sources(request, engine)
+            made = engine.call(f"POST /containers/create?name={name}", request)
         except Refused as refused:
             # The name may be taken by an earlier request of ours, which may still be at work.
             if engine.inspect(name) is None:
                 if refused.status == 409:
                     raise ProviderError(str(refused), Disposition.AMBIGUOUS) from refused
                 raise
+        else:
+            group = group_of(identity.node)
+            said = "; ".join(text.rstrip(".") for text in containers.warnings_for(request, made))
+            text = f"{group}: {said}" if said else None
+            self._notices().warn(f"containers of {group}", text)
 
     def cancel(self, identity: AttemptIdentity) -> None:
         """Forget a lease that waits.  Its pull goes on."""

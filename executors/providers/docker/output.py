@@ -27,8 +27,8 @@ from cluster_reconciler.executors.node.streams import ESCAPE, READ_BYTES, Lines,
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Stream
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection
 from cluster_reconciler.executors.providers.docker.engine import Engine, Frames, Json, Refused, send
+from cluster_reconciler.executors.providers.docker.first_process import MARK
 from cluster_reconciler.executors.providers.docker.record import CAUSES
-from cluster_reconciler.executors.providers.docker.scripts import MARK
 
 FOLLOWED_COST, BURST_COST = 256 * 1024, 16 * 1024 * 1024
 """Following handles each line alone, so most of a burst is left to the cheaper catch-ups."""
@@ -44,7 +44,8 @@ FIRST_LINE_S = 0.25
 _TURN = threading.Lock()
 """Nodes take turns by the piece.  Threads that compete for each line are several times slower."""
 _STREAMS = {1: Stream.STDOUT, 2: Stream.STDERR}
-_TOLD = re.compile(re.escape(MARK.encode()) + rb"(verifying|running|killed|ended (\S+) (\d+))\n")
+_WORDS = rb"(verifying|running|killed|out-of-memory|ended (\S+) (\d+))\n"
+_TOLD = re.compile(re.escape(MARK.encode()) + _WORDS)
 
 
 class Output:
@@ -65,6 +66,8 @@ class Output:
         """For how long the command ran, by the log's clock.  Set with `end`."""
         self.has_ended = threading.Event()
         self.was_killed = False
+        self.lacked_memory = False
+        """Whether a process of the job was killed for memory.  Set before `end`."""
         self.numbers: Counter[Stream] = Counter()
         self.last: dict[Stream, deque[str]] = {one: deque(maxlen=LAST_LINES) for one in Stream}
         self._stages = dict.fromkeys(Stream, b"")
@@ -226,8 +229,9 @@ class Output:
             self._note(stream, told[1].split()[0])
 
     def _note(self, stream: Stream, word: bytes) -> None:
-        if word == b"killed":
-            self.was_killed = True
+        if word in {b"killed", b"out-of-memory"}:
+            self.was_killed |= word == b"killed"
+            self.lacked_memory |= word == b"out-of-memory"
             return
         self._stages[stream] = word
         if word != b"ended":

@@ -8,6 +8,7 @@ A container with lives outlasts its commands.  If it has stopped, it is started 
 
 import json
 import shlex
+import socket
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,6 +20,9 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.fleet import Demand
+from cluster_reconciler.executors.images import Image, ImagePins
+from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.files import may_be_mistyped
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
@@ -36,6 +40,8 @@ from cluster_reconciler.executors.providers.docker import checks, containers, li
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
+from cluster_reconciler.executors.providers.docker.gpus import DockerGpus
+from cluster_reconciler.executors.providers.docker.inside import Visits
 from cluster_reconciler.executors.providers.docker.life_session import LifeSession
 from cluster_reconciler.executors.providers.docker.making import Making
 from cluster_reconciler.executors.providers.docker.output import has_exited
@@ -50,6 +56,7 @@ from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
+    CreateDeferred,
     DestroyHandle,
     Disposition,
     EndpointLookup,
@@ -92,16 +99,27 @@ class DockerProvider:
         lost_after: timedelta | float = timedelta(minutes=2),
         unattended: timedelta | float = 0,
         owner: str = "",
+        ipc: str = "",
+        devices: Sequence[str] = (),
+        ulimits: Sequence[str] = (),
+        cap_add: Sequence[str] = (),
+        cap_drop: Sequence[str] = (),
+        group_add: Sequence[str] = (),
+        security_opt: Sequence[str] = (),
+        extra_hosts: Sequence[str] = (),
     ) -> None:
         """Connects to nothing yet.  Raises ValueError for a wrong value, or ProviderError."""
         values = {"image": image, "gpus": gpus, "memory": memory, "network": network, "user": user}
-        values |= {"shm_size": shm_size, "cpus": "" if cpus is None else str(cpus)}
-        check(values | {"host": host, "address": address}, {"mounts": mounts, "ports": ports})
+        values |= {"shm_size": shm_size, "cpus": "" if cpus is None else str(cpus), "ipc": ipc}
+        lists = {"ports": ports, "devices": devices, "ulimits": ulimits, "cap_add": cap_add}
+        lists |= {"cap_drop": cap_drop, "group_add": group_add, "security_opt": security_opt}
+        lists |= {"extra_hosts": extra_hosts}
+        check(values | {"host": host, "address": address}, {"mounts": mounts, **lists})
         silence = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
         self._unattended = duration("unattended", unattended).total_seconds()
         require("docker")
         self._kind, self._address, self._run_name = ProviderKind(kind), address, run_name
-        self._settings = values, tuple(mounts), tuple(ports)
+        self._settings = values, tuple(mounts), {key: tuple(one) for key, one in lists.items()}
         self._ownership = Ownership(kind, owner)
         self._engine = Engine(locate(host), self._heard)
         self._engine_host = cache(self._engine.location.host)
@@ -109,7 +127,11 @@ class DockerProvider:
         self._lock = threading.Lock()
         self._fault: str | None = None
         self._making = Making(self._engine, self._ownership, lambda: self._notices)
+        self._visits = Visits(self._engine)
         self._watches = Watches(self._engine, silence, self._unattended, self._waits)
+        self._gpus = DockerGpus(
+            kind, run_name, self._engine, self._ownership, self._making, lambda: self._notices
+        )
         self._outputs, self._lost_files = Outputs(), LostFiles()
 
     @property
@@ -130,7 +152,12 @@ class DockerProvider:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Does nothing: labels have a container's times, and a silent engine is an error."""
+        """See `KeepsNodes`.  Labels have a container's times, and a silent engine is an error."""
+        self._gpus.expect(identity, spec, lease_id)
+
+    def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
+        """See `KeepsPlaces`."""
+        self._gpus.demand = demand
 
     def send_notices_to(self, notices: Notices) -> None:
         """See `GivesNotices`."""
@@ -166,7 +193,8 @@ class DockerProvider:
             spec.group_id: containers.describe(spec, *self._settings, {}, 0) for spec in specs
         }
         try:
-            return [*checks.diagnose(self._engine, requests)]
+            gpus = (found for group in groups for found in self._gpus.findings(group))
+            return [*checks.diagnose(self._engine, requests), *gpus]
         except ProviderError as error:
             cause, _, advice = str(error).rpartition("; ")
             return [
@@ -175,10 +203,26 @@ class DockerProvider:
 
     # -- leases -----------------------------------------------------------------------------------
 
+    def prepare_lease(
+        self,
+        identity: AttemptIdentity,
+        spec: LogicalNodeSpec,
+        price_max: float,  # noqa: ARG002 - it costs nothing
+    ) -> CreateDeferred | None:
+        """Wait for its GPUs; see `Rents.prepare_lease`."""
+        if not spec.shape.options.get("gpu"):
+            return self._gpus.prepare(identity, spec)
+        request = containers.describe(spec, *self._settings, {}, 0)
+        return self._gpus.prepare_for(identity, spec, request)
+
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Start the container, or begin to pull its image."""
         tags = self._ownership.tags(identity) | {DIGEST: digest_of(spec)}
         request = containers.describe(spec, *self._settings, tags, self._watches.alone_max)
+        with self._gpus.given_to(identity, spec, request) as with_gpus:
+            return self._create(identity, with_gpus)
+
+    def _create(self, identity: AttemptIdentity, request: Json) -> LeaseCreated:
         if not self._making.has_image(request):
             self._making.pull(identity, request)
             return LeaseCreated(self._lease(identity))
@@ -259,6 +303,7 @@ class DockerProvider:
         """Stop the node, and remove its container with its unnamed volumes.  One with outputs that
         were not fetched is kept."""
         self._making.cancel(identity)
+        self._visits.end(identity)
         self._outputs.cancel(identity)
         found, kept, left = self._inspect(identity), None, []
         if found and containers.has_lives(found) and found["State"]["Status"] != "removing":
@@ -278,6 +323,8 @@ class DockerProvider:
         is_gone = self._remove(identity)
         self._outputs.forget(identity)
         self._lost_files.warn(identity, left)
+        if is_gone:
+            self._gpus.release(identity)
         return is_gone
 
     def _remove(self, identity: AttemptIdentity) -> bool:
@@ -324,9 +371,16 @@ class DockerProvider:
         """See `DescribesNodes`."""
         name, url = self._ownership.name(identity), self._engine.location.url
         described = {"container": name, "logs": shlex.join(("docker", "-H", url, "logs", name))}
-        if (session := self._watches.session(identity)) and session.life is None:
-            described |= {"code": session.supply.fingerprint} if session.supply.fingerprint else {}
-        return described
+        return described | self._watches.describe(identity) | self._gpus.describe(identity)
+
+    def image_of(self, group: RunNodeGroupSpec) -> Image | None:
+        """See `RunsImages`."""
+        name = group.shape.image or self._settings[0]["image"]
+        return None if self._fault or not name else self._making.tags.look_up(name)
+
+    def pin_images_in(self, pins: ImagePins) -> None:
+        """See `RunsImages`."""
+        self._making.tags.pins = pins
 
     # -- sessions ---------------------------------------------------------------------------------
 
@@ -339,12 +393,14 @@ class DockerProvider:
             raise ProviderError(
                 "its container was made for another spec", Disposition.ATTEMPT_ENDING
             )
+        context = self._gpus.in_context(context, found)
         if session.life is not None:
             found = self._for_life(identity, found, session)
         elif self._watches.session(identity) is not None:
             found = self._start_again(identity, found)
             if self._start(identity) != session.endpoint:
                 raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
+        self._making.tags.adopt(identity, found)
         disk, host = Disk(self._engine, found), self._host_of(found)
         self._watches.watch(identity, found).begin(
             session_for(disk, session, context, self._run_name, host)
@@ -407,6 +463,7 @@ class DockerProvider:
         life: int,
     ) -> LifeEnd | None:
         """See `RunsLives`."""
+        self._visits.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.
         found = self._inspect(identity)
         if found is None or found["State"]["Status"] == "removing":
@@ -441,6 +498,11 @@ class DockerProvider:
 
         return self._outputs.poll(identity, paths, folder, find)
 
+    def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
+        """See `OpensNodes`."""
+        session, name = self._watches.session(identity), self._ownership.name(identity)
+        return self._visits.open(identity, name, session.spec if session else None, request)
+
     def _stop(self, identity: AttemptIdentity) -> None:
         self._watches.stop(identity, self._ownership.name(identity))
 
@@ -453,6 +515,7 @@ class DockerProvider:
         self._watches.close()
         self._engine.close()
         self._outputs.close()
+        self._gpus.close()
         end = monotonic() + 0.2
         self._watches.join(end)
         for thread in self._making.threads():

@@ -1,6 +1,7 @@
 """Pulls one image in a thread, and tells how far it is."""
 
 import json
+import re
 import threading
 from collections.abc import Callable
 from http.client import HTTPException
@@ -15,6 +16,31 @@ TELL_EVERY_S = 3.0
 """At first.  Later the pause is a tenth of the time so far."""
 SILENCE_S = 1800.0
 """Podman says nothing while it unpacks."""
+CHECK_THE_NAME = "check its name, and run `docker login` if it is private"
+
+# In this order, because Docker adds words about a login to other causes.
+_ADVICE = {
+    r"toomanyrequests|too many requests|rate limit|(http|status|code):? 429": (
+        "its registry limits pulls; wait, or run `docker login` for a higher limit"
+    ),
+    r"no space left": "make room on the engine's disk, for example with `docker image prune`",
+    r"no matching manifest|no image found in": "name an image for the engine's processor",
+    r"denied|unauthorized|authentication required|no basic auth|(manifest|name) unknown|not found"
+    r"|(http|status|code):? 40[134]": CHECK_THE_NAME,
+    r"x509|certificate|http response to https": (
+        "the engine does not trust its registry; give the engine the registry's certificate"
+    ),
+    r"(http|status|code):? 5\d\d|unavailable|bad gateway": "its registry is down; try again later",
+    r"connection (refused|reset)|no such host|timeout|deadline|dial tcp|\beof": (
+        "the engine cannot reach its registry; check that it is up, and the engine's DNS and proxy"
+    ),
+}
+
+
+def advice_for(said: str, image: str) -> str:
+    """What to do when an engine says this of an image."""
+    found = (text for signs, text in _ADVICE.items() if re.search(signs, said, re.IGNORECASE))
+    return next(found, f"try `docker pull {image}`")
 
 
 class Pull:
@@ -23,7 +49,7 @@ class Pull:
     def __init__(self, engine: Engine, image: str, progress: Callable[[str], None]) -> None:
         self._engine, self._image, self._progress = engine, image, progress
         self.fault: str | None = None
-        self.state = "asking the registry"
+        self.state = "reading its login"
         self._layers: dict[str, tuple[int, int]] = {}
         """Bytes that have arrived, and all bytes."""
         self.thread = threading.Thread(target=self._run, name="docker-pull", daemon=True)
@@ -32,16 +58,20 @@ class Pull:
     def _run(self) -> None:
         began = monotonic()
         self._progress(f"pulling {self._image}")
-        advice = "check its name, and run `docker login` if it is private"
+        headers, no_login = {}, ""
         try:
             headers = login_headers(self._image)
         except ProviderError as error:  # A public image needs no login.
-            headers, advice = {}, str(error)
+            no_login = str(error)
+            self._progress(f"pulling {self._image} without a login, because {no_login}")
+        self.state = "asking the registry"
         try:
             self._pull(headers, began)
         except (NoAnswer, OSError, HTTPException, ValueError) as error:
             self.fault = f"the pull of {self._image} was interrupted: {error}"
         except ProviderError as error:
+            advice = advice_for(str(error), self._image)
+            advice = no_login if no_login and advice == CHECK_THE_NAME else advice
             self.fault = f"the image {self._image} cannot be pulled: {error}; {advice}"
         else:
             self._progress(f"pulled {self._image} in {monotonic() - began:.0f} s")

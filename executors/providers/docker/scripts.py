@@ -8,7 +8,9 @@ shell, which lives as long as its connection.  They share these files, which are
 - `job`: the commands with their environment.  It is emptied when it has been read.
 - `stage`: idle, given, verify-N, port, running.
 - `boot`: the digest of what the job was made from.
-- `code`: the job's exit code.
+- `pid`, `code`: the job's process, and its exit code.
+- `main`: if the command has a stop signal, its process, and the signal's number and name.
+- `kills`: how many processes had been killed for memory before the job.
 - `ready`, `stopping`: they are empty or not.  A shell alone cannot remove a file.
 
 A container with lives has another first process: see `life_scripts`.
@@ -17,17 +19,19 @@ Variables begin with `cr_`, because they must not change those of the image.
 """
 
 import re
-from collections.abc import Mapping, Sequence
-from shlex import join, quote
+from collections.abc import Sequence
+from shlex import quote
 
+from cluster_reconciler.executors.node.machine import LINUX_SIGRTMIN, how_it_ended
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.docker import environment
+from cluster_reconciler.executors.providers.docker.first_process import COMMON, FOLDER, MARK, MEMORY
 
-FOLDER = "/.cluster-reconciler"
 KEPT = "/.cluster-reconciler-kept"
 """Its files are on the container's disk, so they outlast a stop.  None has a secret."""
-MARK = "[cluster-reconciler] "
-"""It stands before what the scripts tell the provider."""
+
+_RTMAX = 64
 
 # Listening sockets come first in these files.
 _LISTENS = """
@@ -45,45 +49,38 @@ cr_listens() {
 FIRST_PROCESS = f"""
 trap 'cr_end=stopped' TERM INT
 trap : USR1
-exec 3>&2 2>/dev/null
-cr_dir={FOLDER} cr_limit=$1 cr_grace=0 cr_silent=0
-cr_say() {{ echo "{MARK}$*"; echo "{MARK}$*" >&3; }}
-cr_clock() {{ read cr_now cr_x </proc/uptime; cr_now=$((${{cr_now%.*}} * 100 + 1${{cr_now#*.}})); }}
-sleep 0 || cr_end=no-sleep
+{COMMON}
+cr_grace=0
+[ "$cr_short" ] || cr_end=no-sleep
 while [ -z "$cr_end" ]; do
-  if read cr_beat cr_x cr_y <$cr_dir/beat && [ "$cr_beat" != "$cr_last" ]; then
+  if cr_read beat cr_beat cr_x cr_y && [ "$cr_beat" != "$cr_last" ]; then
     cr_last=$cr_beat cr_limit=$cr_x cr_grace=$cr_y cr_silent=0
   fi
-  if [ -z "$cr_job" ] && [ -s $cr_dir/stage ]; then
-    (trap : TERM; (. $cr_dir/job); echo $? >$cr_dir/code; kill -USR1 1) &
-    cr_job=$!
-  fi
-  if [ -s $cr_dir/code ] || ! kill -0 ${{cr_job:-1}}; then
-    read cr_end <$cr_dir/stage || cr_end=running
-    read cr_code <$cr_dir/code || cr_code=137
+  if [ -z "$cr_job" ] && [ -s $cr_dir/stage ]; then cr_start; fi
+  if [ -s $cr_dir/code ] || [ ! -e /proc/${{cr_job:-1}} ]; then
+    cr_read stage cr_end || cr_end=running
+    cr_read code cr_code || cr_code=137
+    cr_exited=1
   elif [ $cr_silent -gt $cr_limit ]; then
     cr_end=alone
   else
     sleep 1 &
-    if wait $!; then cr_silent=$((cr_silent + 1)); else kill -KILL $!; fi
+    cr_nap=$!
+    if wait $cr_nap; then cr_silent=$((cr_silent + 1)); else cr_end_nap; fi
   fi
 done
-echo >$cr_dir/stopping
-cr_say ended $cr_end ${{cr_code:=143}}
-kill -TERM -1; kill -CONT -1
-cr_clock; cr_until=$((cr_now + cr_grace))
-while [ "$cr_job" ] && kill -0 -1; do
-  [ $cr_now -le $cr_until ] || {{ cr_say killed; break; }}
-  sleep 0.05 || sleep 1
-  cr_clock
-done
+(echo >$cr_dir/stopping)
+: ${{cr_code:=143}}
+cr_say_ended
+cr_stop_first; cr_stop_rest
+[ -z "$cr_job" ] || cr_outlast || cr_say killed
 exit $cr_code
 """
 
 SECOND_SHELL = f"""
 exec 2>/dev/null
 [ -s {FOLDER}/stopping ] && exit
-{_LISTENS}
+{_LISTENS}{MEMORY}
 cr_kill() {{
   kill -STOP $1
   for cr_file in /proc/[0-9]*/stat; do
@@ -108,6 +105,7 @@ cr_remove() {
   case $1 in */) rmdir "${1%/}";; *) rm -f "$1";; esac
 }"""
 """Defines a function that removes "./FILE" or an empty "./FOLDER/"."""
+LACKED_MEMORY = "cr_lacked_memory && cr_answer=yes"
 NOTE_READY = f"echo >{FOLDER}/ready"
 GIVE = f"echo given >{FOLDER}/stage; kill -USR1 1"
 END_CHECK = "cr_kill $!; wait"
@@ -119,8 +117,8 @@ def question(code: str) -> str:
 
 
 def beat(text: str, limit: int, stop_time: float) -> str:
-    """Tells the first process that the provider is there."""
-    return f"echo {text} {limit} {round(stop_time * 100)} >{FOLDER}/beat"
+    """Tells the first process that the provider is there.  The file is never empty meanwhile."""
+    return f"echo {text} {limit} {round(stop_time * 100)} 1<>{FOLDER}/beat"
 
 
 def listens(port: int) -> str:
@@ -130,7 +128,7 @@ def listens(port: int) -> str:
 
 def check(command: str, spec: Spec) -> str:
     """Starts a ready check.  Its exit code follows its output."""
-    run = f"({_exports(spec['env'])}; exec {_run(spec, command)}) </dev/null 2>&1"
+    run = f"({environment.prepare(spec)}\nexec {environment.run(spec, command)}) </dev/null 2>&1"
     return f'wait; {{ {run}; echo "{MARK}checked $?"; }} &'
 
 
@@ -146,12 +144,12 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
     """`first` runs before the node's variables are set, and `last` just before its command.
     Raises ProviderError."""
     lines = [f": >{FOLDER}/job", "trap - INT QUIT", "exec 2>&3", "cr_apart=", *first]
-    lines += [_exports(spec["env"])]
+    lines += [environment.prepare(spec)]
     if shell := spec.get("shell"):
         lines += [f"echo shell >{FOLDER}/stage", f"command -v {quote(shell[0])} >/dev/null || exit"]
     for number, line in enumerate(spec["verify"]):
         lines += [f"echo verify-{number} >{FOLDER}/stage", "cr_say verifying"]
-        lines += [f"{_run(spec, line)} 3>&- || exit"]
+        lines += [f"{environment.run(spec, line)} 3>&- || exit"]
     if spec["ready"] and (port := spec["ready"]["port"]):
         lines += [_LISTENS, f"echo port >{FOLDER}/stage", f"cr_listens {port:04X} && exit 1"]
     lines += ["cr_say running", *last, f"echo running >{FOLDER}/stage", "exec 3>&-"]
@@ -162,22 +160,33 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
             lines += [f'cr_x=0; [ -z "$cr_later" ] || cr_x={size}']
             follow = f"tail -c +$((${{cr_x:-0}} + 1)) -F -- {_path(path)}"
             lines += [f"({follow} >&{descriptor} 2>/dev/null &)"]
-    job = "\n".join(["{", *lines, f"exec $cr_apart {_run(spec, spec['command'])}", "}"])
+    command = spec["command"]
+    if "stop_signal" in spec:
+        number, name = linux_signal(spec["stop_signal"])
+        if name == "QUIT" and "shell" not in spec:
+            command += "\nexit"  # Busybox's shell leaves QUIT ignored for its last command.
+        main = f"$cr_x {number} {quote(name)}"
+        lines += [f"read cr_x cr_y </proc/self/stat; echo {main} >{FOLDER}/main"]
+    lines += [f"exec $cr_apart {environment.run(spec, command)}"]
+    job = "\n".join(["{", *lines, "}"])
     if "\0" in job:
         raise ProviderError("a command or variable of the node has a NUL character; remove it")
     return f"printf '%s\\n' {quote(job)} >{FOLDER}/job"
 
 
-def _run(spec: Spec, line: str) -> str:
-    return join([*(spec.get("shell") or ["/bin/sh"]), "-c", line])
+def linux_signal(text: str) -> tuple[int, str]:
+    """The number and the name for "QUIT", "3" or "RTMIN+3".  Raises ProviderError."""
+    # Python's own numbers may be those of macOS.
+    names = {n: how_it_ended(-n).partition(" SIG")[2] for n in range(1, LINUX_SIGRTMIN)}
+    if found := re.fullmatch(r"(?:(RTMIN)\+?|(RTMAX)-?)?(\d{0,2})", text):
+        offset = int(found[3] or 0)
+        number = LINUX_SIGRTMIN + offset if found[1] else _RTMAX - offset if found[2] else offset
+    else:
+        number = next((number for number, name in names.items() if name == text), 0)
+    if not 0 < number <= _RTMAX:
+        raise ProviderError(f"the image's STOPSIGNAL is no signal: {text!r}; set stop_signal")
+    return number, names.get(number) or text
 
 
 def _path(path: str) -> str:
     return f'"${{HOME:-/}}"{quote(path[1:])}' if path.startswith("~/") else quote(path)
-
-
-def _exports(env: Mapping[str, str]) -> str:
-    for name in env:
-        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
-            raise ProviderError(f"a shell cannot set {name!r}; use letters, digits and `_`")
-    return "export " + " ".join(quote(f"{name}={value}") for name, value in env.items())

@@ -5,6 +5,8 @@ The container knows the stage.  So a new connection, or a new process, goes on f
 
 import math
 import signal
+from collections.abc import Sequence
+from functools import partial
 from time import monotonic
 
 from cluster_reconciler.executors.log import logger
@@ -23,7 +25,10 @@ from cluster_reconciler.executors.provider import BootstrapContext, Stream
 from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT, End, Reporter
 from cluster_reconciler.executors.providers.docker import scripts
 from cluster_reconciler.executors.providers.docker.disk import Disk
+from cluster_reconciler.executors.providers.docker.endings import image_advice, memory_advice
 from cluster_reconciler.executors.providers.docker.engine import Json
+from cluster_reconciler.executors.providers.docker.http_ready import Probe
+from cluster_reconciler.executors.providers.docker.inside import Visits
 from cluster_reconciler.executors.providers.docker.output import Output
 from cluster_reconciler.executors.providers.docker.record import CAUSES
 from cluster_reconciler.executors.providers.docker.shell import Shell
@@ -43,6 +48,8 @@ class Session(Reporter):
         self._disk, self._start = disk, script
         self._mask = Mask(spec["secrets"])
         self._has_warned = False
+        self.replaced: Sequence[str] = ()
+        """The image's entrypoint, if the command runs in its place."""
 
     def run(self, shell: Shell) -> str:
         """Returns why the node has to end.  Raises OSError when the shell ends."""
@@ -56,6 +63,17 @@ class Session(Reporter):
         return self._supervise(shell)
 
     def _supervise(self, shell: Shell) -> str:
+        fault = self._until_faulty(shell)
+        if not shell.ask(scripts.LACKED_MEMORY):
+            return fault
+        return self._for_memory(fault)
+
+    def _for_memory(self, reason: str) -> str:
+        cause, mark, details = reason.partition(DETAILS)
+        advice = memory_advice(self._disk.container)
+        return f"{cause}; one of its processes ran out of memory{advice}{mark}{details}"
+
+    def _until_faulty(self, shell: Shell) -> str:
         stage = shell.ask(scripts.STAGE)
         self.output.follow(was_ready=stage == "ready")
         if stage != "ready":
@@ -114,6 +132,9 @@ class Session(Reporter):
 
     def _check(self, shell: Shell, ready: Ready, seconds: float) -> str | None:
         """Check once.  Returns what is wrong."""
+        if url := ready.get("http"):
+            fault = self._request(shell, url, ready["port"] or 0, seconds)
+            return fault and f"`ready.http`: {fault}"
         if port := ready["port"]:
             return None if shell.ask(scripts.listens(port)) else f"nothing listens on port {port}"
         if ready["output"]:
@@ -134,6 +155,15 @@ class Session(Reporter):
             logger.warning("{}: not ready yet: {}", self.context.identity.node, fault)
         return fault
 
+    def _request(self, shell: Shell, url: str, port: int, seconds: float) -> str | None:
+        if not shell.ask(scripts.listens(port)):  # That needs no new process in the container.
+            return "connection refused"
+        visits, container = Visits(self._disk.engine), self._disk.container["Id"]
+        visit = partial(visits.open, self.context.identity, container, None)
+        if fault := Probe(url, visit).fault(shell, seconds):
+            shell.ask()  # The end of the node ends a check too.  Then this raises.
+        return fault
+
     def why_ended(self, found: Json | None) -> End:
         """The reason, from the log and from what the engine says of the container."""
         if found is None or found["State"]["Status"] == "removing":
@@ -151,11 +181,13 @@ class Session(Reporter):
             taken = f"port {ready['port']} is taken by another program"
             return End(f"{taken}; end that, or choose another port")
         limit, is_killed = found["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
-        advice = f" (the limit is {limit / 2**20:.0f} MiB); raise memory" if limit else ""
-        if is_killed and found["State"].get("OOMKilled"):
-            cause = f"ran out of memory{advice}"
+        # What the engine says of a container with lives may be about an earlier life.
+        is_flagged = found["State"].get("OOMKilled") and (is_killed or self.life is None)
+        lacked_memory = self.output.lacked_memory or is_flagged
+        if is_killed and lacked_memory:
+            cause = f"ran out of memory{memory_advice(found)}"
         elif is_killed and limit:  # Engines do not always know.
-            cause = f"was ended by SIGKILL, perhaps out of memory{advice}"
+            cause = f"was ended by SIGKILL, perhaps out of memory{memory_advice(found)}"
         elif 128 < code < 128 + LINUX_SIGRTMIN:
             cause = how_it_ended(128 - code)
         elif code == 0 and "life" in self.spec and self.spec["life"]["may_end"]:
@@ -165,7 +197,10 @@ class Session(Reporter):
             words = "the command must stay in the foreground" if ran < SOON_S else words
             cause = f"{how_it_ended(code)}: {words}; {MAKE_A_JOB}"
         else:
-            cause = f"{how_it_ended(code)}: {self._last_words(stage)}"
+            advice = image_advice(self.replaced, code, ran, self._last_lines())
+            cause = f"{how_it_ended(code)}: {self._last_words(stage)}{advice}"
+        if lacked_memory and not is_killed:
+            cause = self._for_memory(cause)
         if stage.startswith("verify"):
             return End(self._with_details(f"`verify` {cause}", stage))
         # From an engine, a negative code is no signal.

@@ -9,10 +9,20 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user")
-"""What a group may set for itself in `shape.options`, beside `ports` with blanks between them."""
+OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user", "ipc")
+"""What a group may set for itself in `shape.options`, beside `LISTS`."""
+LISTS = (
+    "ports", "devices", "ulimits", "cap_add", "cap_drop", "group_add", "security_opt",
+    "extra_hosts",
+)  # fmt: skip
+"""There they have blanks between their entries."""
 
 _NAME = r"[a-zA-Z0-9][\w.-]*"
+_MOUNT_OPTIONS = "ro|rw|z|Z|U|nocopy|r?(?:shared|slave|private)|cached|delegated|consistent"
+_ULIMITS = (
+    "core|cpu|data|fsize|locks|memlock|msgqueue|nice|nofile|nproc|rss|rtprio|rttime|sigpending"
+    "|stack"
+)
 _LEAST_MEMORY = 6 * 1024**2
 """Docker refuses less."""
 
@@ -52,11 +62,15 @@ def gpus(text: str) -> int | list[str]:
     return devices.split(",") if devices else int(count or -1)
 
 
-def mount(text: str) -> tuple[str, str, bool]:
-    """The host's path or a volume, the path inside, and whether it is read-only."""
-    wanted = '"/host/path:/inside" or "volume:/inside", with ":ro" behind it for read-only'
-    found = _match(rf"(/[^:\0]*|{_NAME}):(/[^:\0]+)(?::(ro|rw))?", wanted, text)
-    return found[1], found[2], found[3] == "ro"
+def mount(text: str) -> tuple[str, str, bool, tuple[str, ...]]:
+    """The host's path or a volume, the path inside, whether it is read-only, and other options."""
+    wanted = '"/host/path:/inside" or "volume:/inside", with options such as ":ro" or ":ro,z"'
+    options = rf"(?:{_MOUNT_OPTIONS})(?:,(?:{_MOUNT_OPTIONS}))*"
+    found = _match(rf"(/[^:\0]*|{_NAME}):(/[^:\0]+)(?::({options}))?", wanted, text)
+    words = set(found[3].split(",") if found[3] else ())
+    if {"ro", "rw"} <= words or {"z", "Z"} <= words:
+        raise ValueError(wanted)
+    return found[1], found[2], "ro" in words, tuple(sorted(words - {"ro", "rw"}))
 
 
 def port(text: str) -> tuple[str, str, str]:
@@ -71,6 +85,27 @@ def port(text: str) -> tuple[str, str, str]:
     raise ValueError(wanted)
 
 
+def device(text: str) -> tuple[str, str, str]:
+    """Its paths on the host and inside, and the permissions.  A CDI name has only the first."""
+    if re.fullmatch(r"[\w.-]+/[\w.-]+=[\w.:-]+", text, re.ASCII):
+        return text, "", ""
+    wanted = 'a device such as "/dev/fuse", "/dev/sdb:/dev/data:r" or "amd.com/gpu=0"'
+    found = _match(r"(/[!-9;-~]+)(?::(/[!-9;-~]+))?(?::([rwm]{1,3}))?", wanted, text)
+    return found[1], found[2] or found[1], found[3] or "rwm"
+
+
+def ulimit(text: str) -> tuple[str, int, int]:
+    """Its name, and the soft and the hard limit.  -1 is no limit."""
+    wanted = 'a limit such as "memlock=-1" or "nofile=1024:4096", with the lower one first'
+    found = _match(rf"({_ULIMITS})=(-1|\d{{1,18}})(?::(-1|\d{{1,18}}))?", wanted, text)
+    soft, hard = int(found[2]), int(found[3] or found[2])
+    if hard != -1 and not 0 <= soft <= hard:
+        raise ValueError(wanted)
+    return found[1], soft, hard
+
+
+_capability = partial(_match, r"[A-Za-z_]+", 'a capability such as "SYS_PTRACE"')
+
 _READERS: dict[str, Callable[[str], object]] = {
     "gpus": gpus,
     "memory": memory,
@@ -78,6 +113,22 @@ _READERS: dict[str, Callable[[str], object]] = {
     "shm_size": size,
     "mounts": mount,
     "ports": port,
+    "devices": device,
+    "ulimits": ulimit,
+    "cap_add": _capability,
+    "cap_drop": _capability,
+    "group_add": partial(_match, r"[\w.-]+", 'a group such as "video" or "44"'),
+    "security_opt": partial(
+        _match,
+        r"seccomp[=:]unconfined|(?!seccomp)[a-z-]+([=:][!-~]+)?",
+        'an option such as "label=disable", "no-new-privileges" or "seccomp=unconfined"',
+    ),
+    "extra_hosts": partial(_match, r"[\w.-]+:[\w.:-]+", 'a name and its address: "db:10.0.0.5"'),
+    "ipc": partial(
+        _match,
+        rf"host|private|shareable|none|container:{_NAME}",
+        '"host", "private", "shareable", "none" or "container:NAME"',
+    ),
     "image": partial(
         _match,
         r"([\w.-]+(:\d+)?/)?[a-z0-9][a-z0-9._/-]*(:\w[\w.-]*)?(@\w+:[0-9a-f]{32,})?",
@@ -95,12 +146,12 @@ _READERS: dict[str, Callable[[str], object]] = {
 
 
 def expected(key: str, text: str) -> str | None:
-    """What was expected, if the value is wrong.  Of `mounts` and `ports`, give one entry.
+    """What was expected, if the value is wrong.  Of a list, give one entry.
 
     An empty text means that the key is not set.  Other keys than ours may have any value.
     """
     try:
-        if key in _READERS and (text or key in {"mounts", "ports"}):
+        if key in _READERS and (text or key in {"mounts", *LISTS}):
             _READERS[key](text)
     except ValueError as error:
         return str(error)

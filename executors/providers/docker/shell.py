@@ -8,6 +8,7 @@ from cluster_reconciler.executors.node.streams import READ_BYTES, Lines, Mask
 from cluster_reconciler.executors.providers.docker import scripts
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection
 from cluster_reconciler.executors.providers.docker.engine import Frames, send
+from cluster_reconciler.executors.providers.docker.first_process import MARK
 
 
 class Shell:
@@ -78,7 +79,7 @@ class Shell:
 
     def _take(self, lines: str) -> None:
         for line in lines.split("\n"):
-            printed, _, told = line.partition(scripts.MARK)
+            printed, _, told = line.partition(MARK)
             self._last_line = printed.strip() or self._last_line
             if told:
                 word, _, value = told.partition(" ")

@@ -34,6 +34,7 @@ class Watch:
     ) -> None:
         """The container stops by itself when it has not heard us for `alone_max` seconds."""
         self.container: str = found["Id"]
+        self.image: str = found["Image"]
         self._found = found
         self.session: Session | None = None
         self._engine, self._waits = engine, waits

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 
+from cluster_reconciler.executors.images import IMAGE
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.docker import containers, lives
 from cluster_reconciler.executors.providers.docker.disk import Disk
@@ -14,6 +15,7 @@ from cluster_reconciler.executors.providers.docker.life_session import LifeSessi
 from cluster_reconciler.executors.providers.docker.life_watch import LifeWatch
 from cluster_reconciler.executors.providers.docker.session import Session
 from cluster_reconciler.executors.providers.docker.stopping import Stops, warn_killed
+from cluster_reconciler.executors.providers.docker.tags import image_id
 from cluster_reconciler.executors.providers.docker.watch import Watch
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -59,6 +61,15 @@ class Watches:
         """The latest that this process has begun."""
         watch = self._watches.get(identity)
         return watch.session if watch else None
+
+    def describe(self, identity: AttemptIdentity) -> dict[str, str]:
+        """Its image, and the code of a node without lives."""
+        if (watch := self._watches.get(identity)) is None:
+            return {}
+        session, described = watch.session, {IMAGE: str(image_id(watch.image))}
+        if session and session.life is None and session.supply.fingerprint:
+            described["code"] = session.supply.fingerprint
+        return described
 
     def let_go(self, identity: AttemptIdentity) -> None:
         """Start, copy and check nothing more for its life."""

@@ -1,0 +1,134 @@
+"""The shell functions that both kinds of first process have.  See `scripts` for their files.
+
+Programs log to /proc/1/fd/2, so the first process never redirects its own standard error, not even
+for one command.  Whatever may complain runs in a subshell.
+"""
+
+FOLDER = "/.cluster-reconciler"
+MARK = "[cluster-reconciler] "
+"""It stands before what the scripts tell the provider."""
+
+# An engine tells of a kill for memory only when the container has ended, and not of which life.
+MEMORY = f"""
+cr_count_kills() {{
+  cr_kills=0
+  for cr_file in /sys/fs/cgroup/memory.events /sys/fs/cgroup/memory/memory.oom_control; do
+    [ -r $cr_file ] && while read cr_x cr_y; do
+      [ "$cr_x" != oom_kill ] || cr_kills=$cr_y
+    done <$cr_file
+  done
+  return 0
+}}
+cr_lacked_memory() {{
+  [ -s {FOLDER}/kills ] && cr_count_kills && read cr_x <{FOLDER}/kills && [ $cr_kills -gt $cr_x ]
+}}
+"""
+
+# Behind `&` a job would ignore INT and QUIT, which some shells cannot undo.  So it starts in the
+# foreground, and kills the subshell that waits for it.
+_START = """
+cr_start() {
+  cr_count_kills
+  ( echo $cr_kills >$cr_dir/kills
+    ( ( read cr_job cr_x cr_x cr_y cr_x </proc/self/stat
+        trap : TERM; echo $cr_job >$cr_dir/pid; kill -KILL $cr_y
+        (. $cr_dir/job); echo $? >$cr_dir/code; kill -USR1 1
+      ); : ); : ) 2>/dev/null
+  cr_read pid cr_job || cr_job=none
+}
+"""
+
+# It follows the rule of `node.main_process`, and prints the pid of the main process, if any.
+_FIND_MAIN = """
+cr_is_shell() {
+  read cr_x </proc/$1/comm
+  case $cr_x in sh|ash|dash|bash|ksh|mksh|zsh) return;; esac
+  [ /proc/$1/exe -ef /bin/sh ] || [ /proc/$1/exe -ef /bin/bash ] || return
+  [ -f /proc/$1/fd/10 ] || [ -f /proc/$1/fd/255 ]
+}
+cr_traps() {
+  while read cr_x cr_y && [ "$cr_x" != SigCgt: ]; do :; done </proc/$1/status
+  [ $((0x$cr_y >> (cr_number - 1) & 1)) = 1 ] || return
+  cr_y=
+  for cr_file in /proc/$1/cmdline /proc/$1/fd/10 /proc/$1/fd/255; do
+    [ -f $cr_file ] && while read -r cr_x || [ "$cr_x" ]; do
+      case $cr_x in *"trap "*) cr_y=1;; esac
+      case $cr_y$cr_x in 1*" $cr_name"*|1*" SIG$cr_name"*|1*[\\'\\"]" $cr_number"*) return;; esac
+    done <$cr_file
+  done
+  return 1
+}
+cr_find_main() {
+  while cr_is_shell $cr_main && ! cr_traps $cr_main; do
+    kill -STOP $cr_main
+    set --
+    for cr_file in /proc/[0-9]*/stat; do
+      read -r cr_x <$cr_file || continue
+      case ${cr_x##*) } in [!Z]" $cr_main "*) set -- "$@" ${cr_x%% *};; esac
+    done
+    cr_main=0
+    for cr_x do
+      for cr_y do
+        [ -p /proc/$cr_x/fd/0 ] && [ /proc/$cr_x/fd/0 -ef /proc/$cr_y/fd/1 ] && continue 2
+      done
+      [ $cr_x -lt $cr_main ] || cr_main=$cr_x
+    done
+    [ $cr_main != 0 ] || return
+  done
+  echo $cr_main
+}
+"""
+
+# `cr_stop_first` begins a stop, and `cr_stop_rest` goes on with it.  It has time until `cr_until`.
+_STOP = """
+cr_term_all() { (kill -TERM -1; kill -CONT -1) 2>/dev/null; }
+cr_stop_first() {
+  cr_clock; cr_until=$((cr_now + cr_grace))
+  if [ -z "$cr_exited" ] && cr_read main cr_main cr_number cr_name; then
+    cr_main=$(exec 2>/dev/null; cr_find_main)
+  else
+    cr_main=
+  fi
+  [ "$cr_main" ] && cr_kill -$cr_number $cr_main && cr_kill -CONT $cr_main || cr_main=
+  [ "$cr_main" ] || cr_term_all
+}
+cr_stop_rest() {
+  [ "$cr_main" ] || return 0
+  ( while cr_clock && [ $cr_now -le $cr_until ] && read -r cr_x </proc/$cr_main/stat; do
+      case ${cr_x##*) } in Z*) break;; esac
+      sleep $cr_short
+    done; sleep $cr_short ) 2>/dev/null
+  cr_term_all
+}
+cr_outlast() {
+  while cr_kill -0 -1; do
+    cr_clock; [ $cr_now -le $cr_until ] || return 1
+    (sleep $cr_short; :) 2>/dev/null
+  done
+}
+"""
+
+# A nap is ended with PIPE, which shells do not report.  A signal can make `read` fail once.
+COMMON = f"""
+exec 3>&2
+cr_dir={FOLDER} cr_limit=$1 cr_silent=0
+cr_say() {{ (echo "{MARK}$*"; echo "{MARK}$*" >&3); }}
+cr_read() {{
+  cr_file=$cr_dir/$1; shift
+  [ -s $cr_file ] && {{ read -r "$@" <$cr_file || read -r "$@" <$cr_file; }}
+}}
+cr_clock() {{
+  read cr_now cr_x </proc/uptime || read cr_now cr_x </proc/uptime
+  cr_now=$((${{cr_now%.*}} * 100 + 1${{cr_now#*.}}))
+}}
+cr_kill() {{ (kill "$@") 2>/dev/null; }}
+cr_end_nap() {{ [ -z "$cr_nap" ] || cr_kill -PIPE $cr_nap; }}
+cr_say_ended() {{
+  if cr_lacked_memory; then cr_say out-of-memory; fi
+  cr_say ended $cr_end $cr_code
+}}
+{MEMORY}{_START}{_FIND_MAIN}{_STOP}
+cr_short=0.02
+(sleep 0.001) 2>/dev/null || {{ cr_short=1; (sleep 0) 2>/dev/null || cr_short=; }}
+"""
+"""`cr_short` is the shortest sleep, and empty in an image without `sleep`."""
