@@ -9,7 +9,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.inside import Request
-from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     ProviderError,
@@ -19,8 +18,8 @@ from cluster_reconciler.executors.providers.common.node_spec import join_after_o
 from cluster_reconciler.executors.providers.common.outputs import Fetches
 from cluster_reconciler.executors.providers.remote.download import Download
 from cluster_reconciler.executors.providers.remote.inside import open_visit
-from cluster_reconciler.executors.providers.remote.link import Link
 from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
+from cluster_reconciler.executors.providers.remote.loopback import loopback_warning
 from cluster_reconciler.executors.providers.remote.node import Node, Session
 from cluster_reconciler.executors.providers.remote.rental import Rentals
 from cluster_reconciler.executors.providers.remote.rescue import Rescue, rescue_after
@@ -65,6 +64,7 @@ class Commands(ABC):
 
     def _forget(self, identity: AttemptIdentity) -> None:
         self._rescues.pop(identity, None)
+        self._links.notices.warn(f"addresses of {identity.node}", None)
         if (node := self._nodes.pop(identity, None)) is not None:
             self._fetches.cancel(identity)  # It waits for the link to the old address.
             self._links.run(node.forget())
@@ -83,7 +83,9 @@ class Commands(ABC):
         spec = node_spec(session, context, run_name=self._run_name, join_after=join_after)
         folder = (session.life and session.life.copy) or options.get("copy", self._copy)
         copy = full_path(folder) if folder else ""
-        _warn_of_loopback(session, node.link)
+        if known is not None:
+            warning = loopback_warning(known, session, node.link, self._nodes)
+            self._links.notices.warn(f"addresses of {known.logical_node_id}", warning)
         if self._rescues.pop(context.identity, None):  # It belongs to the life before.
             self._fetches.cancel(context.identity)
         started = Session(context, node.link.name, session, spec, copy)
@@ -168,14 +170,6 @@ class Commands(ABC):
         folder = f"{link.machine['root']}/{node.name}"
         code = {"code": node.code} if node.code else {}
         return {"host": link.name, "address": link.peer_host, "directory": folder, **code}
-
-
-def _warn_of_loopback(session: BootstrapSessionSpec, link: Link) -> None:
-    loopback = ("127.", "::1")
-    for named, host in session.addresses:
-        if host.startswith(loopback) and not link.peer_host.startswith(loopback):
-            advice = "name its machine by an address of the network"
-            logger.warning("{} cannot reach {} = {}; {}", link.name, named, host, advice)
 
 
 def full_path(path: Path | str) -> str:
