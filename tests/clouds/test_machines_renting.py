@@ -28,10 +28,7 @@ from tests.clouds.machines_kit import (
 from tests.process.process_kit import wait_until
 from tests.ssh.ssh_kit import workers
 
-
-@pytest.fixture(autouse=True)
-def own_state(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+pytestmark = pytest.mark.usefixtures("own_state")
 
 
 def rent(provider, number, **options):

@@ -37,8 +37,7 @@ from tests.ssh.ssh_kit import failure, first, restarts, workers
 
 
 @pytest.fixture(autouse=True)
-def own_state(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+def quick_reconnects(own_state, monkeypatch):
     monkeypatch.setattr(node, "RECONNECT_S", 0.2)
 
 
