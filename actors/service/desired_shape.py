@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.reports import Quote, RunPlan
 from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
+from cluster_reconciler.actors.runtime.snapshots import Edit
 from cluster_reconciler.actors.service import live_settings
 from cluster_reconciler.actors.service.blocks import Blocks
 from cluster_reconciler.actors.service.outcome import has_jobs
@@ -200,7 +201,7 @@ class DesiredShape:
         at_once, later = settings_of(report)
         new, shape = loading.loaded.shape, self.shape_for(loading.loaded, keeps_scales=False)
         edited, repeated = self._edited_code(report), self.repeated(report)
-        report = with_restarts(report, {node for nodes in edited.values() for node in nodes})
+        report = with_restarts(report, {node for edit in edited.values() for node in edit.nodes})
         lines = (
             *plan_lines(report, edited), *(f"~ {text}" for text in at_once),
             *self.cautions(shape, repeated),
@@ -218,15 +219,19 @@ class DesiredShape:
             edited_code=tuple(edited), repeated=repeated,
         )  # fmt: skip
 
-    def _edited_code(self, report: PlanReport) -> dict[str, list[str]]:
-        """The groups that stay and whose `copy` was edited, with the nodes that restart for it."""
+    def _edited_code(self, report: PlanReport) -> dict[str, Edit]:
+        """The groups that stay and whose code was edited, with the nodes that restart for it."""
         kept = {node.node for node in report.nodes if node.change == "kept"}
         groups = {node.group_id for node in report.nodes if node.node in kept}
         try:
-            edited = self.cluster.edited_code()
+            edited = self.cluster._edits()
         except ShapeError:  # The folder is gone.  The new file has been checked, and has another.
             return {}
-        return {g: [n for n in nodes if n in kept] for g, nodes in edited.items() if g in groups}
+        return {
+            group: replace(edit, nodes=[node for node in edit.nodes if node in kept])
+            for group, edit in edited.items()
+            if group in groups
+        }
 
     def repeated(self, report: PlanReport) -> tuple[str, ...]:
         """The jobs that have succeeded, and that this plan would run again."""
@@ -255,17 +260,18 @@ def with_restarts(report: PlanReport, nodes: Collection[str]) -> PlanReport:
     return replace(report, restarted=report.restarted + more)
 
 
-def plan_lines(report: PlanReport, edited: Mapping[str, Sequence[str]]) -> Iterator[str]:
+def plan_lines(report: PlanReport, edited: Mapping[str, Edit]) -> Iterator[str]:
     """The lines of the nodes, and one for each group whose code was edited."""
     quiet = {g.group_id for g in report.groups if g.group_id in edited and not g.changes}
     shown = (
         n for n in report.nodes if n.group_id not in quiet or n.change != "kept" or n.restarted
     )
     yield from node_lines(replace(report, nodes=tuple(shown)))
-    for group, nodes in edited.items():
-        effect = f"restarts {counted(len(nodes), 'node')}" if nodes else ""
+    for group, edit in edited.items():
+        effect = f"restarts {counted(len(edit.nodes), 'node')}" if edit.nodes else ""
         effect = effect or "is for the nodes that start from now on"
-        yield f"~ {printable(group)}: the files of `copy` were edited; the new code {effect}"
+        cause = edit.words("the files of `copy` were edited")
+        yield f"~ {printable(group)}: {cause}; the new code {effect}"
 
 
 def _undone(file: ClusterShape, running: ClusterShape, new: ClusterShape) -> list[str]:

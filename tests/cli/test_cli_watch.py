@@ -44,7 +44,7 @@ class Looks:
         for news in self._watcher.edits():
             told.append(said(news))
             if news.loaded is not None:
-                self._watcher.used = self.file.read_bytes()
+                self._watcher.used = (self.file.read_bytes(),)
         return told
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from cluster_reconciler import EventKind, ReadyCheck, SshProvider
 from cluster_reconciler.executors.node.places import Places
+from cluster_reconciler.executors.providers.remote.placement import STARTS_MAX
 from tests.process.process_kit import SLEEP, STUBBORN, wait_until
 from tests.ssh.ssh_kit import (
     assert_clean,
@@ -60,8 +61,8 @@ def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
 
     assert "exited with code 1: cat: model" in failure(cluster) and "(on h0)" in failure(cluster)
     await_commands([bad, good], [0, 1])
-    [log] = bad.home.rglob("ended/*/stderr.log")
-    assert "cat: model" in log.read_text()
+    logs = bad.home.rglob("ended/*/stderr.log")
+    assert ["cat: model" in log.read_text() for log in logs] == [True] * STARTS_MAX
 
 
 @pytest.mark.parametrize(
@@ -104,7 +105,7 @@ def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeyp
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another"))
     theirs = start(workers(3), slots=4)
 
-    assert "all places are taken on h0" in first(theirs, EventKind.RETRY)
+    wait_until(lambda: "all places are taken on h0" in str(theirs.status().nodes), "they wait")
     await_commands([host], [4])
     assert theirs.leftovers == ()
 
