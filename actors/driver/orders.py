@@ -60,7 +60,7 @@ def ordered(
     for node_id in sorted(with_their_gangs(asked, shape) & state.nodes.keys()):
         restarts[node_id] = state.nodes[node_id].attempt
         if (life := state.nodes[node_id].life) is not None:
-            lives[node_id] = life.number
+            lives[node_id] = ALL_LIVES if node_id in order.unfit else life.number
         else:
             lives.pop(node_id, None)
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
@@ -98,7 +98,8 @@ def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool
     if order.verb == "rerun":
         return life.outcome is JobResult.FAILED
     if order.verb == "update":
-        return not life.is_done and life.code not in {"", shape.code.get(node.record.group_id)}
+        is_old = life.code not in {"", shape.code.get(node.record.group_id)}
+        return not life.is_done and (is_old or node.record.logical_node_id in order.unfit)
     return True
 
 

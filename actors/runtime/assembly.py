@@ -56,7 +56,6 @@ from cluster_reconciler.executors.provider import (
     ListedLease,
     Provider,
     Stream,
-    WatchesShape,
 )
 from cluster_reconciler.executors.renting import FindsNamesakes, prices_of
 from cluster_reconciler.messages import (
@@ -196,8 +195,6 @@ class Assembly:
         for provider in self._providers:
             if isinstance(provider, GivesNotices):
                 provider.send_notices_to(self.notices)
-            if isinstance(provider, WatchesShape):
-                provider.watch_shape(lambda: self.driver.desired.shape)
             if isinstance(provider, FindsNamesakes) and prices_of(provider) != "free":
                 watch_namesakes(provider, self.driver.desired.shape, self._warn, self._closed)
         self._spending.begin()

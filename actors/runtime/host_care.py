@@ -115,7 +115,10 @@ class HostCare:
             and is_live(node)
             and not (node.life and lifecycle_of(node).is_job)
         }
-        if names != moving(state, desired.shape):
+        asked = moving(state, desired.shape)
+        # A container moves for its image, and that is not ours to call off.
+        names |= {n for n in asked if state.nodes[n].record.desired.provider not in self._fleets}
+        if names != asked:
             self._ask(OrderNodes("move", tuple(sorted(names))))
 
     def _look_at_silence(self) -> dict[str, str]:

@@ -179,7 +179,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "duration": None if node.duration is None else duration_text(node.duration),
         "outputs": node.outputs and short_path(node.outputs),
         "missing outputs": ", ".join(node.missing_outputs),
-        "code": "older than `copy`" * node.has_old_code,
+        "code": "older than `copy` or the image's tag" * node.has_old_code,
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
         "provider": node.provider, "host": node.host,
