@@ -4,7 +4,7 @@ It is to images what `snapshots` is to `copy`, and takes the latest at the same 
 """
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -84,16 +84,7 @@ class Images:
         self, latest: dict[NodeGroupId, Image], nodes: Iterable[NodeStatus]
     ) -> dict[NodeGroupId, Rebuilt]:
         """The groups that use another image than the latest.  `nodes` need their details."""
-        found = {group: Rebuilt(image, []) for group, image in latest.items()}
-        for node in nodes:
-            one = found.get(node.group)
-            if one and node.desired and node.details.get(IMAGE, one.image.id) != one.image.id:
-                one.nodes.append(node.node)
-        return {
-            group: one
-            for group, one in found.items()
-            if one.nodes or self._pinned(group) not in {None, one.image.id}
-        }
+        return _rebuilt(latest, {group: self._pinned(group) for group in latest}, nodes)
 
     @contextmanager
     def renewed(
@@ -106,7 +97,7 @@ class Images:
         for group, image in latest.items():
             self._pin(group, image.id)
         try:
-            rebuilt = self.rebuilt(latest, nodes()) if latest else {}
+            rebuilt = _rebuilt(latest, before, nodes()) if latest else {}
             yield tuple(node for one in rebuilt.values() for node in one.nodes)
         except BaseException:
             for group, began in before.items():
@@ -138,3 +129,20 @@ class Images:
                     new.replace(self._file)
                 except OSError as error:
                     logger.warning("{}; after a takeover {} may get a newer image", error, group)
+
+
+def _rebuilt(
+    latest: Mapping[NodeGroupId, Image],
+    pinned: Mapping[NodeGroupId, ImageId | None],
+    nodes: Iterable[NodeStatus],
+) -> dict[NodeGroupId, Rebuilt]:
+    found = {group: Rebuilt(image, []) for group, image in latest.items()}
+    for node in nodes:
+        if node.desired and (one := found.get(node.group)):
+            # A job that has failed has no container any more.
+            had = pinned[node.group] if node.result == "failed" else None
+            if node.details.get(IMAGE, had) not in {None, one.image.id}:
+                one.nodes.append(node.node)
+    return {
+        g: one for g, one in found.items() if one.nodes or pinned[g] not in {None, one.image.id}
+    }

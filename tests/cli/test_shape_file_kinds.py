@@ -28,9 +28,18 @@ def test_a_group_overrides_the_defaults_of_its_provider():
         ProviderMount("v", "/v"),
     )
     assert loading.cautions == ()
-    assert ["copy", "image", "mounts", *settings.OPTIONS, *settings.LISTS] == [
+    assert ["copy", "gpu", "image", "mounts", *settings.OPTIONS, *settings.LISTS] == [
         *kinds.kind_of("docker").group_keys
     ]
+
+
+def test_a_container_takes_what_docker_run_takes():
+    keys = 'ulimits = ["memlock=-1", "stack=8"]\nmounts = ["/a:/b:z,ro"]\n'
+    loading = docker('image = "a"\nipc = "host"', keys + 'env = { a.b = "x", c-d = 1 }')
+    [group] = loading.loaded.shape.groups
+    assert group.shape.options == {"ipc": "host", "ulimits": "memlock=-1 stack=8"}
+    assert group.boot.mounts == (ProviderMount("/a", "/b", True, ("z",)),)
+    assert group.boot.env == {"a.b": "x", "c-d": "1"}
 
 
 @pytest.mark.parametrize(

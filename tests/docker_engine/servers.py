@@ -30,7 +30,7 @@ def serving(server):
 
 
 class Relay(ThreadingUnixStreamServer):
-    """Its `state` is "open", "cut" or "silent"."""
+    """Its `state` is "open", "cut", "silent", or "closing", which refuses new connections."""
 
     request_queue_size = 64
 
@@ -39,11 +39,14 @@ class Relay(ThreadingUnixStreamServer):
         super().__init__(f"{engine.socket}.relay", None)
         self.host = f"unix://{self.server_address}"
 
+    def verify_request(self, request, client_address):
+        return self.state != "closing"
+
     def finish_request(self, request, client_address):
         with suppress(OSError), socket.socket(socket.AF_UNIX) as engine:
             engine.connect(self.target)
             while self.state != "cut":
-                ends = [request, engine] * (self.state == "open")
+                ends = [request, engine] * (self.state != "silent")
                 for end in select.select(ends, [], [], 0.02)[0]:
                     if not (data := end.recv(65536)):
                         return
@@ -61,6 +64,9 @@ def _digest(data):
 
 class Registry(ThreadingHTTPServer):
     """Has one image, for the login me:word.  Half of its layer waits for `go`."""
+
+    status = None
+    """If set, it answers every question about its image with this error."""
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Answer)
@@ -104,7 +110,10 @@ class _Answer(BaseHTTPRequestHandler):
     def do_HEAD(self):
         allowed = self.headers["Authorization"] == "Basic bWU6d29yZA=="
         data = self.server.files.get(self.path.rpartition("/")[2], b"") if allowed else b""
-        self.send_response_only(200 if data else 404 if allowed else 401)
+        status = 200 if data else 404 if allowed else 401
+        if self.server.status and "/app/" in self.path:
+            status, data = self.server.status, b""
+        self.send_response_only(status)
         self.send_header("WWW-Authenticate", 'Basic realm="test"')
         self.send_header("Content-Type", self.TYPE)
         self.send_header("Content-Length", len(data))

@@ -1,5 +1,6 @@
 """Slow pulls, broken connections, and a reconciler that ends."""
 
+import base64
 import json
 import os
 import signal
@@ -10,8 +11,10 @@ from contextlib import closing
 import pytest
 
 from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
-from cluster_reconciler.executors.providers.docker import pull
-from tests.docker_engine.docker_kit import IDLE, Node, Told, seconds, shape
+from cluster_reconciler.executors.providers.docker import configuration, pull
+from cluster_reconciler.executors.providers.docker.connection import Location
+from cluster_reconciler.executors.providers.docker.engine import Engine, NoAnswer
+from tests.docker_engine.docker_kit import IDLE, Node, Told, free_port, seconds, shape
 from tests.docker_engine.engines import IMAGE, own_engine, root_files, until
 from tests.docker_engine.servers import Registry, Relay, own_sshd, serving
 
@@ -234,3 +237,58 @@ def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkey
 
         assert (up.returncode, engine.containers()) == (-signal.SIGINT, []), log.read_text()
         assert log.read_text().count(" hello\n") >= 2
+
+
+def test_an_engine_that_shuts_down_gives_one_warning(relay):
+    heard = []
+    with closing(Engine(Location(relay.host), heard.append)) as engine:
+        with engine.connection(reuse=True):
+            relay.state = "closing"
+            with pytest.raises(NoAnswer):
+                engine.version()
+
+        # Its old connection would still be answered.
+        with pytest.raises(NoAnswer):
+            engine.version()
+        assert [bool(fault) for fault in heard] == [False, True, True]
+
+        relay.state = "open"
+        assert engine.version().text and heard[-1] is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "advice"),
+    [(429, "limits pulls; wait"), (503, "is down; try again"), (None, "cannot reach its registry")],
+)
+def test_the_advice_for_a_failed_pull_follows_its_cause(make, registry, status, advice):
+    registry.status = status
+    image = registry.image if status else f"127.0.0.1:{free_port()}/app"
+
+    with pytest.raises(ProviderError, match=f"cannot be pulled: .*{advice}"):
+        Node(make(image=image)).start()
+
+
+@pytest.mark.parametrize(
+    ("helper", "fault"),
+    [
+        ("""echo '{"Username": "me", "Secret": "word"}'""", None),
+        ("echo credentials not found in native keychain; exit 1", None),
+        ("echo locked >&2; exit 1", "docker-credential-test failed: locked"),
+        ("sleep 1000", "docker-credential-test did not answer within 0.1 s; unlock"),
+    ],
+)
+def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
+    config = {"credsStore": "test", "auths": {"box:5000": {"auth": "bWU6d29yZA=="}}}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "docker-credential-test").write_text(f"#!/bin/sh\n{helper}\n")
+    (tmp_path / "docker-credential-test").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(configuration, "HELPER_S", 0.1 if "sleep" in helper else 60)
+
+    if fault:
+        with pytest.raises(ProviderError, match=fault):
+            configuration.login_headers("box:5000/app")
+    else:
+        [header] = configuration.login_headers("box:5000/app").values()
+        assert {"me", "word"} <= {*json.loads(base64.urlsafe_b64decode(header)).values()}

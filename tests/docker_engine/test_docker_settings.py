@@ -19,6 +19,12 @@ from tests.docker_engine.docker_kit import shape
         ("mounts", ["/a b:/c:ro"], ["./a:/c"]),
         ("mounts", ["cache:/c"], "cache:/c"),
         ("ports", ["[::1]:53:53/udp", "127.0.0.1::80"], ["70000:80"]),
+        ("mounts", ["/a:/c:ro,Z"], ["/a:/c:ro,rw"]),
+        ("devices", ["/dev/a", "/dev/a:r", "/dev/a:/dev/b:rw", "amd.com/gpu=0"], ["/dev/a b"]),
+        ("ulimits", ["memlock=-1", "nofile=1:2"], ["nofile=2:1"]),
+        ("cap_add", ["SYS_PTRACE"], "SYS_PTRACE"),
+        ("security_opt", ["seccomp=unconfined"], ["seccomp=profile.json"]),
+        ("ipc", "host", "shared"),
         ("host", "ssh://me@box:22", "box"),
     ],
 )

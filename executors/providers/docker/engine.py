@@ -68,7 +68,7 @@ class Engine:
         self._logins = threading.Semaphore(LOGINS_MAX)
         self._idle: list[tuple[Connection, float]] = []
         self._busy: set[Connection] = set()
-        self._closed = False
+        self._closed = self._has_failed = False
 
     def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
         """The answer to "METHOD /path".  Raises NoAnswer or Refused."""
@@ -125,7 +125,8 @@ class Engine:
             if not self._logins.acquire(timeout=3 * ANSWER_S):
                 raise TimeoutError("timed out")
             try:
-                connection = self._idle_one() or Connection(self.location)
+                idle = self._idle_one()
+                connection = idle or Connection(self.location)
                 with self._lock:
                     self._busy.add(connection)
                     if self._closed:
@@ -142,12 +143,16 @@ class Engine:
             if connection is not None:
                 self._give_back(connection, keep=False)
             raise failure from error
-        self._heard(None)
+        if idle is None:
+            self._has_failed = False
+        if not self._has_failed:
+            self._heard(None)
         return connection
 
     def _idle_one(self) -> Connection | None:
+        """None after a failure: an engine that shuts down still answers on old connections."""
         with self._lock:
-            while self._idle:
+            while self._idle and not self._has_failed:
                 connection, since = self._idle.pop()
                 if monotonic() - since < IDLE_S and connection.is_usable():
                     connection.socket.settimeout(ANSWER_S)
@@ -173,6 +178,7 @@ class Engine:
             advice = "join the group `docker`, or use a rootless engine"
         cause = (used and used.complaint()) or getattr(error, "strerror", None) or error
         reason = f"the Docker engine at {url} does not answer: {cause}; {advice}"
+        self._has_failed = True
         self._heard(reason)
         return NoAnswer(reason, kind)
 

@@ -51,6 +51,6 @@ class Tags:
         return request if chosen == latest else request | {"Image": chosen}
 
     def adopt(self, identity: AttemptIdentity, found: Json) -> None:
-        """For a container that an earlier version has made."""
+        """For a container that was found, in case the stored pins are lost."""
         if self.pins is not None and has_lives(found):
             self.pins.adopt(group_of(identity.node), image_id(found["Image"]))
