@@ -206,4 +206,4 @@ def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start,
         socket.create_server(("127.0.0.1", 0)) as server,
         start(workers(1), [f"127.0.0.1:{server.getsockname()[1]}"]) as cluster,
     ):
-        assert "no answer yet" in first(cluster, EventKind.RETRY)
+        wait_until(lambda: "no answer yet" in str(cluster.status().nodes), "the wait shows")

@@ -8,7 +8,7 @@ ssh_target.py    what both share
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from time import monotonic
 
@@ -46,29 +46,39 @@ class Dialer:
         self._seen |= {*ssh_agents.known()}
         has_ended = not ssh_agents.answers(self._agent)
         agents = [*dict.fromkeys([self._agent] * (not has_ended) + ssh_agents.live())]
+        ended, heard = self._agent * has_ended, (lambda: None) if is_bulk else self._heard
         async with AsyncExitStack() as opened:
-            for agent in agents or [""]:
-                target = Target(self._address, self._config, agent, self._agent * has_ended)
-                target.host_key = self._host_key
-                if not is_bulk:
-                    target.heard = self._heard
+
+            async def log_in(agent: str) -> Channel:
+                target = Target(self._address, self._config, agent, ended, heard, self._host_key)
                 try:
                     channel = await opened.enter_async_context(_open(target, command, is_bulk))
-                except Fault as fault:
-                    if agent not in agents[:-1] or not (fault.phase is Phase.LOGIN and fault.lasts):
-                        raise
-                else:
-                    self._agent = agent or self._agent
-                    break
+                except OSError as error:  # Of this machine, such as a full disk.
+                    text = f"no login can be started: {error}; correct that on this machine"
+                    raise Fault(Phase.CONNECTION, text) from error
                 finally:
                     self._host_key = self._host_key or target.host_key
-            yield channel
+                self._agent = agent or self._agent
+                return channel
+
+            yield await _with_any(agents or [""], log_in)
 
     async def pause(self, seconds: float) -> None:
         """Wait before the next try, unless an agent turns up that has not been tried."""
         until = monotonic() + seconds
         while (left := until - monotonic()) > 0 and self._seen.issuperset(ssh_agents.known()):  # noqa: ASYNC110
             await asyncio.sleep(min(left, LOOK_S))
+
+
+async def _with_any(agents: list[str], log_in: Callable[[str], Awaitable[Channel]]) -> Channel:
+    """The next agent is tried if the keys of one are refused."""
+    for agent in agents[:-1]:
+        try:
+            return await log_in(agent)
+        except Fault as fault:
+            if not (fault.phase is Phase.LOGIN and fault.lasts):
+                raise
+    return await log_in(agents[-1])
 
 
 def _open(target: Target, command: str, is_bulk: bool) -> AbstractAsyncContextManager[Channel]:

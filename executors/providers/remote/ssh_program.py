@@ -1,5 +1,6 @@
 """Logs in with the installed `ssh`, so that whatever works for the user works for us."""
 
+import asyncio
 import os
 import subprocess
 import tempfile
@@ -78,17 +79,18 @@ async def _read(target: Target) -> Hop:
     target.check()
     words, seconds = ["ssh", "-G", "-T", *naming(target)], target.seconds(0)
     async with _ssh(words, target) as ssh:
-        if not await ssh.until(lambda: ssh.has_exited, seconds):
+        try:
+            async with asyncio.timeout(seconds):
+                printed = os.fsdecode(await ssh.stdout.read())
+        except TimeoutError:
             cause = f"its SSH settings are not read within {seconds:g} s"
-            raise target.failed(Phase.NAME, cause)
-        if ssh.process.get_returncode():
+            raise target.failed(Phase.NAME, cause) from None
+        if not printed:
             await ssh.until(lambda: ssh.stderr.has_ended, END_S)
-            if b"Could not resolve" in (said := ssh.stderr.unread):  # CanonicalizeHostname
+            said = os.fsdecode(ssh.stderr.unread).strip()
+            if "Could not resolve" in said:  # CanonicalizeHostname
                 raise target.not_found(target.address.host, lasts=False)
-            raise ValueError(
-                os.fsdecode(said).strip().partition("\n")[0].strip() or "`ssh -G` fails"
-            )
-        printed = os.fsdecode(await ssh.stdout.read())
+            raise ValueError(said.splitlines()[0] if said else "`ssh -G` fails")
     settings = defaultdict(list)
     for name, _, value in (line.partition(" ") for line in printed.splitlines()):
         settings[name].append(value)
