@@ -27,6 +27,10 @@ OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
 EMPTY: tuple[object, ...] = (None, "", (), {})
 """Values that say nothing.  A time of 0 and `false` do."""
+_READ_ALIKE = (
+    "copy", "image", "mounts", "gpus", "memory", "cpus", "network", "shm_size", "user", "ports",
+)  # fmt: skip
+"""Docker's keys whose long forms are tidied for every kind.  One more would change digests."""
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
@@ -61,7 +65,8 @@ def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
     own = {*group.short, *kind.provider_keys()}
     keys = {name: key for name, key in kind.group_keys.items() if name in own}
     if not provider.local_address() and (group.shape.options or group.boot.mounts):
-        return {**kinds.kind_of("docker").group_keys, **keys}  # These are read alike for all.
+        of_docker = kinds.kind_of("docker").group_keys
+        return {name: of_docker[name] for name in _READ_ALIKE} | keys
     return keys
 
 
