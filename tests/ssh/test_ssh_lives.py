@@ -178,7 +178,10 @@ def test_a_fetch_goes_on_after_a_cut_link(lab, provider, tmp_path, impatient, mo
     assert (tmp_path / "w-0/model").read_bytes() == (host.places()[0] / "work/model").read_bytes()
     assert sum(pieces) < 21e6
     job.destroy()
-    assert os.listdir(next(host.home.glob(".local/state/*/host-*"))) == ["lock"]
+    assert sorted(os.listdir(next(host.home.glob(".local/state/*/host-*")))) == [
+        "host.json",
+        "lock",
+    ]
 
 
 def test_a_silent_host_is_given_up_after_its_command_and_keeps_the_outputs(
