@@ -47,7 +47,7 @@ def down(
     is_next = False
     if replaces and folder.pid() is not None:
         is_next = not _ask_to_end(run, replace(request, replaces=True))
-    for text in _silent_hosts(run) if was_ending else ():  # Their events were earlier.
+    for text in _awaited_hosts(run) if was_ending else ():  # Their events were earlier.
         run.progress(RunEvent(datetime.now(UTC), "warning", None, None, text))
     return _await_end(run, request, news, limit, grows=timeout is None, is_next=is_next)
 
@@ -94,16 +94,20 @@ def _await_end(
                 return _incomplete(run, str(record.error))
             if time.monotonic() > deadline:
                 late = f"not all nodes have ended within {format_duration(limit)}"
-                lines = f"{late}; the reconciler goes on", *_silent_hosts(run)
+                lines = f"{late}; the reconciler goes on", *_awaited_hosts(run)
                 return _incomplete(run, "\n".join(lines))
             time.sleep(POLL_S / 2)
     return _ended(run, news)
 
 
-def _silent_hosts(run: Connection) -> list[str]:
-    """The warnings with the way around a host for which the drain waits."""
+def silent_hosts(status: RunStatus) -> list[str]:
+    """The warnings that give the way around a host for which nodes wait."""
+    return [text for text in status.warnings if f"`{DECLARE_GONE} " in text]
+
+
+def _awaited_hosts(run: Connection) -> list[str]:
     with suppress(ControlError):
-        return [text for text in run.status().warnings if f"`{DECLARE_GONE} " in text]
+        return silent_hosts(run.status())
     return []
 
 

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import protocol, waiting
 from cluster_reconciler.actors.control.archive import id_of
 from cluster_reconciler.actors.control.connection import Connection
-from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused
+from cluster_reconciler.actors.control.ending import silent_hosts
+from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused, RunFailed
 from cluster_reconciler.actors.control.host_reports import HostList
 from cluster_reconciler.actors.control.jobs import some
 from cluster_reconciler.actors.control.launch import report_of
@@ -17,22 +18,29 @@ from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import HostMark
+from cluster_reconciler.executors.providers.common.gpu import is_shortage
 
 ACTIONS: dict[str, HostMark | None] = {"drain": "drained", "gone": "gone", "resume": None}
 """The words of the command line."""
 LOOK_S = 0.5
+NO_ROOM_S = 3.0
+"""A service that finds no place for so long waits for a person."""
 _AT_WORK = {"running", "setup"}
 
 
 def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostList:
     """Without a reconciler the command line is asked, because it makes the run's providers."""
-    if run.folder.pid() is None:
-        words = ["hosts", f"--run={id_of(run.folder)}"]
-        if isinstance(request, protocol.MarkHosts):
-            action = next(word for word, mark in ACTIONS.items() if mark == request.mark)
-            words += ["--no-wait", "--", action, *request.hosts]
-        return report_of(words, HostList)
-    return run.ask(request, HostList)
+    if run.folder.pid() is not None:
+        try:
+            return run.ask(request, HostList)
+        except (NoAnswer, RequestRefused):
+            if run.folder.pid() is not None:  # Otherwise it has just ended, as after its last job.
+                raise
+    words = ["hosts", f"--run={id_of(run.folder)}"]
+    if isinstance(request, protocol.MarkHosts):
+        action = next(word for word, mark in ACTIONS.items() if mark == request.mark)
+        words += ["--no-wait", "--", action, *request.hosts]
+    return report_of(words, HostList)
 
 
 def mark(
@@ -43,49 +51,78 @@ def mark(
     news, answer = run.news(), ask(run, request)
     if not wait or request.mark is None:
         return answer
-    if request.mark == "drained":
-        return _await_empty(run, answer, news, limit)
-    if (status := status_of(run)) is None or status.run.state != "running":
-        return answer
-    waiting.wait_after(run, news, limit)
-    return _again(run, answer)
+    moves = _Moves(run, news, answer)
+    return moves.await_empty(limit) if request.mark == "drained" else moves.await_running(limit)
 
 
-def _await_empty(
-    run: Connection, answer: HostList, news: Cursor[RunEvent], limit: timedelta | None
-) -> HostList:
-    """There is no default limit, because a job may run for days."""
-    deadline, told = time.monotonic() + (inf if limit is None else limit.total_seconds()), ""
-    while full := not_empty(answer):
-        if (status := status_of(run)) is None:
-            if full := not_empty(answer := _again(run, answer)):
-                raise NoAnswer(full if run.has_ended() else f"{full}; {run.why_alone()}")
-            break
-        run.tell(news)
-        force = run.hint("hosts drain --force", *answer.marked)
-        if status.stalled and limit is None:
-            raise NotReady(f"{full}\n{status.stalled}\n{force} stops them anyway", status)
-        if time.monotonic() > deadline:
-            raise NotReady(f"the time is up; {full}", status)
-        left = {node for host in answer.of_marked() for node in host.nodes}
-        jobs = [n.node for n in status.nodes if n.node in left and n.is_job and n.state in _AT_WORK]
-        if jobs and not told:
-            told = f"waits for the end of {some(jobs)}; {force} starts jobs anew on other hosts"
-            run.progress(note(told))
-        time.sleep(LOOK_S)
-        answer = _again(run, answer)
-    run.tell(news)
-    return answer
+class _Moves:
+    """Follows the nodes that leave the marked hosts."""
+
+    def __init__(self, run: Connection, news: Cursor[RunEvent], answer: HostList) -> None:
+        self._run, self._news, self._answer = run, news, answer
+        self._began = self._had_room_at = time.monotonic()
+
+    def await_empty(self, limit: timedelta | None) -> HostList:
+        """There is no default limit, because a job may run for days."""
+        run, told = self._run, set[str]()
+        force = run.hint("hosts drain --force", *self._answer.marked)
+        while full := not_empty(self._answer):
+            if (status := status_of(run)) is None:
+                if full := not_empty(self._look()):
+                    raise NoAnswer(full if run.has_ended() else f"{full}; {run.why_alone()}")
+                break
+            told |= {event.text for event in run.tell(self._news)}
+            left = {node for host in self._answer.of_marked() for node in host.nodes}
+            there = [node for node in status.nodes if node.node in left]
+            is_held = any(not node.is_job and node.state == "running" for node in there)
+            if (why := status.stalled or self._lack_of_room(status)) and is_held and limit is None:
+                raise NotReady(f"{full}\n{why}\n{force} stops the rest anyway", status)
+            if self._time_left(limit) <= 0:
+                raise NotReady(f"the time is up; {full}", status)
+            texts = silent_hosts(status)
+            if jobs := [node.node for node in there if node.is_job and node.state in _AT_WORK]:
+                texts.append(f"waits for the end of {some(jobs)}; {force} starts jobs anew")
+            for text in sorted({*texts} - told):
+                run.progress(note(text))
+            told.update(texts)
+            time.sleep(LOOK_S)
+            self._look()
+        run.tell(self._news)
+        return self._answer
+
+    def await_running(self, limit: timedelta | None) -> HostList:
+        """As after any other change."""
+        while (status := status_of(self._run)) and status.run.state == "running":
+            try:
+                waiting.wait_after(self._run, self._news, timedelta(seconds=LOOK_S))
+                return self._look()
+            except RunFailed:
+                raise
+            except NotReady as late:
+                if limit is None and (why := self._lack_of_room(late.status)):
+                    raise NotReady(why, late.status) from None
+                if self._time_left(waiting.WAIT if limit is None else limit) <= 0:
+                    raise
+        return self._answer
+
+    def _look(self) -> HostList:
+        self._answer = replace(ask(self._run, protocol.Hosts()), marked=self._answer.marked)
+        return self._answer
+
+    def _time_left(self, limit: timedelta | None) -> float:
+        return inf if limit is None else self._began + limit.total_seconds() - time.monotonic()
+
+    def _lack_of_room(self, status: RunStatus) -> str:
+        if not (nodes := without_place(status)):
+            self._had_room_at = time.monotonic()
+        is_lasting = time.monotonic() > self._had_room_at + NO_ROOM_S
+        return f"the other hosts have no room for {some(nodes)}" * is_lasting
 
 
-def _again(run: Connection, answer: HostList) -> HostList:
-    try:
-        return replace(ask(run, protocol.Hosts()), marked=answer.marked)
-    except (NoAnswer, RequestRefused):
-        if run.folder.pid() is not None:
-            raise
-        # The reconciler has ended in this moment, as it does after its last job.
-        return replace(ask(run, protocol.Hosts()), marked=answer.marked)
+def without_place(status: RunStatus) -> list[str]:
+    """The services that wait for a slot or for GPUs."""
+    waits = ((node.node, node.waits_for or "") for node in status.nodes if not node.is_job)
+    return [node for node, what in waits if what.startswith("a free place") or is_shortage(what)]
 
 
 def not_empty(answer: HostList) -> str:

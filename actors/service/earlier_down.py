@@ -33,7 +33,7 @@ def finish_down(
     folder.mark_told()
     patience = timedelta(seconds=RETRY_PATIENCE_S) if _retrying(folder) else None
     limit = min((one for one in (patience, timeout) if one is not None), default=None)
-    run = Connection(folder, None)
+    run, began = Connection(folder, None), time.monotonic()
     with folder.hurried():
         # One that only keeps trying is followed by this start itself, with the corrected file.
         report = down(run, limit, abandon_outputs=False, replaces=patience is None)
@@ -43,15 +43,15 @@ def finish_down(
         return
     if is_spent:
         raise ControlError(f"{report.error}\n{way_out(folder)}")
+    if timeout is not None and time.monotonic() >= began + timeout.total_seconds():
+        late = "the time is up, and the earlier `down` has not ended, so nothing was started"
+        raise NotReady(late, folder.last_status())
     if pid := _retrying(folder):
         _stop_retrying(folder, pid)
     if folder.pid() is None:
         # The file may have the correction that is needed to reach the machines.
         say(printable(f"{report.error}; this start takes over what is left"))
         (folder.path / "down").unlink(missing_ok=True)
-    elif timeout is not None:
-        late = "the time is up, and the earlier `down` has not ended, so nothing was started"
-        raise NotReady(late, folder.last_status())
 
 
 def _retrying(folder: RunFolder) -> int | None:

@@ -100,6 +100,9 @@ class FakeCluster:
     def possibly_left(self):
         return ()
 
+    def unchecked(self):
+        return ()
+
     def close(self, drain=True):
         self.ended.set()
 

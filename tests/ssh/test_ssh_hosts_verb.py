@@ -3,6 +3,7 @@
 import pytest
 
 from cluster_reconciler import RequestRefused, connect
+from cluster_reconciler.actors.control import hosts as control
 from tests.control.conftest import user  # noqa: F401
 from tests.process.process_kit import wait_until
 from tests.ssh.outage_kit import cut_off, hint_in, workers, write_project
@@ -56,7 +57,7 @@ def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
     assert "h0 is declared gone" in user(await_hint(user))
 
     await_commands(hosts, [1, 1, 1])
-    assert shown(connect()) == {"h0": ("gone",), "h1": ("up", "w-1"), "h2": ("up", "w-0")}
+    assert sorted(shown(connect()).values()) == [("gone",), ("up", "w-0"), ("up", "w-1")]
     mend()
     await_commands(hosts, [0, 1, 1])
     wait_until(lambda: shown(connect())["h0"] == ("up",), "it is in use again")
@@ -76,7 +77,8 @@ def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, 
         False,
     )
 
-    # when the run is started anew, it does not wait for that host
+    # when the run is started anew, it waits for that host no longer than it is told to
+    assert "nothing was started" in user("up -d --timeout 1ms", 4)
     assert "not checked: h0 does not answer" in user("up -d --timeout 30s")
     await_commands(hosts, [1, 1])
 
@@ -96,6 +98,7 @@ def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
     user.kill()
     hosts[0].power_off()
 
+    assert user.json("hosts")["hosts"][0]["nodes"] in (["w-0"], ["w-1"])
     connect().declare_gone("h0")
 
     said = user("down")
@@ -117,7 +120,7 @@ def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
     hosts[1].power_off()
 
     await_commands(hosts, [0, 0, 1])
-    states = lambda: [(node.state, node.host) for node in connect().status().nodes]  # noqa: E731
+    states = lambda: [(node.state, node.host) for node in connect().status().nodes]
     wait_until(lambda: states()[0] == ("running", "h2"), "the early one runs")
     assert states()[1][0] == "unreachable"
 
@@ -150,6 +153,18 @@ def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab)
     assert [path.read_text() for path in user.folder.glob("**/job-0*/model")] == ["half\n"]
     user("down")
     assert_clean(hosts)
+
+
+@pytest.mark.slow
+def test_a_drain_without_room_takes_down_one_node_and_can_be_called_off(user, lab, monkeypatch):
+    monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
+    hosts = up(user, lab, 1, {"w": workers(2)}, "slots = 2")
+
+    assert "the other hosts have no room for w-0" in user("hosts drain h0", 4)
+    user("hosts resume h0")
+
+    assert [node.restarts for node in connect().wait(30).nodes] == [1, 0]
+    await_commands(hosts, [2])
 
 
 @pytest.mark.slow

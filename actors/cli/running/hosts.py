@@ -3,6 +3,8 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output, as_json
@@ -104,7 +106,7 @@ def _alone(
     if not (file := folder.origin().file if folder else str(current_project())):
         raise RequestRefused("only the run's Python program knows its hosts; start that again")
     if folder is not None and is_up:
-        if (loaded := (record := folder.record()) and as_started(record)) is None:
+        if (loaded := as_started(record) if (record := folder.record()) else None) is None:
             raise RequestRefused(damaged(folder))
     elif (loaded := (loading := load(file, starts=True)).loaded) is None:
         raise RequestRefused("\n".join(map(str, loading.faults)))
@@ -113,7 +115,10 @@ def _alone(
         found = answer_alone(request, loaded)
     finally:
         restore_log()
-    if folder is None or not is_up or isinstance(request, protocol.Hosts):
+    if folder is None or not is_up:
+        return found
+    found = _with_stored_nodes(found, folder)
+    if isinstance(request, protocol.Hosts):
         return found
     run = Connection(folder, progress(options, output))
     if folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
@@ -121,6 +126,19 @@ def _alone(
     if request.mark == "drained" and not options.no_wait and (left := control.not_empty(found)):
         raise NoAnswer(f"{left}, which only a reconciler moves; {run.why_alone()}")
     return found
+
+
+def _with_stored_nodes(found: HostList, folder: RunFolder) -> HostList:
+    """A silent host cannot tell a new provider which nodes it has."""
+    nodes = folder.last_status().nodes
+
+    def completed(host: HostView) -> HostView:
+        own = tuple(n.node for n in nodes if (n.machine or "").rpartition("/")[0] == host.name)
+        if not (own and host.cause) or host.state == "gone":
+            return host
+        return replace(host, nodes=own, state="draining" if host.state == "drained" else host.state)
+
+    return replace(found, hosts=tuple(map(completed, found.hosts)))
 
 
 def _outcome(host: HostView, folder: RunFolder | None) -> str:
@@ -146,8 +164,8 @@ def _what_is_left(folder: RunFolder) -> Iterator[str]:
         return
     if (status := control.status_of(run)) is None:
         yield from [run.why_alone()] * (not run.has_ended())
-    elif status.run.state == "running":
-        yield from (f"{n.node}: {n.error}" for n in status.nodes if n.error and not n.machine)
+    elif status.run.state == "running" and (nodes := control.without_place(status)):
+        yield f"no host has room for {some(nodes)} now; {run.hint('status')} tells more"
 
 
 def host_lines(found: Sequence[HostView]) -> Iterator[str]:

@@ -343,7 +343,8 @@ class Node:
         until = self._lost_at() if self._may_run else link.down_since + link.silence
         if (seconds := until - monotonic()) <= 0:
             silent = f"{link.name} has not answered for {_time(monotonic() - link.down_since)}"
-            silent += ", and is given up" * (self._given_up_outage == link.down_since)
+            if self._given_up_outage == link.down_since:
+                silent = f"{link.name} does not answer, and is given up"
             raise ProviderError(f"{silent}: {link.fault or 'no login'}", Disposition.ATTEMPT_ENDING)
         self.waits(Wait(f"an answer of {link.name}", seconds, unreachable=True))
         return seconds

@@ -1,11 +1,12 @@
 """The part of `SshProvider` that tells which hosts are silent, and what may be left on them."""
 
 import asyncio
+import shlex
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from cluster_reconciler.executors.outages import Silence, Unchecked
+from cluster_reconciler.executors.outages import DECLARE_GONE, Silence, Unchecked
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE
 from cluster_reconciler.executors.providers.remote.abandoned import abandoned_places
@@ -64,18 +65,20 @@ class Outages(MachinesProvider):
         for host, tags in abandoned_places(self._settings):
             if own <= tags.items() and host in self._links.used:
                 had[host].add(tags[NODE])
-        found = [
-            Unchecked(
-                f"{host} does not answer, and may still have {_some(nodes)}; when it is back, "
-                "the next `up` or `hosts` that reaches it cleans up there",
-                is_doubtful=marks.get(host) != "gone",
-            )
-            for host, nodes in had.items()
-        ]
+        run = self._run_name or str(run_id)
+        found = [_left_on(host, had[host], run, marks.get(host) == "gone") for host in had]
         if others := self._silent_hosts().keys() - had.keys():
             text = f"no answer from {_some(others)}; run `gc FILE` when that has changed"
             found.append(Unchecked(text, is_doubtful=False))
         return found
+
+
+def _left_on(host: str, nodes: set[str], run: str, is_gone: bool) -> Unchecked:
+    later = "if it returns, the next `up` or `hosts` cleans up there"
+    if is_gone:
+        return Unchecked(f"{host} is declared gone, with {_some(nodes)}; {later}", False)
+    way = f"if it is off, say so with `{DECLARE_GONE} {shlex.join([f'--run={run}', host])}`"
+    return Unchecked(f"{host} does not answer, and may still run {_some(nodes)}; {way}; {later}")
 
 
 async def _kept_on(link: Link) -> Sequence[str]:
