@@ -38,7 +38,6 @@ from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
     BootstrapSessionSpec,
-    ClusterShape,
     DestroyHandle,
     Disposition,
     EffectError,
@@ -404,14 +403,6 @@ class GivesNotices(Protocol):
 
     def send_notices_to(self, notices: Notices) -> None:
         """Called once, after the first listing.  Repeat the warnings that hold already."""
-
-
-@runtime_checkable
-class WatchesShape(Protocol):
-    """Optional: a provider that must know more than one node's spec, such as the size of a gang."""
-
-    def watch_shape(self, shape: Callable[[], ClusterShape]) -> None:
-        """Called once, before the first create.  `shape` gives the present one, in any thread."""
 
 
 class Mailbox(Protocol):

@@ -154,6 +154,11 @@ class Agent:
         claim["home"] = self._places.folder(claim["home"])
         return {"is_taken": self._gpus.take(claim, request["uuids"])}
 
+    def on_lend_gpus(self, request: Message) -> Message:
+        """See `Ledger.lend`."""
+        self._gpus.lend(request["key"], request["uuids"])
+        return {}
+
     def on_let_go_gpus(self, request: Message) -> Message:
         """See `Ledger.let_go`."""
         self._gpus.let_go(request["key"])
