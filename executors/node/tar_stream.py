@@ -53,9 +53,9 @@ class TarStream:
             self._unread -= len(piece)
             yield piece
 
-    def read(self, size: int) -> bytes:
+    def read(self, size: int = -1, /) -> bytes:
         """So many bytes of that content, as from a file."""
-        size = min(size, self._unread)
+        size = size if 0 <= size < self._unread else self._unread
         self._unread -= size
         return b"".join(self._take(size))
 

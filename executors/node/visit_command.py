@@ -38,7 +38,7 @@ END_OF_FILE = b"\x04"
 def run(order: Order, client: Client) -> int:
     """Returns the exit code.  Raises OSError, and what the client does."""
     if order["terminal"]:
-        master, slave = os.openpty()
+        master, slave = _new_terminal()
         _resize(master, order["terminal"])
         stdin, outputs, theirs = master, {master: Kind.DATA}, [slave] * 3
     else:
@@ -91,6 +91,14 @@ def _pass_on_input(client: Client, stdin: int, warden: socket.socket) -> None:
                 warden.send(bytes([signal.Signals[f"SIG{data.decode()}"]]))
     with suppress(OSError):
         warden.shutdown(socket.SHUT_WR)
+
+
+def _new_terminal() -> tuple[int, int]:
+    try:
+        return os.openpty()
+    except OSError as error:
+        cause = f"its machine gives no terminal: {error.strerror}"
+        raise OSError(f"{cause}; check /dev/pts there, or run without one") from error
 
 
 def _resize(terminal: int, size: bytes) -> None:

@@ -57,7 +57,9 @@ mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work disk top
 for one in root home var/lib var/log; do mount --bind "$(echo $one | tr / -)" top/$one; done
 cd top
 for one in run tmp dev; do mount -t tmpfs -o mode=755 $one $one; done
-mkdir run/sshd run/old dev/shm
+mkdir run/sshd run/old dev/shm dev/pts
+mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
+ln -s pts/ptmx dev/ptmx
 chmod 1777 tmp dev/shm
 cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fd /dev/std* dev
 mount -t proc proc proc

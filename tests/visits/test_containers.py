@@ -1,6 +1,11 @@
 """What only a container has: another user, another shell, its own network, a remote engine."""
 
+import io
 import os
+import shutil
+import socket
+import subprocess
+import tarfile
 from contextlib import contextmanager
 from functools import partial
 
@@ -8,7 +13,11 @@ import pytest
 
 from cluster_reconciler import DockerProvider
 from cluster_reconciler.executors.inside import Connect, VisitFailed
+from cluster_reconciler.executors.providers.docker import inside_scripts
+from tests.docker_engine import engines
 from tests.docker_engine.engines import IMAGE, root_files, until
+from tests.docker_engine.servers import own_sshd
+from tests.ssh.hosts import free_port
 from tests.visits.conftest import Node, trial_of
 from tests.visits.test_visits import STUBBORN, all_of, is_gone, read_until, send_all
 
@@ -53,6 +62,72 @@ def test_any_shell_of_an_image_serves_any_user(container, engine, shell, tmp_pat
     with container(image=image, user="1234:1234") as node:
         assert node.sh("id -u") == "1234\n"
         does_all(node, tmp_path)
+
+
+def test_gnu_tar_copies_odd_names_and_tells_what_it_cannot_read(container, engine, tmp_path):
+    files = io.BytesIO()
+    with tarfile.open(fileobj=files, mode="w") as image:
+        for shell in ("tar", "dash"):  # The first brings tar's libraries, and tar as /bin/sh.
+            with tarfile.open(fileobj=io.BytesIO(root_files(shell))) as source:
+                for member in source:
+                    if shell == "tar":
+                        member.name = {"bin/sh": "bin/tar", "bin/tar": "bin/busybox-tar"}.get(
+                            member.name, member.name
+                        )
+                    if member.name not in image.getnames():
+                        image.addfile(
+                            member, source.extractfile(member) if member.isreg() else None
+                        )
+    with container(
+        image=engine.add_image("localhost/gnu:test", files.getvalue()), user="9"
+    ) as node:
+        assert "GNU" in node.sh("tar --version")
+        does_all(node, tmp_path)
+        node.sh(r"echo odd >'-a\nb'; echo >d/closed; chmod 0 d/closed")
+
+        node.get(r"-a\nb", tmp_path)
+
+        assert (tmp_path / r"-a\nb").read_text() == "odd\n"
+        with pytest.raises(VisitFailed, match=r"closed: .*Permission denied"):
+            node.get("d", tmp_path)
+
+
+def test_an_engine_behind_ssh_does_all(container, engine, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    with own_sshd(tmp_path), container(host=f"ssh://box{engine.socket}") as node:
+        does_all(node, tmp_path)
+
+
+def test_an_engine_with_tls_does_all(container, tmp_path, monkeypatch):
+    key, certificate, port = tmp_path / "key.pem", tmp_path / "cert.pem", free_port()
+    new = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=x -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*new.split(), "-keyout", key, "-out", certificate], check=True)
+    shutil.copy(certificate, tmp_path / "ca.pem")
+    tls = [
+        "--tlsverify",
+        f"--tlscacert={certificate}",
+        f"--tlscert={certificate}",
+        f"--tlskey={key}",
+    ]
+    plain, host = engines._command, f"tcp://127.0.0.1:{port}"
+    monkeypatch.setattr(engines, "_command", lambda *given: [*plain(*given), *tls, "-H", host])
+    with engines.own_engine():
+        monkeypatch.setenv("DOCKER_TLS_VERIFY", "1")
+        monkeypatch.setenv("DOCKER_CERT_PATH", str(tmp_path))
+        with container(host=host) as node:
+            does_all(node, tmp_path)
+
+
+def test_python_reaches_a_port_and_passes_on_the_end_of_input():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        job = ["/bin/sh", "-c", inside_scripts.connect(server.getsockname()[1])]
+        with subprocess.Popen(job, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as relay:
+            relay.stdin.write(b"\0asked")
+            relay.stdin.close()
+            with server.accept()[0] as served, served.makefile("rb") as file:
+                served.sendall(file.read().upper())
+
+            assert relay.stdout.read() == b"\0ASKED"
 
 
 def test_a_port_on_the_containers_own_loopback_is_reached_by_what_the_image_has(container, engine):

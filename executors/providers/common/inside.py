@@ -31,7 +31,9 @@ class Setting(Struct, frozen=True):
     def of(cls, spec: Spec | None) -> "Setting":
         """`spec`: the latest that this process has started or attached to."""
         if spec is None:
-            return cls(note="the node's variables are not set: its command has not started yet\n")
+            return cls(
+                note="`env` is not set: this reconciler has not started the node's command\n"
+            )
         return cls(spec["env"], spec.get("shell", []))
 
     def arguments(self, run: Run) -> list[str]:

@@ -113,7 +113,8 @@ class _Visit:
     def _run(self, warden: Warden, run: Run) -> int:
         if note := self._setting.note:
             self._client.send(Kind.STDERR, note.encode())
-        return warden.run(inside_scripts.command(run, self._setting), run.terminal)
+        host_name = self._disk.container["Config"]["Hostname"]
+        return warden.run(inside_scripts.command(run, self._setting, host_name), run.terminal)
 
     def _connect(self, warden: Warden, port: int) -> None:
         code = warden.run_quietly(inside_scripts.connect(port))[0]

@@ -122,9 +122,9 @@ def signal(name: str) -> str:
     return f"until cr_started || [ ! -s $cr_job ]; do cr_nap; done; kill -{quote(name)} -$cr_pid"
 
 
-def command(run: Run, setting: Setting) -> str:
-    """A job that runs it.  Raises ProviderError."""
-    env = {"PYTHONUNBUFFERED": "1", **setting.variables(run)}
+def command(run: Run, setting: Setting, host_name: str) -> str:
+    """A job that runs it.  Podman gives an exec no HOSTNAME.  Raises ProviderError."""
+    env = {"HOSTNAME": host_name, **setting.variables(run)}
     lines = [environment.prepare(cast("Spec", {"env": env, "shell": setting.shell}))]
     if run.terminal:  # The engine can set the size only once the job runs.
         lines += [f"stty rows {run.terminal.rows} cols {run.terminal.columns} 2>/dev/null"]

@@ -34,7 +34,7 @@ async def open_visit(node: Node, request: Request) -> socket.socket:
     link, folder = node.link, f"{node.link.machine.get('root')}/{node.name}"
     if not link.up.is_set():
         raise ProviderError(link.trouble())
-    setting = Setting.of(node.session and node.session.spec)
+    setting = Setting.of(node.session.spec if node.session else None)
     where: Order = {"folder": folder, "work": f"{folder}/work", "is_remote": True}
     where["env"] = variables_of(link)
     try:

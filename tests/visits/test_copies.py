@@ -1,0 +1,71 @@
+"""What a node sends cannot reach beyond the copy that was asked for."""
+
+import io
+import os
+import stat
+import tarfile
+
+import pytest
+
+from cluster_reconciler.executors.node.copies import Packed, unpack
+
+FILE, FOLDER, LINK, HARD = tarfile.REGTYPE, tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE
+
+
+def stream(*members):
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as tar:
+        for name, kind, *target in members:
+            member = tarfile.TarInfo(name)
+            member.type, member.linkname, member.mode = kind, "".join(target), 0o4755
+            tar.addfile(member)
+    return iter([data.getvalue()])
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        [("d", FOLDER), ("d/../own", FILE)],
+        [("d", FOLDER), ("own", FILE)],
+        [("d", FOLDER), ("d/up", LINK, ".."), ("d/up/own", FILE)],
+        [("d", FOLDER), ("d/up", LINK, ".."), ("d/up", FOLDER), ("d/up/own", FILE)],
+        [("d", FOLDER), ("d/a", LINK, "../own"), ("d/b", HARD, "d/a")],
+        [("d", FOLDER), ("d/b", HARD, "own")],
+        [("d", LINK, "own")],
+        [],
+    ],
+)
+def test_a_stream_that_leads_outside_is_refused(tmp_path, members):
+    (tmp_path / "own").write_text("mine")
+
+    with pytest.raises(OSError, match=r"the archive|in the way"):
+        unpack(stream(*members), str(tmp_path), "d")
+
+    assert (tmp_path / "own").read_text() == "mine"
+    assert {*os.listdir(tmp_path)} <= {"own", "d"} and not (tmp_path / "d/b").exists()
+
+
+def test_the_sender_chooses_neither_the_name_nor_a_setuid_bit(tmp_path):
+    unpack(stream((".profile", FILE)), str(tmp_path), "asked")
+
+    assert os.listdir(tmp_path) == ["asked"]
+    assert stat.S_IMODE((tmp_path / "asked").stat().st_mode) == 0o755
+
+
+def test_a_pipe_is_never_replaced_or_read(tmp_path):
+    os.mkfifo(pipe := str(tmp_path / "pipe"))
+
+    with pytest.raises(OSError, match="in the way of a file"):
+        unpack(stream(("f", FILE)), pipe, "f")
+    with pytest.raises(OSError, match="neither a file nor a folder"):
+        Packed(pipe)
+
+
+def test_a_folder_can_be_copied_into_itself_while_a_file_vanishes(tmp_path):
+    for name in ("stays", "goes"):
+        (tmp_path / name).write_text(name)
+    packed = Packed(str(tmp_path))
+    (tmp_path / "goes").unlink()
+
+    assert unpack(iter(packed), str(tmp_path), "copy") == (1, 5)
+    assert os.listdir(tmp_path / "copy") == ["stays"]
