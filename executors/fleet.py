@@ -58,6 +58,8 @@ class HostReport(Struct, frozen=True):
     others: int = 0
     """How many places other runs hold."""
     gpus: tuple[HostGpu, ...] = ()
+    slots_taken: int = 0
+    """By all runs.  A node that only its GPUs limit takes none."""
 
 
 @runtime_checkable
@@ -87,6 +89,9 @@ class Demand(Protocol):
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
         """Those of the present shape."""
+
+    def is_idle(self, node: LogicalNodeId) -> bool:
+        """Whether no command or setup of the node runs, or is being started."""
 
     def needs_place(self, node: LogicalNodeId, provider: str) -> bool:
         """Whether the node runs at this provider, or is going to start there again.  Not while it

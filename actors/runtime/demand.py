@@ -30,6 +30,12 @@ class RunDemand:
         """See `Demand`."""
         return self._desired().shape.groups
 
+    def is_idle(self, node: LogicalNodeId) -> bool:
+        """See `Demand`."""
+        managed = self._state().nodes.get(node)
+        life = managed and managed.life
+        return managed is not None and managed.pending is None and not (life and life.may_run)
+
     def needs_place(self, node: LogicalNodeId, provider: str) -> bool:
         """See `Demand`."""
         desired, managed = self._desired(), self._state().nodes.get(node)

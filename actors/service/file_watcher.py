@@ -20,7 +20,7 @@ from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.service.desired_shape import DesiredShape, scales, settings_of
 from cluster_reconciler.actors.shapes.comparison import node_lines
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
-from cluster_reconciler.actors.shapes.plans import PlanSummary
+from cluster_reconciler.actors.shapes.plans import PlanSummary, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import ClusterShape, ShapeRefused
@@ -157,7 +157,7 @@ class FileWatcher:
         quote = self._quote(desired.shape_for(new, keeps_scales=True))
         if later:
             self._listener.warn(self._said("`up` must be started again for", *later))
-        if why := self._withdrawn(plan):
+        if why := self._withdrawn(plan, report.moved if isinstance(report, PlanWithMoves) else 0):
             self._content = self.used  # The edit is new again if it comes back.
             return self._refuse(why)
         if desired.use(new, keeps_scales=True):
@@ -180,13 +180,15 @@ class FileWatcher:
             self._note(self._said("; ".join((quote.lines[0], *quote.warnings))))
         return quote
 
-    def _withdrawn(self, plan: PlanSummary) -> str:
-        """If most nodes would be removed, warn and wait.  Returns why this must not happen."""
+    def _withdrawn(self, plan: PlanSummary, moved: int) -> str:
+        """If most nodes would be removed or lose their host, warn and wait.  Returns why this must
+        not happen."""
         total = plan.kept + plan.replaced + plan.removed
-        if plan.removed * 2 <= total:
+        if (ended := plan.removed + moved) * 2 <= total:
             return ""
+        fate = "stopped" if moved else "removed"
         when = f"in {SECOND_THOUGHTS_S:g} s, unless the file changes again"
-        self._listener.warn(self._said(f"{plan.removed} of {total} nodes are removed {when}"))
+        self._listener.warn(self._said(f"{ended} of {total} nodes are {fate} {when}"))
         if self.ended.wait(SECOND_THOUGHTS_S):
             return "`up` ends"
         return "" if self._read() == self._content else "the file has changed again"

@@ -3,19 +3,19 @@
 from collections import defaultdict
 from collections.abc import Mapping
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.lease_check import some_of
-from cluster_reconciler.actors.shapes.plans import PlanReport
+from cluster_reconciler.actors.shapes.plans import PlanReport, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.fleet import ChangesSettings
 from cluster_reconciler.executors.kinds import kind_of
-from cluster_reconciler.messages import NodeStage
+from cluster_reconciler.messages import LogicalNodeId, NodeStage, ProviderKind
 from cluster_reconciler.messages.addresses import group_of
 
-Displaced = Mapping[str, list[str]]
+Displaced = Mapping[str, list[LogicalNodeId]]
 """Each host that leaves the list, with its nodes."""
 
 
@@ -29,7 +29,7 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:
     """Give them the settings that differ.  Both files have the same providers."""
     for provider in cluster._providers:
-        before, after = (file.providers.get(provider.kind) for file in (old, new))
+        before, after = (file.providers.get(ProviderKind(provider.kind)) for file in (old, new))
         if after is not None and after != before and isinstance(provider, ChangesSettings):
             provider.change_settings(after.live_settings())
 
@@ -61,12 +61,13 @@ def with_moves(report: PlanReport, nodes: Displaced) -> PlanReport:
     moved = {node for its in moves.values() for node in its}
     counts = report.counts
     return replace(
-        report,
+        PlanWithMoves(**asdict(report)),
         counts=replace(
             counts, kept=counts.kept - len(moved), replaced=counts.replaced + len(moved)
         ),
         restarted=report.restarted - sum(kept[node].restarted for node in moved),
         nodes=tuple(node for node in report.nodes if node.node not in moved),
+        moved=len(moved),
         moves=tuple(
             printable(f"~ {some_of(its)}: stopped on {host}, and replaced on another host")
             for host, its in moves.items()

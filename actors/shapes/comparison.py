@@ -72,7 +72,8 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
             if plan.is_job:
                 yield "    nodes that have finished run again"
         yield from address_lines(plan, fate)
-    yield from report.moves
+    if isinstance(report, plans.PlanWithMoves):
+        yield from report.moves
 
 
 def change_words(change: plans.ValueChange) -> str:

@@ -120,8 +120,6 @@ class PlanReport(Struct, frozen=True):
     """Known only with --trace."""
     restarted: int = 0
     """How many of the kept nodes start their command again, on the same machine."""
-    moves: tuple[str, ...] = ()
-    """Lines about the nodes of removed hosts, which `nodes` leaves out.  Only a run knows them."""
 
     @property
     def summary(self) -> str:
@@ -131,3 +129,11 @@ class PlanReport(Struct, frozen=True):
             return str(others)
         restarted = f"{self.restarted} restarted"
         return restarted if others == ChangeCounts() else f"{others}, {restarted}"
+
+
+class PlanWithMoves(PlanReport, frozen=True):
+    """The plan for a run that is up, which knows the host of each node."""
+
+    moved: int = 0
+    moves: tuple[str, ...] = ()
+    """Lines about the nodes of removed hosts, which `nodes` leaves out."""

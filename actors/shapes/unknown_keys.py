@@ -113,6 +113,7 @@ def _misspelt(name: str, keys: Collection[str]) -> str | None:
         return near
     # A word is missing, as in `initial` for `initial_delay`.
     longer = [key for key in keys if key.startswith(f"{name}_")]
+    longer = [key for key in longer if key in GROUP_KEYS] or longer  # Before those of a kind.
     return longer[0] if len(longer) == 1 else None
 
 

@@ -123,7 +123,8 @@ class Places:
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():
             own = self._place(name)
-            slot = own["slot"] if own and own["taken"] else self._free_slot(slots, takes or name)
+            earlier = takes if takes and self._place(takes) else name
+            slot = own["slot"] if own and own["taken"] else self._free_slot(slots, earlier)
             if slot is None:
                 return None
             if not (own and own["taken"]):

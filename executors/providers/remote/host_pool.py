@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from time import monotonic
+from typing import NamedTuple
 
 from cluster_reconciler.executors.fleet import HostMark, SshHost
 from cluster_reconciler.executors.machines import Machine, SshAddress, Traits
@@ -29,6 +30,14 @@ LISTING_S = 3.0
 NAMED_MAX = 3
 
 
+class Load(NamedTuple):
+    """How many slots of a host are taken."""
+
+    nodes: int
+    counted: int
+    """Without those of nodes that only GPUs limit."""
+
+
 class Host:
     """Belongs to the links' thread."""
 
@@ -44,6 +53,7 @@ class Host:
         self.full_at = -math.inf
         """When it has last refused a claim."""
         self._is_late = False
+        self._load: Load | None = None
         self._looking: asyncio.Task[bool] | None = None
         self._next_look: asyncio.Task[bool] | None = None
 
@@ -68,9 +78,23 @@ class Host:
             if place["taken"] and name not in self.link.abandoned:
                 yield name, place
 
+    @property
+    def load(self) -> Load:
+        """Every choice of a host asks all of them, so it is computed once for each change."""
+        if self._load is None:
+            counts = {place["slot"]: place["counts"] for _, place in self.taken()}
+            self._load = Load(len(counts), sum(counts.values()))
+        return self._load
+
+    def add(self, name: str, tags: dict[str, str], slot: int, *, counts: bool) -> None:
+        """A place that no listing has shown yet."""
+        place: Place = {"tags": tags, "slot": slot, "alive": True, "taken": True, "counts": counts}
+        self.places[name], self._load = place, None
+
     def forget(self, name: str) -> None:
         """The place is gone."""
         self.places.pop(name, None)
+        self._load = None
         self.own.discard(name)
         self.full_at = -math.inf
 
@@ -96,7 +120,7 @@ class Host:
             return False
         finally:
             self._is_late = False
-        self.places, self.seen_at = listed["places"], monotonic()
+        self.places, self.seen_at, self._load = listed["places"], monotonic(), None
         self.exited = {name for name, state in listed["ends"].items() if _has_exited(state)}
         return True
 
@@ -117,7 +141,8 @@ class HostPool:
         self.mark_of: Callable[[str], HostMark | None] = lambda _: None
         self.lists_exits = False
         """Whether a place is alive while the exit of its command is still to be reported."""
-        self._has_begun = False
+        self._connecting: asyncio.Task[None] | None = None
+        """Waits for the first tries to log in to the latest hosts."""
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
         """`SshProvider` asks `Placement` instead: a place is not rented, and may be waited for."""
@@ -153,13 +178,16 @@ class HostPool:
         """Its host may have left the list.  Raises ValueError for what is no id of a place."""
         name, _, place = machine.rpartition("/")
         if not (host := self._host(name)).was_seen:
-            host.places[place] = held_place(tags, -len(host.places) - 1, counts=True)
+            host.add(place, tags, -len(host.places) - 1, counts=True)  # Its slot is not known.
         host.own.add(place)
 
     async def change(self, listed: dict[str, SshHost], slots: int | None) -> None:
         """Nodes on a host that leaves the list go on until they are removed."""
         self.listed, self._slots = listed, slots
-        for name in {*listed, *self.hosts} if self._has_begun else [*self.hosts]:
+        if self._connecting is not None:
+            new = [self._host(name) for name in listed if name not in self.hosts]
+            self._connecting = asyncio.create_task(self._await_hosts(new))
+        for name in self.hosts:
             self._host(name).full_at = -math.inf
         await self.let_go_of_unused()
 
@@ -182,7 +210,6 @@ class HostPool:
 
     def begin(self) -> None:
         """Begin to log in."""
-        self._has_begun = True
         for name in self.listed:
             self._host(name)
 
@@ -193,32 +220,34 @@ class HostPool:
     @cached_property
     def _first_wait(self) -> asyncio.Task[None]:
         self.begin()
-        return asyncio.create_task(self._await_start())
+        self._connecting = asyncio.create_task(self._await_hosts([*self.hosts.values()]))
+        return asyncio.create_task(self._await_start(self._connecting))
 
-    async def _await_start(self) -> None:
-        self._connecting = asyncio.create_task(self._await_hosts())
-        await asyncio.wait([self._connecting], timeout=SILENT_S)
+    async def _await_start(self, connecting: asyncio.Task[None]) -> None:
+        await asyncio.wait([connecting], timeout=SILENT_S)
         if any(host.link.heard.is_set() for host in self.hosts.values()):
-            await self._connecting
+            await connecting
 
-    async def _await_hosts(self) -> None:
+    async def _await_hosts(self, hosts: Sequence[Host]) -> None:
         """Without this, all nodes would go to the host that answers first."""
-        links = [host.link for host in self.hosts.values() if self.mark_of(host.name) != "gone"]
+        links = (host.link for host in hosts if self.mark_of(host.name) != "gone")
         untried = {asyncio.create_task(link.tried.wait()) for link in links}
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_HOST_S):
                 done = untried
                 while done and untried:
-                    seconds = NEXT_HOST_S if any(link.machine for link in links) else None
+                    has_any = any(host.link.machine for host in self.hosts.values())
+                    seconds = NEXT_HOST_S if has_any else None
                     done, untried = await asyncio.wait(
                         untried, timeout=seconds, return_when=asyncio.FIRST_COMPLETED
                     )
-        await look_at(self.hosts.values())
+        await look_at(hosts)
 
     async def await_others(self) -> None:
-        """If the first host has answered late, the others get their time too."""
+        """Before a choice among them: also for hosts that were added, and for all others if the
+        first has answered late."""
         await self.connect()
-        if any(host.link.heard.is_set() for host in self.hosts.values()):
+        if self._connecting and any(host.link.heard.is_set() for host in self.hosts.values()):
             await asyncio.shield(self._connecting)
 
     # -- the places -------------------------------------------------------------------------------
@@ -267,11 +296,6 @@ async def look_at(hosts: Iterable[Host], age: float = 0.0) -> None:
     """`Host.look`, at all of them at once."""
     oldest = monotonic() - age
     await asyncio.gather(*(one.look(age) for one in hosts if one.is_up and one.seen_at <= oldest))
-
-
-def held_place(tags: dict[str, str], slot: int, *, counts: bool) -> Place:
-    """One that no listing has shown yet."""
-    return {"tags": tags, "slot": slot, "alive": True, "taken": True, "counts": counts}
 
 
 def _has_exited(state: Mapping[str, object]) -> bool:

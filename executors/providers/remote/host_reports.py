@@ -44,7 +44,7 @@ async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunI
         host.name, state, cause, link.peer_host if link.machine or link.given_peer_host else "",
         entry.labels if entry else (), pool.slots_of(host.name) if entry else 0,
         tuple(nodes.values()), kept_for, len(others),
-        await inventory(link, titles) if answers else (),
+        await inventory(link, titles) if answers else (), host.load.counted,
     )  # fmt: skip
 
 

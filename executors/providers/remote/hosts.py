@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import cast
 
 from cluster_reconciler.executors.fleet import Demand, HostMark, HostReport
 from cluster_reconciler.executors.machines import Address, Throttled
@@ -247,7 +246,7 @@ class SshProvider(Outages):
         site, wait = self._gpus.site_of(identity), None
         try:
             who = self._applicant(identity, spec)
-            return self._links.run(self._placement.place(who, site and site.name))
+            return self._links.run(self._placement.place(who, site.name if site else None))
         except Throttled as lack:
             wait = Wait(str(lack))
             raise
@@ -340,6 +339,8 @@ class SshProvider(Outages):
 
 
 def _written(slots: object) -> int | None:
-    if slots is not _ONE and (type(slots) is not int or slots < 1):
+    if slots is _ONE:
+        return None
+    if type(slots) is not int or slots < 1:
         raise ValueError(f"slots: expected an integer from 1, found {slots!r}")
-    return None if slots is _ONE else cast("int", slots)
+    return slots

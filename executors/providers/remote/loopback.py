@@ -1,7 +1,5 @@
 """Notices when a node is handed a loopback address that leads to another machine."""
 
-from collections.abc import Mapping
-
 from cluster_reconciler.executors.providers.remote.link import Link
 from cluster_reconciler.executors.providers.remote.node import Node
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, LogicalNodeSpec
@@ -12,7 +10,7 @@ def loopback_warning(
     spec: LogicalNodeSpec,
     session: BootstrapSessionSpec,
     link: Link,
-    nodes: Mapping[AttemptIdentity, Node],
+    nodes: dict[AttemptIdentity, Node],
 ) -> str | None:
     """`link` leads to the node that starts, and `nodes` are all of its provider."""
     named: dict[str, str] = dict(references_in(spec.boot.env))

@@ -6,7 +6,7 @@ Before the place of a node that is to restart is removed, its slot passes to a p
 
 import asyncio
 import random
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
@@ -21,9 +21,9 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
 from cluster_reconciler.executors.providers.remote.host_list import HostsError, chosen_by
 from cluster_reconciler.executors.providers.remote.host_pool import (
+    LISTING_S,
     Host,
     HostPool,
-    held_place,
     look_at,
     some,
 )
@@ -34,6 +34,8 @@ from cluster_reconciler.messages.addresses import group_of
 
 STARTS_MAX = 3
 """A node that never became ready in so many starts on one host prefers another."""
+FRESH_S = 1.0
+"""For so long a listing shows that its host answers."""
 PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 60.0, 20
 """Between two tries of a node that waits.  Many nodes ask less often, but one always asks soon."""
 
@@ -63,9 +65,7 @@ class Placement:
         self._claiming: dict[LogicalNodeId, Host] = {}
         self._holders: dict[tuple[str, str], Message] = {}
         """For each kept place, the `Link.machine` of the agent that holds it."""
-        self._failed: defaultdict[LogicalNodeId, defaultdict[str, set[int]]] = defaultdict(
-            lambda: defaultdict(set)
-        )
+        self._failed: dict[LogicalNodeId, dict[str, set[int]]] = {}
         """By node and host: the attempts that never became ready, since one has."""
         self._waiting: dict[LogicalNodeId, float] = {}
         """Until when each is expected to ask again."""
@@ -87,7 +87,7 @@ class Placement:
     async def rooms(self, who: Applicant) -> list[tuple[Host, int | None]]:
         """The hosts that it may choose, the best first, with the slots that it could have."""
         await self._pool.await_others()
-        await look_at(self._pool.hosts.values(), 2 * PAUSE_S)
+        await look_at(self._pool.hosts.values(), FRESH_S)
         hosts, free = await self._ranked(who), self._free()
 
         def room(host: Host) -> int | None:
@@ -166,7 +166,7 @@ class Placement:
             return (
                 who.name not in host.places, not has_room,
                 len(failed.get(host.name, ())) // STARTS_MAX, not is_kept, host.is_late,
-                host.name in needed, claims[host] + len(_slots_taken(host)),
+                host.name in needed, claims[host] + host.load.nodes,
             )  # fmt: skip
 
         return sorted((pool.hosts[name] for name in pool.listed if name in chosen), key=rank)
@@ -178,7 +178,7 @@ class Placement:
         """The slots that each host has left for new nodes, as far as is known."""
         pool, claims = self._pool, Counter(self._claiming.values())
         return +Counter({
-            name: pool.slots_of(name) - claims[host] - sum(_slots_taken(host).values())
+            name: pool.slots_of(name) - claims[host] - host.load.counted
             for name, host in pool.hosts.items()
             if host.is_up and pool.is_in_use(host)
         })  # fmt: skip
@@ -209,16 +209,16 @@ class Placement:
             raise Unreachable(link.trouble())
         if who.name in link.abandoned:
             raise Unreachable(f"{host.name}: the place of the last try is still being removed")
-        slots, takes = self.limit(host.name, who.options), kept * (kept in host.places)
-        has_right = slots is None or takes or who.name in host.places
+        slots = self.limit(host.name, who.options)
+        has_right = slots is None or kept in host.places or who.name in host.places
         if not has_right and monotonic() < host.full_at + PAUSE_S:
             return False
         self._claiming[node] = host
         try:
-            is_granted = await self._ask(host, who.name, who.tags, slots, takes)
-        except ProviderError:
-            link.abandon(who.name)  # Nothing runs in it, so another host may be tried at once.
-            raise
+            # A claim waits for its answer until the connection breaks, and a listing only briefly.
+            if kept not in host.places and not await host.look(FRESH_S) and host.is_late:
+                raise Unreachable(f"{host.name}: no answer for {LISTING_S:g} s")
+            is_granted = await self._ask(host, who.name, who.tags, slots, takes=kept)
         finally:
             del self._claiming[node]
         if not is_granted:
@@ -244,7 +244,11 @@ class Placement:
         try:
             answer = await host.link.ask("claim", name=name, tags=tags, slots=slots, takes=takes)
             if (slot := answer["slot"]) is not None:
-                host.places[name] = held_place(tags, slot, counts=slots is not None)
+                host.add(name, tags, slot, counts=slots is not None)
+        except ProviderError:
+            if not name.startswith(NEXT):
+                host.link.abandon(name)  # Nothing runs in it, so another host may be tried at once.
+            raise
         finally:
             if slot is None:
                 host.own.discard(name)
@@ -264,7 +268,7 @@ class Placement:
         if was_ready or not self._needs_place(node):
             self._failed.pop(node, None)
         elif was_ready is not None:
-            self._failed[node][name].add(identity.attempt)
+            self._failed.setdefault(node, {}).setdefault(name, set()).add(identity.attempt)
         host = self._pool.hosts.get(name)
         if host is None or place not in host.places or not self._is_worth_keeping(host, node):
             return False
@@ -322,11 +326,6 @@ def kept_places(host: Host, of_the_run: Mapping[str, str]) -> Sequence[str]:
         for name, place in host.places.items()
         if name.startswith(NEXT) and of_the_run.items() <= place["tags"].items()
     ]
-
-
-def _slots_taken(host: Host) -> dict[int, bool]:
-    """Each with whether it counts against `slots`."""
-    return {place["slot"]: place["counts"] for _, place in host.taken()}
 
 
 def _next(place: str) -> str:
