@@ -4,9 +4,9 @@
     LEDGER/UUID.lock  locked while the claim is compared and replaced
     FOLDER/gpus.json  the UUIDs of the node in that folder
 
-No claim is ever released.  It counts while the process that made it has its file locked, or while
-its node is there: a keeper, a process, the record of a life, or a container.  So a crash leaks
-nothing.  UUIDs are unique everywhere, so hosts may share the ledger with their home folder.
+A claim need not be released.  It counts while the process that made it has its file locked, or
+while its node is there: a keeper, a process, the record of a life, or a container.  So a crash
+leaks nothing.  UUIDs are unique everywhere, so hosts may share the ledger with their home folder.
 """
 
 from __future__ import annotations
@@ -120,6 +120,17 @@ class Ledger:
         self.let_go(claim["key"])
         self._held[claim["key"]] = held
         return True
+
+    def lend(self, key: str, uuids: Sequence[str]) -> None:
+        """Withdraw the claims of a node that stays, and runs nothing until it has them again."""
+        self.let_go(key)
+        for path in (os.path.join(_ledger(), uuid) for uuid in uuids):
+            lock = _lock(f"{path}.lock", time.monotonic() + LOCK_S)
+            try:
+                if isinstance(claim := _json_in(path), dict) and claim.get("key") == key:
+                    os.unlink(path)
+            finally:
+                os.close(lock)
 
     def let_go(self, key: str) -> None:
         """From now on the claim counts only while its node is there."""

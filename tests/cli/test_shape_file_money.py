@@ -156,7 +156,7 @@ def test_the_options_and_arguments_of_a_plug_in_stay_as_they_are_written():
         ("sky", 'accelerators = "A100:2"', 'such as gpu = "A100:2"'),
         ("sky", 'image = "small"', "expected capitals"),
         ("docker", 'image = "BIG"', "its name in small letters"),
-        ("docker", 'image = "a"\ngpu = 1', 'did you mean "gpus"?'),
+        ("process", "gpus = 1", 'did you mean "gpu"?'),
         ("process", "max_price = 1", "sky: give the group such a provider"),
     ],
 )

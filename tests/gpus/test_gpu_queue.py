@@ -18,6 +18,7 @@ class Run(NoNotices):
 
     def __init__(self, provider, group):
         self.provider, self.group, self.waits_for = provider, group, {}
+        self.is_stopped = False
         provider.send_notices_to(self)
         provider.watch_demand(1, self)
 
@@ -26,6 +27,9 @@ class Run(NoNotices):
 
     def needs_place(self, node, provider):
         return int(node.rpartition("-")[2]) < self.group.count
+
+    def is_idle(self, node):
+        return self.is_stopped
 
     def waits(self, identity, wait):
         self.waits_for[identity.node] = wait and wait.what
@@ -44,7 +48,7 @@ class Run(NoNotices):
 
 @pytest.fixture
 def run(bench, monkeypatch):
-    monkeypatch.setattr(gpu_sites, "FRESH_S", 0)
+    monkeypatch.setattr(gpu_sites, "USABLE_S", 0)
     monkeypatch.setattr(gpu_queue, "PAUSE_S", 0.01)
     monkeypatch.setattr(gpu_queue, "SURVEY_S", 30)
 
@@ -90,6 +94,26 @@ def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
     assert [one.ask(0), one.ask(1), last[0]] == ["0", "1", "2"]
     assert two.ask(2).startswith("3 free GPUs for its gang (GPU 0: w-0 of run a; ")
     assert run("single", gpu=1).ask() == "3"
+
+
+def test_a_gang_that_lacks_devices_lends_its_own_once_its_members_have_stopped(run, monkeypatch):
+    monkeypatch.setattr(gpu_queue, "LEND_S", 0)
+    gang = run("gang", gpu=2, count=1, together=True)
+    other = run("other", gpu=1, count=2)
+    assert [gang.ask(0), other.ask(0)] == ["0,1", "2"]
+    gang.group, large = replace(gang.group, count=2), run("large", gpu=2)
+
+    assert "free GPUs" in gang.ask(1)
+    assert "w-0 of run gang" in large.ask()
+    gang.is_stopped = True
+    assert "free GPUs" in gang.ask(1)
+    assert large.ask() == "0,1"
+
+    other.group = large.group = replace(other.group, count=0)
+    other.end()
+    assert gang.ask(1) == "4 free GPUs for its gang (GPU 0,1: w-0 of run large)"
+    large.end()
+    assert [gang.ask(1), gang.ask(0)] == ["2,3", "0,1"]
 
 
 def test_both_limits_count_and_one_model_is_preferred(machine, run, monkeypatch):

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import (
     Cluster,
@@ -14,6 +15,7 @@ from cluster_reconciler import (
     RetryPolicy,
     SshProvider,
 )
+from cluster_reconciler.executors.providers.common import gpu_queue
 from cluster_reconciler.executors.providers.remote import link
 from tests.docker_engine.engines import until
 from tests.gpus.kit import Machine
@@ -99,6 +101,28 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
 
     assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 4
     assert (len(bench.starts()), bench.given_twice()) == (4, [])
+
+
+def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench, monkeypatch):
+    monkeypatch.setattr(gpu_queue, "LEND_S", 0)
+    gang = {"count": 2, "gpu": 1, "together": True, "restart": "never"}
+    with (
+        started(bench, on_hosts(bench), 1, **gang) as one,
+        started(bench, ProcessProvider(), 2, **gang) as two,
+    ):
+        until(lambda: len(bench.starts()) == 4)
+        before = dict(bench.starts())
+        for cluster in (one, two):
+            grown = replace(cluster.shape.groups[0], count=3)
+            cluster.update_desired(ClusterShape(cluster.shape.run_id, groups=[grown]))
+        until(lambda: len(bench.starts()) == 7)
+        for run in "12":
+            (bench.shared / f"end-{run}").touch()
+        nodes = [node for cluster in (one, two) for node in cluster.wait_finished(90).nodes]
+
+    assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 6
+    assert before.items() <= dict(bench.starts()).items()
+    assert not bench.given_twice()
 
 
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):

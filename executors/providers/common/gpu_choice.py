@@ -77,13 +77,20 @@ def fitting(wish: Wish, survey: Survey) -> list[Device]:
     return [one for one in survey["devices"] if not why_not(one, wish, survey)]
 
 
+def held_by(key: str, survey: Survey) -> list[str]:
+    """The UUIDs of the node with this key."""
+    return [
+        one["uuid"] for one in survey["devices"] if one["holder"] and one["holder"]["key"] == key
+    ]
+
+
 def choose(wish: Wish, survey: Survey, key: str, given: Collection[str]) -> list[Device]:
     """Enough devices for the node with this key, or none.  `given` are UUIDs to leave out.
 
     It gets its own again.  Otherwise devices of one model are preferred.
     """
     left = [one for one in fitting(wish, survey) if one["uuid"] not in given]
-    own = [one for one in left if one["holder"] and one["holder"]["key"] == key]
+    own = [one for one in left if one["uuid"] in held_by(key, survey)]
     free = [one for one in left if not (one["holder"] or one["user"])]
     alike = Counter(one["name"] for one in free)
     first = {one["name"]: one["index"] for one in reversed(free)}

@@ -23,6 +23,7 @@ from cluster_reconciler.executors.provider import BootstrapContext, Notices, Pro
 from cluster_reconciler.executors.providers.common.gpu_choice import (
     Wish,
     choose,
+    held_by,
     shortage,
     variables,
     why_never,
@@ -47,6 +48,8 @@ LATE_S = 15.0
 """A node that is so late for its next try has given up."""
 KEPT_S = 600.0
 """How long the devices of a node wait for its next attempt."""
+LEND_S = 60.0
+"""When a gang has lacked devices for so long, it lends out those that it has."""
 
 Rooms = Sequence[tuple[Site, int | None]]
 """The machines that a node may use, the best first, each with its free slots or None."""
@@ -65,6 +68,7 @@ class _Grant(Struct):
     uuids: Sequence[str]
     until: float | None = None
     """When it is given up.  None: a lease has it."""
+    is_lent: bool = False
 
 
 class _Waiter(Struct):
@@ -157,11 +161,14 @@ class GpuQueue:
             raise ProviderError("; ".join(never), needs_user=True)
         surveys = {name: self._with_own_grants(survey) for name, survey in surveys.items()}
         keys = [self._key(one.identity) for one in asking]
-        plan = _plan(wish, [*keys, *[""] * lacking], rooms, surveys)
+        lent = [one for one in self._grants.values() if one.is_lent and _is_of(spec, one.identity)]
+        plan = _plan(wish, [*keys, *[""] * lacking], rooms, surveys, self._as_owed(lent))
         if plan is None:
             for key in keys if not lacking else ():  # Who waits must not hold what others lack.
                 self._drop(key)
-            what = shortage(wish, len(keys) + lacking, surveys)
+            if size > 1 and monotonic() > waiter.since + LEND_S:
+                self._lend(spec, rooms, surveys)
+            what = shortage(wish, len(keys) + lacking + len(lent), surveys)
             if spec.group_id not in self._told and any(one["devices"] for one in surveys.values()):
                 self._told.add(spec.group_id)
                 self._notices().progress(f"{waiter.identity.node} waits for {what}")
@@ -172,7 +179,28 @@ class GpuQueue:
             _Grant(one.identity, site, uuids, one.until)
             for one, (site, uuids) in zip(asking, plan, strict=False)
         ]
-        return self._take_all(grants)
+        return self._take_all(grants, lent)
+
+    def _lend(self, spec: LogicalNodeSpec, rooms: Rooms, surveys: Mapping[str, Survey]) -> None:
+        """Two gangs that have each lost a member, or have grown, may lack what the other holds.
+
+        The members keep their leases and files.  Those who ask hold the gang up until the very same
+        devices are back.  The surveys also show those of members that an earlier process has made.
+        """
+        for key, identity in [*self._leased.items()]:
+            if not (_is_of(spec, identity) and self.demand and self.demand.is_idle(identity.node)):
+                continue
+            for site, _ in rooms:
+                if uuids := held_by(key, surveys[site.name]):
+                    grant = self._grants.setdefault(key, _Grant(identity, site, uuids))
+                    if grant.until is None and not grant.is_lent:
+                        with suppress(ProviderError):  # The next try repeats it.
+                            grant.site.lend(key, grant.uuids)
+                            grant.is_lent = True
+                        self.surveys.outdate(site)
+
+    def _as_owed(self, lent: Sequence[_Grant]) -> dict[str, str]:
+        return {uuid: self._key(one.identity) for one in lent for uuid in one.uuids}
 
     def _party(self, waiter: _Waiter, spec: LogicalNodeSpec) -> tuple[int, list[_Waiter], int]:
         """How many nodes need devices at once, which of them ask, and how many are yet to."""
@@ -182,7 +210,7 @@ class GpuQueue:
             return 1, [waiter], 0
 
         def is_member(identity: AttemptIdentity) -> bool:
-            return group_of(identity.node) == spec.group_id and self._is_needed(identity)
+            return _is_of(spec, identity) and self._is_needed(identity)
 
         asking = [one for one in self._waiters.values() if is_member(one.identity)]
         served = {key for key, one in self._leased.items() if is_member(one)}
@@ -194,16 +222,17 @@ class GpuQueue:
             uuid: {"key": key, "title": self._title(one.identity), "home": "", "is_there": True}
             for key, one in self._grants.items()
             for uuid in one.uuids
+            if not one.is_lent
         }
         devices = [
             one | {"holder": holders.get(one["uuid"], one["holder"])} for one in survey["devices"]
         ]
         return survey | {"devices": devices}  # type: ignore[return-value]
 
-    def _take_all(self, grants: Sequence[_Grant]) -> str | None:
+    def _take_all(self, grants: Sequence[_Grant], lent: Sequence[_Grant]) -> str | None:
         fault = "its GPUs, for which another run has asked at the same time"
         try:
-            is_complete = all(map(self._take, grants))
+            is_complete = all(map(self._take, [*grants, *lent]))
         except ProviderError as error:
             if error.error.needs_user:
                 raise
@@ -214,6 +243,10 @@ class GpuQueue:
                 self._leased[key] = self._waiters.pop(key).identity
             else:
                 self._drop(key)
+        for grant in () if is_complete else lent:
+            grant.is_lent = True  # So the next try takes it again, whatever has become of it.
+            with suppress(ProviderError):
+                grant.site.lend(self._key(grant.identity), grant.uuids)
         return None if is_complete else fault
 
     def site_of(self, identity: AttemptIdentity) -> Site | None:
@@ -268,7 +301,7 @@ class GpuQueue:
         """
         with self._lock:
             grant = self._grant_of(identity)
-            if grant is None or not grant.site.take(self._claim(grant), grant.uuids):
+            if grant is None or not self._take(grant):
                 self.give_up(identity)
                 raise GpusLost("its GPUs have gone to another node")
         return grant.site, grant.uuids
@@ -308,7 +341,7 @@ class GpuQueue:
             if grant is None:
                 return
             with suppress(ProviderError):
-                if self._is_needed(identity) and grant.site.take(self._claim(grant), grant.uuids):
+                if self._is_needed(identity) and self._take(grant):
                     grant.until = monotonic() + KEPT_S
                     self._tidy_later()
                     return
@@ -345,7 +378,7 @@ class GpuQueue:
         key = self._key(grant.identity)
         if (kept := self._grants.get(key)) and kept.site.name != grant.site.name:
             self._drop(key)
-        self._grants[key] = grant  # Also if the answer is lost, it must be let go.
+        self._grants[key], grant.is_lent = grant, False  # Also if the answer is lost.
         return grant.site.take(self._claim(grant), grant.uuids)
 
     def _drop(self, key: str) -> None:
@@ -384,6 +417,10 @@ def with_variables(context: BootstrapContext, own: Mapping[str, str]) -> Bootstr
     return replace(context, env=HiddenValues({**context.env, **own}))
 
 
+def _is_of(spec: LogicalNodeSpec, identity: AttemptIdentity) -> bool:
+    return group_of(identity.node) == spec.group_id
+
+
 def _pause(waited: float, waiters: int) -> float:
     """Until a node's next try.  In a long wait it asks less often, and so do many nodes, of which
     one still asks soon."""
@@ -392,10 +429,19 @@ def _pause(waited: float, waiters: int) -> float:
 
 
 def _plan(
-    wish: Wish, keys: Sequence[str], rooms: Rooms, surveys: Mapping[str, Survey]
+    wish: Wish,
+    keys: Sequence[str],
+    rooms: Rooms,
+    surveys: Mapping[str, Survey],
+    owed: Mapping[str, str],
 ) -> list[tuple[Site, list[str]]] | None:
-    """A machine and devices for each of these nodes, or None."""
-    plan, given, placed = [], set[str](), Counter[str]()
+    """A machine and devices for each of these nodes, or None.  `owed` are devices that must be free
+    too, each with the key of the node that has lent it."""
+    for one in (one for survey in surveys.values() for one in survey["devices"]):
+        holder = one["holder"]
+        if one["uuid"] in owed and (holder["key"] != owed[one["uuid"]] if holder else one["user"]):
+            return None
+    plan, given, placed = [], set(owed), Counter[str]()
     kept = {
         one["holder"]["key"]: name
         for name, survey in surveys.items()

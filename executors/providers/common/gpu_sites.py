@@ -29,6 +29,9 @@ class Site(Protocol):
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
         """It returns within seconds."""
 
+    def lend(self, key: str, uuids: Sequence[str]) -> None:
+        """It returns within seconds."""
+
     def let_go(self, key: str) -> None:
         """It returns at once, and never raises."""
 
@@ -51,6 +54,13 @@ class ThisMachine:
             return self._ledger.take(claim, uuids)
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be written: {error}") from error
+
+    def lend(self, key: str, uuids: Sequence[str]) -> None:
+        """See `Site`."""
+        try:
+            self._ledger.lend(key, uuids)
+        except OSError as error:
+            raise ProviderError(f"the claim on a GPU cannot be removed: {error}") from error
 
     def let_go(self, key: str) -> None:
         """See `Site`."""

@@ -78,6 +78,9 @@ class EngineSite(ThisMachine):
             return False
         return super().take({**claim, "engine": self._socket}, uuids)
 
+    def lend(self, key: str, uuids: Sequence[str]) -> None:
+        """Does nothing: a container's labels cannot be changed."""
+
     def rivals(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
         """The container of this name if it holds devices, and the others that hold one of these."""
         holders = self._holders()
@@ -206,6 +209,11 @@ class DockerGpus(GpuQueue):
             text = "not checked: only a container can list the devices of this engine"
             advice = "`nvidia-smi` must work in a container that is run with `--gpus all`"
             yield Finding(f"gpu of {group.group_id}", "warning", text, advice)
+
+
+def as_checked(spec: LogicalNodeSpec, request: Json) -> Json:
+    """For `doctor`: `gpu` needs the same of an engine as `gpus`."""
+    return devices.with_gpus(request, 1) if spec.shape.options.get("gpu") else request
 
 
 def _refuse_both(request: Json) -> None:

@@ -38,6 +38,10 @@ class HostSite(Struct, frozen=True):
         """See `Site`."""
         return bool(self.links.run(self._ask("take_gpus", claim=claim, uuids=uuids))["is_taken"])
 
+    def lend(self, key: str, uuids: Sequence[str]) -> None:
+        """See `Site`."""
+        self.links.run(self._ask("lend_gpus", key=key, uuids=uuids))
+
     def let_go(self, key: str) -> None:
         """An agent that is not reached ends soon, which lets go as well."""
         with suppress(ProviderError):
