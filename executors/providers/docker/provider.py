@@ -40,7 +40,7 @@ from cluster_reconciler.executors.providers.docker import checks, containers, li
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.disk import Disk
 from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
-from cluster_reconciler.executors.providers.docker.gpus import DockerGpus
+from cluster_reconciler.executors.providers.docker.gpus import DockerGpus, as_checked
 from cluster_reconciler.executors.providers.docker.inside import Visits
 from cluster_reconciler.executors.providers.docker.life_session import LifeSession
 from cluster_reconciler.executors.providers.docker.making import Making
@@ -190,7 +190,8 @@ class DockerProvider:
         """See `Diagnoses`."""
         specs = (expand_node_group(replace(group, count=1))[0] for group in groups)
         requests: dict[str, Json] = {
-            spec.group_id: containers.describe(spec, *self._settings, {}, 0) for spec in specs
+            spec.group_id: as_checked(spec, containers.describe(spec, *self._settings, {}, 0))
+            for spec in specs
         }
         try:
             gpus = (found for group in groups for found in self._gpus.findings(group))
