@@ -50,9 +50,11 @@ class Dialer:
         async with AsyncExitStack() as opened:
 
             async def log_in(agent: str) -> Channel:
-                target = Target(self._address, self._config, agent, ended, heard, self._host_key)
+                target = Target(
+                    self._address, self._config, agent, ended, heard, self._host_key, is_bulk
+                )
                 try:
-                    channel = await opened.enter_async_context(_open(target, command, is_bulk))
+                    channel = await opened.enter_async_context(_open(target, command))
                 except OSError as error:  # Of this machine, such as a full disk.
                     text = f"no login can be started: {error}; correct that on this machine"
                     raise Fault(Phase.CONNECTION, text) from error
@@ -81,9 +83,9 @@ async def _with_any(agents: list[str], log_in: Callable[[str], Awaitable[Channel
     return await log_in(agents[-1])
 
 
-def _open(target: Target, command: str, is_bulk: bool) -> AbstractAsyncContextManager[Channel]:
+def _open(target: Target, command: str) -> AbstractAsyncContextManager[Channel]:
     if shutil.which("ssh"):
         return by_ssh(target, command)
     from cluster_reconciler.executors.providers.remote import ssh_fallback  # noqa: PLC0415 - an extra
 
-    return ssh_fallback.by_asyncssh(target, command, is_bulk=is_bulk)
+    return ssh_fallback.by_asyncssh(target, command)

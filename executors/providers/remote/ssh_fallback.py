@@ -35,10 +35,10 @@ _NEEDS_SSH = re.compile(
 
 
 @asynccontextmanager
-async def by_asyncssh(target: Target, command: str, *, is_bulk: bool) -> AsyncIterator[Channel]:
+async def by_asyncssh(target: Target, command: str) -> AsyncIterator[Channel]:
     """Run a shell line on the host.  Raises Fault."""
     async with AsyncExitStack() as opened:
-        connection = await _log_in(_Login(target, is_bulk=is_bulk), None, opened, 0)
+        connection = await _log_in(_Login(target), None, opened, 0)
         try:
             async with asyncio.timeout(target.seconds(0)):
                 process: asyncssh.SSHClientProcess[bytes] = await connection.create_process(
@@ -73,7 +73,7 @@ async def _log_in(
         raise login.target.bad_settings(error) from error
     for jump in jumps if through is None else ():
         try:
-            through = await _log_in(_Login(jump, is_bulk=login.is_bulk), through, opened, depth + 1)
+            through = await _log_in(_Login(jump), through, opened, depth + 1)
         except Fault as fault:
             raise jump.as_jump_host(fault) from fault
     connection = await login.connect(through)
@@ -84,8 +84,8 @@ async def _log_in(
 class _Login(asyncssh.SSHClient):
     """One try to log in.  It notes how far it has come, because a timeout does not say that."""
 
-    def __init__(self, target: Target, *, is_bulk: bool) -> None:
-        self.target, self.is_bulk = target, is_bulk
+    def __init__(self, target: Target) -> None:
+        self.target = target
         self._options: dict[str, Any] = {
             "host": target.address.host,
             "port": target.address.port or (),
@@ -113,9 +113,8 @@ class _Login(asyncssh.SSHClient):
         variables = {**os.environ, "SSH_AUTH_SOCK": target.agent}
         self._agent = os.path.expanduser(agent) if "/" in agent else variables.get(agent, "")
         self._options.update(client_certs=[], agent_path=None, known_hosts=self._trusted())
-        if self.is_bulk:  # Of the allowed ciphers, asyncssh is fastest with AES-GCM.
-            allowed = [name.decode() for name in self._read.encryption_algs]
-            self._options["encryption_algs"] = sorted(allowed, key=lambda name: "-gcm@" not in name)
+        allowed = [name.decode() for name in self._read.encryption_algs]
+        self._options["encryption_algs"] = target.ciphers(allowed)
         jumps = (config.get("ProxyJump") or "").split(",")
         return [target.jump(parse_host(jump)) for jump in jumps if jump]
 

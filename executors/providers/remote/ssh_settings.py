@@ -99,6 +99,7 @@ def pinned_keys(hop: Hop) -> bytes:
 def _options(hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str]) -> list[str]:
     """Of two values for one option, `ssh` takes the first."""
     options = [*first.items(), *_known_to(hop, _OURS).items(), *_in_other_home(hop)]
+    options.append(("Ciphers", ",".join(hop.target.ciphers(hop.get("ciphers").split(",")))))
     if jumps:
         # ProxyJump passes no option on, so a jump host could ask questions or take any key.
         *earlier, jump = jumps

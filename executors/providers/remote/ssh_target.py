@@ -3,7 +3,7 @@
 import os
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
@@ -33,6 +33,8 @@ class Target(Struct):
     """Called when its sshd has answered."""
     host_key: str | None = None
     """The only one to accept.  A login with `trust_first_key` sets it."""
+    is_bulk: bool = False
+    """It is for a large transfer."""
 
     @property
     def is_pinned(self) -> bool:
@@ -41,7 +43,7 @@ class Target(Struct):
 
     def jump(self, address: SshAddress) -> "Target":
         """A host on the way."""
-        return Target(address, self.config, self.agent, self.ended_agent)
+        return Target(address, self.config, self.agent, self.ended_agent, is_bulk=self.is_bulk)
 
     def check(self) -> None:
         """Raises ValueError for a name that could pass for an option, or that a ProxyCommand would
@@ -55,6 +57,10 @@ class Target(Struct):
     def seconds(self, connect_timeout: float) -> float:
         """How long the login may take."""
         return max(LOGIN_S, connect_timeout)
+
+    def ciphers(self, allowed: Sequence[str]) -> list[str]:
+        """In the order of preference.  AES-GCM needs the least CPU time."""
+        return sorted(allowed, key=lambda name: self.is_bulk and "-gcm@" not in name)
 
     def typed(self, program: str = "ssh", *options: str) -> str:
         """The command line by which a person reaches this host."""
