@@ -530,6 +530,8 @@ class Cluster:
         try:
             if drain and not self._news.closed:
                 self.drain()
+                for one in self.unchecked():
+                    logger.warning("not checked: {}", one.text)
         except ClusterClosed:  # Another thread has closed it during the drain.
             if left := self.possibly_left():
                 raise DrainIncomplete(left) from None
