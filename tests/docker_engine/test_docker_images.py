@@ -13,8 +13,6 @@ from tests.docker_engine.docker_kit import IDLE
 from tests.docker_engine.engines import IMAGE, until
 from tests.ssh.outage_kit import released_build
 
-pytestmark = pytest.mark.slow
-
 TAG = "localhost/app:latest"
 NOTE = "echo $CLUSTER_RECONCILER_NODE=$V >>/t/starts; echo up"
 SERVICE = f"provider = 'docker'\ncommand = '{NOTE}; exec sleep 1000'\nready.output = 'up'\n"
@@ -45,6 +43,7 @@ def pids(engine):
     return sorted(pid for top in tops for pid, words in top if words == "sleep 1000")
 
 
+@pytest.mark.slow
 def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, tmp_path):  # noqa: F811
     if (old := released_build("b118468", tmp_path / "old")) is None:
         pytest.skip("needs the repository's history")
@@ -72,6 +71,7 @@ def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, 
     assert "nothing is left" in user("down") and engine.containers() == []
 
 
+@pytest.mark.proof
 def test_a_gang_is_retried_with_the_image_that_it_began_with(user, engine):  # noqa: F811
     build(engine, 1)
     fails = "until [ -e /t/$CLUSTER_RECONCILER_TRY ]; do sleep 0.05; done; exit 1"
@@ -98,6 +98,7 @@ def test_a_gang_is_retried_with_the_image_that_it_began_with(user, engine):  # n
     user("down")
 
 
+@pytest.mark.slow
 def test_nodes_that_would_keep_their_container_get_a_new_one(make, engine, tmp_path, monkeypatch):
     # given a service, and a job that has succeeded, one that has failed and one that runs
     build(engine, 1)
@@ -111,8 +112,10 @@ def test_nodes_that_would_keep_their_container_get_a_new_one(make, engine, tmp_p
         new_starts(4)
 
         build(engine, 2)
-        assert cluster.edited_code() == {"task": ["task-1", "task-2"], "web": ["web-0"]}
+        cluster.scale(web=2)
+        assert new_starts(1) == ["web-1=1"], "until the update, a group stays on its image"
+        assert cluster.edited_code() == {"task": ["task-1", "task-2"], "web": ["web-0", "web-1"]}
         cluster.update_code()
 
-        assert new_starts(3) == ["task-1=2", "task-2=2", "web-0=2"]
+        assert new_starts(4) == ["task-1=2", "task-2=2", "web-0=2", "web-1=2"]
         until(lambda: not cluster.edited_code())
