@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from cluster_reconciler import messages
 from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS, LIFECYCLE_KEYS
+from cluster_reconciler.executors.fleet import SshHost
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import FROM_ONE, Key, Keys, above_zero, declared
 from cluster_reconciler.messages import RunNodeGroupSpec
@@ -124,10 +125,16 @@ _IN_MESSAGES: dict[type, Keys] = {
             expected=partial(expected_time, "margin"),
         ),
     },
+    SshHost: {
+        "host": Key('As for ssh, or a range such as "gpu[01-16]".'),
+        "slots": Key("How many nodes it runs.  Default: the provider's slots.", bounds=FROM_ONE),
+        "address": Key("Where other nodes reach it.  Default: where it has accepted the login."),
+        "labels": Key("Words by which a group's hosts can choose it."),
+    },
     messages.RetryPolicy: {"jitter": Key(bounds=(0, 1)), "least_delay": Key(expected=above_zero)},
     messages.ProviderLimits: {"in_flight": Key(bounds=FROM_ONE)},
 }
-"""The keys of tables that are types of `messages`, which knows nothing of files."""
+"""The keys of tables whose types know nothing of files."""
 
 
 @cache
