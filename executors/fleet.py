@@ -1,11 +1,10 @@
 """Optional methods of a provider that has a list of hosts, on which the verb `hosts` is built."""
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Literal, Protocol, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.kinds.key import FROM_ONE, Key
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, RunId, RunNodeGroupSpec
 
 HostMark = Literal["drained", "gone"]
@@ -20,14 +19,13 @@ and is shown until its nodes have."""
 class SshHost(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """An entry of `hosts` that has settings of its own."""
 
-    host: Annotated[str, Key('As for ssh, or a range such as "gpu[01-16]".')]
-    slots: Annotated[
-        int | None, Key("How many nodes it runs.  Default: the provider's slots.", bounds=FROM_ONE)
-    ] = None
-    address: Annotated[
-        str, Key("Where other nodes reach it.  Default: where it has accepted the login.")
-    ] = ""
-    labels: Annotated[tuple[str, ...], Key("Words by which a group's hosts can choose it.")] = ()
+    host: str
+    """As for `ssh`, or a range such as "gpu[01-16]"."""
+    slots: int | None = None
+    """None: those of the provider."""
+    address: str = ""
+    """Where other nodes reach it.  Empty: where it has accepted the login."""
+    labels: tuple[str, ...] = ()
 
 
 class HostGpu(Struct, frozen=True):

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 PLACE_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
 UNTIL_FILE, NEXT = "until.json", "next-"
+HANDOVER_S = 15.0
+"""After a takeover, a node between two attempts has so long to claim its GPUs again."""
 ENDED_MAX = 20
 LOCK_S = 2.0
 """The agent answers nothing while it waits for ROOT/lock."""
@@ -91,11 +93,7 @@ class Places:
 
     def read(self, name: str, file: str) -> dict[str, Any]:
         """One of its records; empty if it is missing or damaged."""
-        path = os.path.join(self.root, name, file)
-        with suppress(OSError, ValueError), open(path, "rb", opener=_without_waiting) as opened:
-            found = json.loads(opened.read() or b"")
-            return found if isinstance(found, dict) else {}
-        return {}
+        return _read(os.path.join(self.root, name, file))
 
     def write(self, name: str, file: str, record: object) -> None:
         """Replace one of its records in one step."""
@@ -155,8 +153,11 @@ class Places:
         held = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
         self.release(name)
         self._held[name] = held
-        with suppress(FileNotFoundError):
-            os.unlink(os.path.join(self.root, name, UNTIL_FILE))
+        if name.startswith(NEXT) and _lingers(self.folder(name)):
+            self.write(name, UNTIL_FILE, {"at": time.time() + HANDOVER_S})
+        else:
+            with suppress(FileNotFoundError):
+                os.unlink(os.path.join(self.root, name, UNTIL_FILE))
 
     def drop(self, name: str) -> None:
         """Remove a place that has only kept a slot."""
@@ -296,13 +297,8 @@ class Places:
         is_alive = self._is_alive(name)
         return {
             "tags": record["tags"], "slot": record["slot"], "counts": record.get("counts", True),
-            "alive": is_alive, "taken": is_alive or self._lingers(name),
+            "alive": is_alive, "taken": is_alive or _lingers(self.folder(name)),
         }  # fmt: skip
-
-    def _lingers(self, name: str) -> bool:
-        """Whether the time that its last agent has left with is not over."""
-        until = self.read(name, UNTIL_FILE).get("at")
-        return isinstance(until, float) and time.time() < until
 
     def _is_alive(self, name: str) -> bool:
         if name in self._held or self.has_lived(name):
@@ -318,6 +314,30 @@ class Places:
         if keeper is not None:
             keeper.close()
         return keeper is not None
+
+
+def next_of(place: str) -> str:
+    """The place that keeps the slot for its node.  All attempts of a node end with the same hash."""
+    return NEXT + place.rpartition("-")[2]
+
+
+def awaits_takeover(folder: str) -> bool:
+    """Whether the place in this folder, or the one that follows it, is kept for a reconciler."""
+    root, name = os.path.split(folder)
+    return _lingers(folder) or _lingers(os.path.join(root, next_of(name)))
+
+
+def _lingers(folder: str) -> bool:
+    """Whether the time that its last agent has left with is not over."""
+    until = _read(os.path.join(folder, UNTIL_FILE)).get("at")
+    return isinstance(until, float) and time.time() < until
+
+
+def _read(path: str) -> dict[str, Any]:
+    with suppress(OSError, ValueError), open(path, "rb", opener=_without_waiting) as opened:
+        found = json.loads(opened.read() or b"")
+        return found if isinstance(found, dict) else {}
+    return {}
 
 
 def _is_place(entry: os.DirEntry[str]) -> bool:

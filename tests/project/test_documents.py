@@ -156,6 +156,7 @@ def test_every_key_of_a_shape_file_is_explained():
     text = read("docs/shape-file.md")
     tables = {name: {*table["properties"]} for name, table in json_schema()["$defs"].items()}
     del tables["ProviderEntry"]  # A plug-in's keys are among those of ssh.
+    tables["SshProvider"] |= tables.pop("SshHost")
     for kind in kinds.BUILT_IN.keys() - {kinds.DEFAULT}:
         own = tables.pop(f"{kind.title()}Provider") - {"kind"}
         assert own - {*NAME.findall(read(f"docs/{kind}.md"))} == set()

@@ -16,11 +16,11 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.fleet import SshHost
-from cluster_reconciler.executors.kinds.key import FROM_ONE
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.providers.remote.host_names import host_text, parse_host
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.addresses import is_host
+from cluster_reconciler.messages.shape import NODES_MAX
 
 HOSTS_MAX = 10_000
 FILE_BYTES_MAX = 4 * 1024 * 1024
@@ -94,8 +94,8 @@ def hosts_in(entry: str | SshHost) -> list[SshHost]:
         except ValueError as error:
             is_range = re.search(r"\w[\[{]", name)
             raise HostsError(_A_RANGE if is_range else str(error), quoted(table.host)) from None
-    if table.slots is not None and not FROM_ONE[0] <= table.slots <= FROM_ONE[1]:
-        raise HostsError(f"slots from {FROM_ONE[0]} to {FROM_ONE[1]}", str(table.slots))
+    if table.slots is not None and not 1 <= table.slots <= NODES_MAX:
+        raise HostsError(f"slots from 1 to {NODES_MAX}", str(table.slots))
     if wrong := [label for label in table.labels if not _LABEL.fullmatch(label)]:
         raise HostsError('a label of one word, such as "a100"', quoted(wrong[0]))
     if not table.address:

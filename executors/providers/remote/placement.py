@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import Demand, SshHost
 from cluster_reconciler.executors.machines import Throttled
-from cluster_reconciler.executors.node.places import NEXT
+from cluster_reconciler.executors.node.places import NEXT, next_of
 from cluster_reconciler.executors.node.protocol import Place
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
@@ -148,10 +148,10 @@ class Placement:
 
     async def _ranked(self, who: Applicant) -> list[Host]:
         """A node returns to its place.  New ones are spread, away from hosts that others need."""
-        for host in [one for one in self._pool.hosts.values() if _next(who.name) in one.places]:
+        for host in [one for one in self._pool.hosts.values() if next_of(who.name) in one.places]:
             await happens(host.link.up, host.link.down_since + RECONNECT_S - monotonic())
             if host.name not in self.chosen(who.choice):
-                await self._drop(host, _next(who.name))
+                await self._drop(host, next_of(who.name))
         node, pool = who.identity.node, self._pool
         if not (chosen := self.chosen(who.choice)):
             cause = f'no host of provider {self._kind} matches hosts = "{who.choice}"'
@@ -172,7 +172,7 @@ class Placement:
         return sorted((pool.hosts[name] for name in pool.listed if name in chosen), key=rank)
 
     def _is_kept_at(self, host: Host, name: str) -> bool:
-        return _next(name) in host.places and host.is_up and self._pool.is_in_use(host)
+        return next_of(name) in host.places and host.is_up and self._pool.is_in_use(host)
 
     def _free(self) -> Counter[str]:
         """The slots that each host has left for new nodes, as far as is known."""
@@ -204,7 +204,7 @@ class Placement:
         return needed
 
     async def _claim(self, host: Host, who: Applicant) -> bool:
-        link, node, kept = host.link, who.identity.node, _next(who.name)
+        link, node, kept = host.link, who.identity.node, next_of(who.name)
         if not host.is_up:
             raise Unreachable(link.trouble())
         if who.name in link.abandoned:
@@ -272,7 +272,7 @@ class Placement:
         host = self._pool.hosts.get(name)
         if host is None or place not in host.places or not self._is_worth_keeping(host, node):
             return False
-        await self._keep(host, _next(place), host.places[place], takes=place)
+        await self._keep(host, next_of(place), host.places[place], takes=place)
         failures = len(self._failed.get(node, {}).get(name, ()))
         return not failures or failures % STARTS_MAX > 0
 
@@ -326,8 +326,3 @@ def kept_places(host: Host, of_the_run: Mapping[str, str]) -> Sequence[str]:
         for name, place in host.places.items()
         if name.startswith(NEXT) and of_the_run.items() <= place["tags"].items()
     ]
-
-
-def _next(place: str) -> str:
-    """The name of a place ends with a hash that all attempts of its node share."""
-    return NEXT + place.rpartition("-")[2]
