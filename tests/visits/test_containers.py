@@ -30,10 +30,10 @@ def container(engine, tmp_path, monkeypatch):
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
 
     @contextmanager
-    def started(**settings):
+    def started(env=None, **settings):
         defaults = {"host": engine.host, "image": IMAGE, "network": "none"}
         with trial_of(partial(DockerProvider, **defaults | settings)) as trial:
-            yield Node(trial)
+            yield Node(trial, env=env or {})
 
     return started
 
@@ -59,7 +59,9 @@ def does_all(node, folder):
 @pytest.mark.parametrize("shell", ["dash", "bash"])
 def test_any_shell_of_an_image_serves_any_user(container, engine, shell, tmp_path):
     image = engine.add_image(f"localhost/{shell}:test", root_files(shell))
-    with container(image=image, user="1234:1234") as node:
+    with container({"a.b": "odd"}, image=image, user="1234:1234") as node:
+        assert b"a.b=odd\n" in node.run("env")[0]
+        assert node.run("printf", "%s|", "env", "a b")[0] == b"env|a b|"
         assert node.sh("id -u") == "1234\n"
         does_all(node, tmp_path)
 

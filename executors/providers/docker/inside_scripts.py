@@ -5,7 +5,7 @@ no secret is on a command line.  The other exec runs that job, and leaves its pi
 However the warden ends, also by a broken connection or the stop of the node, it ends the job.
 """
 
-from shlex import join, quote
+from shlex import quote
 from typing import cast
 
 from cluster_reconciler.executors.inside import Run
@@ -125,10 +125,12 @@ def signal(name: str) -> str:
 def command(run: Run, setting: Setting, host_name: str) -> str:
     """A job that runs it.  Podman gives an exec no HOSTNAME.  Raises ProviderError."""
     env = {"HOSTNAME": host_name, **setting.variables(run)}
-    lines = [environment.prepare(cast("Spec", {"env": env, "shell": setting.shell}))]
+    spec, arguments = cast("Spec", {"env": env, "shell": setting.shell}), setting.arguments(run)
+    lines = [environment.prepare(spec)]
     if run.terminal:  # The engine can set the size only once the job runs.
         lines += [f"stty rows {run.terminal.rows} cols {run.terminal.columns} 2>/dev/null"]
-    return "\n".join([*lines, f'exec "$@" {join(setting.arguments(run))}'])
+    words = environment.run(spec, arguments[-1]) if arguments else '"$@"'
+    return "\n".join([*lines, f"exec {words}"])
 
 
 def connect(port: int) -> str:
