@@ -25,6 +25,8 @@ class HostView(Struct, frozen=True):
     gpus: tuple[HostGpu, ...] = ()
     kept_outputs: tuple[str, ...] = ()
     """Working folders there whose outputs were never fetched.  Only a person removes them."""
+    slots_taken: int = 0
+    """By all runs.  A node that only its GPUs limit takes none."""
 
 
 class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):

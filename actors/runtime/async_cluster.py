@@ -31,6 +31,7 @@ from cluster_reconciler.actors.runtime.errors import (
 from cluster_reconciler.actors.runtime.subscriptions import Reader
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
@@ -103,6 +104,10 @@ class AsyncCluster:
     def possibly_left(self) -> tuple[LeftLease, ...]:
         """Every machine that exists or may exist."""
         return self.sync.possibly_left()
+
+    def unchecked(self) -> tuple[Unchecked, ...]:
+        """The hosts and services that a drain could not ask."""
+        return self.sync.unchecked()
 
     def drain_timeout(self) -> timedelta:
         """How long a drain would wait now."""

@@ -339,8 +339,8 @@ class LeaseCheck:
         if self._is_newest():
             self._warn_at_end("last listing", None)
             self._unchecked["leftovers"] = [
-                # It was named at the start, and has stayed because the caller wanted that.
-                Unchecked(f"still alive, end it there: {named_leftover(one)}", one.out_of_reach)
+                # It was named at the start, and is not this process's to end.
+                Unchecked(f"still alive, end it there: {named_leftover(one)}", False)
                 for one in _others(leases, known)
                 if one.identity in self._reported
             ]

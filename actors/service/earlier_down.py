@@ -43,11 +43,11 @@ def finish_down(
         return
     if is_spent:
         raise ControlError(f"{report.error}\n{way_out(folder)}")
-    if timeout is not None and time.monotonic() >= began + timeout.total_seconds():
-        late = "the time is up, and the earlier `down` has not ended, so nothing was started"
-        raise NotReady(late, folder.last_status())
     if pid := _retrying(folder):
         _stop_retrying(folder, pid)
+    elif timeout is not None and time.monotonic() >= began + timeout.total_seconds():
+        late = "the time is up, and the earlier `down` has not ended, so nothing was started"
+        raise NotReady(late, folder.last_status())
     if folder.pid() is None:
         # The file may have the correction that is needed to reach the machines.
         say(printable(f"{report.error}; this start takes over what is left"))

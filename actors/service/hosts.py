@@ -82,5 +82,5 @@ def _view(provider: str, host: HostReport, kept: Sequence[str]) -> HostView:
     return HostView(
         host.name, provider, host.state, host.cause or None, host.address or None, host.labels,
         host.slots, tuple(sorted({one.node for one in host.nodes})), host.kept_for, host.others,
-        host.gpus, tuple(kept),
+        host.gpus, tuple(kept), host.slots_taken,
     )  # fmt: skip

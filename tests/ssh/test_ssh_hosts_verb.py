@@ -3,7 +3,10 @@
 import pytest
 
 from cluster_reconciler import RequestRefused, connect
+from cluster_reconciler.actors.cli.running.hosts import host_lines
 from cluster_reconciler.actors.control import hosts as control
+from cluster_reconciler.actors.control.host_reports import HostView
+from cluster_reconciler.executors.fleet import HostGpu
 from tests.control.conftest import user  # noqa: F401
 from tests.process.process_kit import wait_until
 from tests.ssh.outage_kit import cut_off, hint_in, workers, write_project
@@ -39,6 +42,20 @@ def test_a_project_that_is_not_up_shows_and_marks_its_hosts(user, lab):
     first, second = user.json("hosts")["hosts"]
     assert (first["state"], first["cause"], second["state"]) == ("drained", None, "unreachable")
     assert "h9" in user("hosts drain h9", 2)
+
+
+def test_the_table_has_the_gpus_and_nodes_of_each_host():
+    gpus = HostGpu(0, "A100", "w-0"), HostGpu(1, "A100")
+    busy = HostView("a", "ssh", "up", slots=3, nodes=("w-0",), others=1, gpus=gpus, slots_taken=2)
+
+    lines = host_lines([busy, HostView("b", "ssh", "unreachable", "no answer", slots=1)])
+
+    assert [" ".join(line.split()) for line in lines] == [
+        "HOST STATE SLOTS GPUS NODES",
+        "a up 2/3 2 x A100 (1 free) w-0, 1 of other runs",
+        "b unreachable ?/1 - -",
+        "no answer",
+    ]
 
 
 def test_wrong_words_are_refused_with_the_right_ones(user):

@@ -175,7 +175,7 @@ def host_lines(found: Sequence[HostView]) -> Iterator[str]:
         "HOST": [host.name for host in found],
         "PROVIDER": [host.provider if several else None for host in found],
         "STATE": [host.state for host in found],
-        "SLOTS": [f"{len({*h.nodes, *h.kept_for}) + h.others}/{h.slots}" for h in found],
+        "SLOTS": [f"{'?' if h.cause else h.slots_taken}/{h.slots}" for h in found],
         "GPUS": [_gpus(host.gpus) for host in found],
         "LABELS": [",".join(host.labels) or None for host in found],
         "NODES": [_nodes(host) for host in found],
