@@ -109,7 +109,7 @@ def test_after_a_stuck_down_a_new_start_works_and_later_ends_the_old_node(user, 
     assert_clean(hosts)
 
 
-@pytest.mark.slow
+@pytest.mark.proof
 def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
     hosts = up(user, lab, 2, {"w": workers(2)})
     user.kill()
@@ -184,7 +184,7 @@ def test_a_drain_without_room_takes_down_one_node_and_can_be_called_off(user, la
     await_commands(hosts, [2])
 
 
-@pytest.mark.slow
+@pytest.mark.proof
 def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
     job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
     hosts = up(user, lab, 2, {"job": job})
