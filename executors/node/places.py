@@ -317,7 +317,7 @@ class Places:
 
 
 def next_of(place: str) -> str:
-    """The place that keeps the slot for its node.  All attempts of a node end with the same hash."""
+    """The one that keeps its slot.  The places of all attempts of a node end with one hash."""
     return NEXT + place.rpartition("-")[2]
 
 

@@ -7,7 +7,9 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import ClusterShape, EventKind, Group, RetryPolicy, SshHost
+from cluster_reconciler.executors.node.gpus import VISIBLE
 from cluster_reconciler.executors.node.places import Places
+from tests.gpus.kit import A100, PYTHON, Machine
 from tests.process.process_kit import wait_until
 from tests.ssh.ssh_kit import assert_clean, await_commands, restarts
 
@@ -204,3 +206,23 @@ def test_the_address_of_a_host_is_what_a_node_elsewhere_gets(lab, start):
 
     assert cluster.wait_converged(30).warnings == ()
     assert (far.home / "peer").read_text() == f"{lab.network}.1\n"
+
+
+@pytest.mark.slow
+def test_a_node_in_its_backoff_keeps_its_gpu_while_its_reconciler_is_away(lab, start, tmp_path):
+    machine, home = Machine(tmp_path / "machine", [A100] * 2), tmp_path / "lab/h0"
+    host = lab.host(
+        f"SetEnv HOME={home} PATH={machine.bin}:{os.path.dirname(PYTHON)}:/usr/bin:/bin"
+    )
+    pair = shape(group("w", 2, SERVE.replace("CLUSTER_RECONCILER_SLOT", VISIBLE), gpu=1))
+    kept_run = {"store": tmp_path / "run.json", "unattended": 600}
+    ours = start(pair, **kept_run)
+    before = places(ours, lab)
+    kill_all(ours, host)
+    ours.close(drain=False)
+    wait_until(lambda: not host.processes(), "its agent has left")
+
+    waiting = await_wait(start(shape(group("x", 1, gpu=1), run=2)), "1 free GPU (")
+
+    assert places(start(pair, **kept_run), lab) == before
+    assert waiting()
