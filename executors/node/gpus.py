@@ -23,6 +23,7 @@ from cluster_reconciler.executors.node.life import LIFE_FILE
 from cluster_reconciler.executors.node.logs import encoded, write_file
 from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.node.nvidia_smi import Ask, ask_here, read
+from cluster_reconciler.executors.node.places import awaits_takeover
 
 VISIBLE, GPUS_FILE, LABEL = "CUDA_VISIBLE_DEVICES", "gpus.json", "cluster-reconciler-gpus"
 """The label of a container has its UUIDs, with commas between them."""
@@ -182,6 +183,7 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
         return None
     if claim["engine"] is None:
         is_there = _is_in_folder(claim["home"], uuid, is_held=is_held)
+        is_held = is_held or awaits_takeover(claim["home"])
     else:
         is_there = _is_in_engine(claim["engine"], claim["home"], uuid)
     if not (is_held or is_there):

@@ -175,13 +175,14 @@ class Bench(ExitStack):
 
     def commands(self, run=""):
         """The pids of the nodes' scripts, as this process sees them."""
-        found, line = [], f"sh\0{self.shared}/node.sh\0".encode()
+        parents, line = {}, f"sh\0{self.shared}/node.sh\0".encode()
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
                 is_node = (path / "cmdline").read_bytes() == line
                 if is_node and f"_RUN_NAME={run}".encode() in (path / "environ").read_bytes():
-                    found.append(int(path.name))
-        return [pid for pid in found if parent_of(pid) not in found]
+                    parents[int(path.name)] = parent_of(path.name)
+        # Their subshells look the same, and one that has just ended has no parent.
+        return [pid for pid, parent in parents.items() if parent and parent not in parents]
 
 
 def parent_of(pid):

@@ -155,6 +155,7 @@ def test_what_can_never_be_met_is_said_at_once_and_by_doctor(
 
 def test_a_slow_nvidia_smi_holds_up_no_call_and_is_not_asked_twice(machine, run, monkeypatch):
     monkeypatch.setattr(gpu_queue, "SURVEY_S", 0)
+    monkeypatch.setattr(gpu_sites, "USABLE_S", 30)
     machine.set(fault="hang")
     made = run("run", gpu=1)
 

@@ -67,7 +67,9 @@ def compete(bench, kinds, faults, chance):
                 kill(pid)
             run.up(*UNATTENDED)
         settle()
-        assert fault != "reconciler" or sorted(bench.commands(run.name)) == sorted(pids)
+        if fault == "reconciler":
+            now = bench.commands(run.name)
+            assert sorted(now) == sorted(pids), f"{pids} became {now}\n{run.log.read_text()}"
     for run in runs:
         run.down()
     assert not bench.given_twice()

@@ -66,7 +66,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
     if options.outputs_to is not None and not options.outputs:
         raise RequestRefused("--outputs-to: there is nothing to fetch; add --outputs PATH")
     outputs_to = here / os.path.expanduser(options.outputs_to or OUTPUTS_TO)
-    hosts = [host for some in options.hosts for host in some.split(",")]
+    hosts = [*options.hosts]  # An entry may be a list in Slurm's notation: a,b[1-4,7].
     limit = options.time_limit
     keys = {
         "count": options.count,
