@@ -10,14 +10,16 @@ from msgspec.structs import replace
 from cluster_reconciler import (
     Cluster,
     ClusterShape,
+    DockerProvider,
     Group,
     ProcessProvider,
     RetryPolicy,
     SshProvider,
 )
 from cluster_reconciler.executors.providers.common import gpu_queue
+from cluster_reconciler.executors.providers.docker.making import Making
 from cluster_reconciler.executors.providers.remote import link
-from tests.docker_engine.engines import until
+from tests.docker_engine.engines import IMAGE, until
 from tests.gpus.kit import Machine
 from tests.proofs.gpus import compete, kill
 
@@ -63,6 +65,31 @@ def test_a_remote_engine_tells_its_devices_through_a_container(bench, machine):
     assert "1,2 (NVIDIA A100-SXM4-80GB)" in bench.cli("status", "a")
     run.down()
     assert not bench.engine.containers()
+
+
+def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(bench, monkeypatch):
+    engine, make = bench.engine, Making.make
+
+    def make_beside_a_rival(*arguments):
+        if not engine.containers():
+            labels = {"cluster-reconciler-gpus": bench.machine.uuids[0]}
+            config = engine.api.create_host_config(network_mode="none")
+            engine.api.start(
+                engine.api.create_container(IMAGE, "sleep 1000", labels=labels, host_config=config)
+            )
+        return make(*arguments)
+
+    monkeypatch.setattr(Making, "make", make_beside_a_rival)
+    mounts = [f"{bench.shared}:{bench.shared}"]
+    provider = DockerProvider(host=engine.host, image=IMAGE, network="host", mounts=mounts)
+    with started(bench, provider, gpu=1) as cluster:
+        [node] = cluster.wait_converged(60).nodes
+
+    assert (node.details["gpu_uuids"], node.attempt, node.last_error) == (
+        bench.machine.uuids[1],
+        1,
+        None,
+    )
 
 
 def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):

@@ -58,6 +58,7 @@ def compete(bench, kinds, faults, chance):
             pid = chance.choice(pids)
             has_keeper = b"\0keeper" in read(parent_of(pid), "cmdline")
             kill(parent_of(pid) if fault == "keeper" and has_keeper else pid)
+            until(lambda pid=pid: pid not in bench.commands())
         elif fault == "scale":  # Its devices change hands.
             for count in (1, 3):
                 bench.cli("scale", run.name, f"w={count}", "--no-wait")

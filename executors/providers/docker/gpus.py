@@ -165,9 +165,14 @@ class DockerGpus(GpuQueue):
 
     @contextmanager
     def given_to(
-        self, identity: AttemptIdentity, spec: LogicalNodeSpec, request: Json
+        self,
+        identity: AttemptIdentity,
+        spec: LogicalNodeSpec,
+        request: Json,
+        undo: Callable[[], object],
     ) -> Iterator[Json]:
-        """Around the making and the start of a container.  It gives the request with devices."""
+        """Around the making and the start of a container.  It gives the request with devices.
+        `undo` removes the container again."""
         if spec.shape.options.get("gpu"):
             _refuse_both(request)
             self.site.image = request["Image"]
@@ -177,14 +182,16 @@ class DockerGpus(GpuQueue):
                 return
             own = {LABEL: ",".join(uuids), KEY: self._key(identity), TITLE: self._title(identity)}
             yield devices.with_gpus(request | {"Labels": request["Labels"] | own}, uuids)
-            self._withdraw_from_rivals(self._home(self.site, identity), uuids)
+            self._withdraw_from_rivals(self._home(self.site, identity), uuids, undo)
 
-    def _withdraw_from_rivals(self, name: str, uuids: Sequence[str]) -> None:
+    def _withdraw_from_rivals(
+        self, name: str, uuids: Sequence[str], undo: Callable[[], object]
+    ) -> None:
         """Of two containers that start at once, at least one sees the other."""
         try:
             if not self.site.rivals(name, uuids)[1]:
                 return
-            self._engine.call(f"DELETE /containers/{name}?force=1&v=1")
+            undo()
         except ProviderError as error:
             raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
         raise Throttled("another run has taken its GPUs at the same time", retry_after=0)
