@@ -143,7 +143,7 @@ class DesiredShape:
                 if corrected:
                     self.cluster.restart(corrected)
             self.started = started
-            live_settings.evict_jobs(self.cluster, displaced)
+            live_settings.move(self.cluster, displaced)
             if new.retry != self.retry:
                 self.cluster.update_retry(new.retry)
             self.file = replace(new, shape=next_generation(self.file.shape, new))

@@ -76,9 +76,12 @@ def with_moves(report: PlanReport, nodes: Displaced) -> PlanReport:
     )
 
 
-def evict_jobs(cluster: Cluster, nodes: Displaced) -> None:
-    """Services leave a removed host by themselves, as they do a drained one.  Jobs would stay."""
+def move(cluster: Cluster, nodes: Displaced) -> None:
+    """Services leave a removed host as they do a drained one.  Jobs would stay there."""
+    if not nodes:
+        return
     lifecycles = ((group.group_id, group.boot.lifecycle) for group in cluster.shape.groups)
     jobs = {name for name, lifecycle in lifecycles if lifecycle and lifecycle.is_job}
     if hosts := [host for host, its in nodes.items() if not jobs.isdisjoint(map(group_of, its))]:
         cluster._assembly.hosts.evict(hosts)
+    cluster._assembly.hosts.look()  # Now, so that `apply` waits for the moves.

@@ -41,6 +41,7 @@ def test_one_apply_adds_a_host_and_its_node_and_the_next_removes_another(user, l
     said = user("apply --yes")
 
     assert "1 kept, 1 replaced" in said and "~ w-0: stopped on h0, and replaced" in said
+    assert [node.host for node in connect().status().nodes] == ["h1", "h1"]
     await_commands(hosts, [0, 2])
     assert {*stays} < {*hosts[1].processes("sleep")}
     assert_clean(hosts[:1])
