@@ -1,7 +1,8 @@
 """Runs nodes on machines that can be logged in to: SSH hosts, and any kind of `Machines`.
 
     provider.py   the `Provider`, called by the executors' threads; commands.py is its other half
-    hosts.py      a list of SSH hosts as a kind of machine
+    hosts.py      SSH hosts: host_list.py reads them, host_pool.py lists their places, and
+                  placement.py hands those out
     orders.py     renting: turns.py says when, market.py which offer; rental.py is the record
     listing.py    one listing for all nodes; lookout.py draws the conclusions
     addresses.py  the addresses of machines that boot; logins.py waits for their logins
