@@ -1,6 +1,7 @@
 """What works with `docker run` works for a node, or the failure says what to do."""
 
 import json
+import os
 from http.client import HTTPConnection
 from shlex import quote
 
@@ -25,18 +26,19 @@ def test_devices_limits_and_rights_are_passed_on(make, engine, tmp_path):
     command = (
         "echo $(head -c3 /dev/other | wc -c) $(ulimit -n) $(ulimit -Hn) $(id -G | grep -c 4321) "
         "$(grep db /etc/hosts) $(grep -e CapEff -e NoNewPrivs /proc/self/status | cut -f2) "
-        f"$(touch /a/x 2>&- || echo read-only) $(touch /b/x && echo written); {IDLE}"
+        f"$(touch /a/x 2>&- || echo read-only) $(touch /b/x && echo written) "
+        f"$(readlink /proc/self/ns/ipc); {IDLE}"
     )
     options = {"cap_add": "KILL CHOWN", "ipc": "host"}
     own = ProviderMount(str(tmp_path), "/b", options=("z",))
+    ipc = os.readlink("/proc/self/ns/ipc")
 
     node = Node(provider, command, options=options, mounts=(own,)).start()
 
     assert until(lambda: node.lines or node.reasons) == [
-        "3 99 100 1 198.18.0.5 db 0000000000000021 1 read-only written"
+        f"3 99 100 1 198.18.0.5 db 0000000000000021 1 read-only written {ipc}"
     ]
-    config = engine.api.inspect_container(node.name)["HostConfig"]
-    assert config["IpcMode"] == "host" and len(engine.containers()) == 1
+    assert len(engine.containers()) == 1
 
 
 @pytest.mark.parametrize("options", ["", ":z"])

@@ -107,7 +107,7 @@ def test_a_failure_says_why_and_the_container_is_listed_as_dead(make, command, m
     [
         ({"mounts": ["/proc/missing:/a"]}, "/proc/missing"),
         ({"network": "missing"}, "docker network ls"),
-        ({"gpus": "device=99"}, "the container cannot start"),
+        ({"gpus": "device=99"}, "the container cannot start|use Podman 5.4"),
         ({"image": ""}, "set image"),
     ],
 )

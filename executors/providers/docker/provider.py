@@ -220,7 +220,13 @@ class DockerProvider:
         """Start the container, or begin to pull its image."""
         tags = self._ownership.tags(identity) | {DIGEST: digest_of(spec)}
         request = containers.describe(spec, *self._settings, tags, self._watches.alone_max)
-        with self._gpus.given_to(identity, spec, request) as with_gpus:
+
+        def undo() -> None:
+            self._stop(identity)
+            self._watches.forget(identity)
+            self._remove(identity)
+
+        with self._gpus.given_to(identity, spec, request, undo) as with_gpus:
             return self._create(identity, with_gpus)
 
     def _create(self, identity: AttemptIdentity, request: Json) -> LeaseCreated:
