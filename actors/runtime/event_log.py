@@ -5,9 +5,11 @@
 - The steps between two failures of a node (its machine, its checks, ...) are logged once.
 - After a node was ready for `stable_after`, all of this starts again for it.
 - Failures that differ only in long numbers (a request, a pid, a port) count as the same.
+- A failed call that repeats a warning about the whole cluster is not logged for each node.
 """
 
 import re
+from collections import deque
 from datetime import datetime, timedelta
 from functools import lru_cache
 
@@ -55,19 +57,34 @@ class _Seen(Struct):
     ready_since: datetime | None = None
 
 
+class Echoes:
+    """Recognises a node's failed call that only repeats a warning about the whole cluster."""
+
+    def __init__(self) -> None:
+        self._warnings: deque[str] = deque(maxlen=VARIETY_MAX)
+
+    def is_echo(self, event: ClusterEvent) -> bool:
+        """It must see all warnings."""
+        if event.kind is EventKind.WARNING and event.node is None:
+            self._warnings.append(event.text)
+        return event.kind is EventKind.RETRY and _VARYING.sub("", event.text) in [*self._warnings]
+
+
 class LogFolding:
     """Used by the driver's thread only."""
 
     def __init__(self, stable_after: timedelta) -> None:
         """`stable_after`: how long a node must be ready until its next failure is a new one."""
         self._stable_after = stable_after
-        self._repeats = RepeatedFailureFilter()
+        self._repeats, self._echoes = RepeatedFailureFilter(), Echoes()
         self._nodes: dict[LogicalNodeId, _Seen] = {}
 
     def line(self, event: ClusterEvent) -> str | None:
         """The text to log; None: nothing."""
         if event.kind in _UNFOLDED:
             return event.text
+        if self._echoes.is_echo(event):
+            return None
         if event.node is None:
             folded = event.kind in FAILURES or event.kind in _TURNS
             return self._failure(event, _turn_or_key(event)) if folded else event.text

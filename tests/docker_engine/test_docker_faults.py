@@ -9,6 +9,7 @@ import sys
 from contextlib import closing
 
 import pytest
+from loguru import logger
 
 from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyCheck, RetryPolicy
 from cluster_reconciler.executors.providers.docker import configuration, pull
@@ -250,7 +251,7 @@ def test_an_engine_that_shuts_down_gives_one_warning(relay):
         # Its old connection would still be answered.
         with pytest.raises(NoAnswer):
             engine.version()
-        assert [bool(fault) for fault in heard] == [False, True, True]
+        assert heard == [None, heard[1], heard[1]]
 
         relay.state = "open"
         assert engine.version().text and heard[-1] is None
@@ -292,3 +293,20 @@ def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
     else:
         [header] = configuration.login_headers("box:5000/app").values()
         assert {"me", "word"} <= {*json.loads(base64.urlsafe_b64decode(header)).values()}
+
+
+@pytest.mark.slow
+def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, make):
+    logged, retry = [], RetryPolicy(initial_delay=seconds(0.02), max_delay=seconds(0.05))
+    with Cluster.start(shape(count=2), providers=[make(host=relay.host)], retry=retry) as cluster:
+        cluster.wait_converged(60)
+        sink = logger.add(logged.append, level="WARNING")
+        retries = (event for event in cluster.events() if event.kind == "retry")
+        relay.state = "cut"
+
+        cluster.restart("web")
+
+        assert all("does not answer" in next(retries).text for _ in range(3))
+        logger.remove(sink)
+        relay.state = "open"
+    assert sum("does not answer" in line for line in logged) == 1

@@ -68,7 +68,9 @@ class Engine:
         self._logins = threading.Semaphore(LOGINS_MAX)
         self._idle: list[tuple[Connection, float]] = []
         self._busy: set[Connection] = set()
-        self._closed = self._has_failed = False
+        self._closed = False
+        self._outage: tuple[str, str] | None = None
+        """While it does not answer: what tells one outage from another, and the reason."""
 
     def call(self, request: str, body: Json | None = None, seconds: float = WORK_S) -> Any:  # noqa: ANN401 - JSON
         """The answer to "METHOD /path".  Raises NoAnswer or Refused."""
@@ -144,15 +146,15 @@ class Engine:
                 self._give_back(connection, keep=False)
             raise failure from error
         if idle is None:
-            self._has_failed = False
-        if not self._has_failed:
+            self._outage = None
+        if self._outage is None:
             self._heard(None)
         return connection
 
     def _idle_one(self) -> Connection | None:
         """None after a failure: an engine that shuts down still answers on old connections."""
         with self._lock:
-            while self._idle and not self._has_failed:
+            while self._idle and self._outage is None:
                 connection, since = self._idle.pop()
                 if monotonic() - since < IDLE_S and connection.is_usable():
                     connection.socket.settimeout(ANSWER_S)
@@ -176,9 +178,13 @@ class Engine:
             advice = f"check that `ssh {self.location.ssh()[-1]} docker ps` works without a prompt"
         elif isinstance(error, PermissionError):
             advice = "join the group `docker`, or use a rootless engine"
-        cause = (used and used.complaint()) or getattr(error, "strerror", None) or error
+        complaint = used.complaint() if used else ""
+        cause = complaint or getattr(error, "strerror", None) or error
         reason = f"the Docker engine at {url} does not answer: {cause}; {advice}"
-        self._has_failed = True
+        # Each connection breaks in its own way, but one outage is to have one text.
+        if (outage := self._outage) and outage[0] == complaint + advice:
+            reason = outage[1]
+        self._outage = complaint + advice, reason
         self._heard(reason)
         return NoAnswer(reason, kind)
 

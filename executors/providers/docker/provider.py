@@ -168,7 +168,7 @@ class DockerProvider:
 
     def _heard(self, fault: str | None) -> None:
         with self._lock:
-            if bool(fault) != bool(self._fault):
+            if fault != self._fault:
                 self._fault, url = fault, self._engine.location.url
                 self._notices.warn(f"engine of {self._kind}", fault)
                 if not fault:
