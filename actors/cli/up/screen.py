@@ -24,6 +24,7 @@ from cluster_reconciler.actors.control.jobs import FetchProgress, why_unsuccessf
 from cluster_reconciler.actors.control.reports import RunStatus
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
+from cluster_reconciler.actors.runtime.event_log import Echoes
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.system.writer import Writer, missing
@@ -60,7 +61,7 @@ class UpScreen:
             self._logs = NodeOutput(is_coloured=is_coloured)
         self._output = output
         self._is_command = options.verb == "run"
-        self._progress = FetchProgress()
+        self._progress, self._echoes = FetchProgress(), Echoes()
         self._view: LiveView | None = None
         self._data = Writer(self._write_data, lost, _missing_event if options.json else missing)
         self._new_prose = partial(Writer, lambda text, _: output.say(text, end="", fit=False), lost)
@@ -88,6 +89,8 @@ class UpScreen:
         if logs is not None and event.node is not None:
             logs.meet(event.node)  # All nodes are inserted before one prints, so lines align.
         if (EventKind.OUTPUT if is_bulk else event.kind) not in self._told:
+            return
+        if not (options.json or options.verbose) and self._echoes.is_echo(event):
             return
         if not is_bulk and self._progress.is_too_soon(event.node, event.text, event.at):
             return
