@@ -309,4 +309,4 @@ def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, ma
         assert all("does not answer" in next(retries).text for _ in range(3))
         logger.remove(sink)
         relay.state = "open"
-    assert sum("does not answer" in line for line in logged) == 1
+    assert sum("does not answer" in line for line in logged) == 1, logged

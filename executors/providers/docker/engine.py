@@ -122,7 +122,7 @@ class Engine:
             self._give_back(connection, keep=keep)
 
     def _take(self) -> Connection:
-        connection = None
+        connection, outage = None, self._outage
         try:
             if not self._logins.acquire(timeout=3 * ANSWER_S):
                 raise TimeoutError("timed out")
@@ -145,7 +145,7 @@ class Engine:
             if connection is not None:
                 self._give_back(connection, keep=False)
             raise failure from error
-        if idle is None:
+        if idle is None and self._outage is outage:  # No failure is newer than this answer.
             self._outage = None
         if self._outage is None:
             self._heard(None)
@@ -182,9 +182,10 @@ class Engine:
         cause = complaint or getattr(error, "strerror", None) or error
         reason = f"the Docker engine at {url} does not answer: {cause}; {advice}"
         # Each connection breaks in its own way, but one outage is to have one text.
-        if (outage := self._outage) and outage[0] == complaint + advice:
-            reason = outage[1]
-        self._outage = complaint + advice, reason
+        with self._lock:
+            if self._outage and self._outage[0] == complaint + advice:
+                reason = self._outage[1]
+            self._outage = complaint + advice, reason
         self._heard(reason)
         return NoAnswer(reason, kind)
 
