@@ -7,6 +7,7 @@ import io
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import tarfile
 import tempfile
@@ -93,8 +94,9 @@ class OwnEngine:
 
     def answers(self):
         """Also agrees on the version of the API."""
-        with suppress(OSError):
-            version = self.socket.exists() and self.api.version(api_version=False)["ApiVersion"]
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+            probe.connect(str(self.socket))  # docker-py leaves a socket open if that fails.
+            version = self.api.version(api_version=False)["ApiVersion"]
             if version:
                 self.api.close()
                 self.api = docker.APIClient(self.host, version=version)
