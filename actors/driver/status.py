@@ -5,7 +5,7 @@ Every waiting node says what it waits for and until when, and the counts add up 
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Literal
 
@@ -225,8 +225,7 @@ def cluster_status(
         elif order.until and node.pending is None and order.holds(node):
             wait = _wait_to_stop(order, node)
         elif desired.references and (named := awaited(node, state, desired)):
-            names = (f"{n} (stopped)" if n in desired.stopped else n for n in named)
-            wait = " and ".join(names) + TO_BE_RUNNING, None
+            wait = _wait_for_named(named, desired)
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = changes.waits[node.record.group_id], None
         elif node_id in held and node.record.stage is not NodeStage.DESTROYED:
@@ -238,11 +237,7 @@ def cluster_status(
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
     ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
-    nodes = tuple(status_of(node_id) for node_id in ids)
-    if lives.groups:
-        nodes = tuple(_with_life(n, lives) if n.node in lives.groups else n for n in nodes)
-    if desired.stopped:
-        nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
+    nodes = _with_lives_and_stops(tuple(map(status_of, ids)), lives, desired)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -260,12 +255,27 @@ def cluster_status(
     )
 
 
+def _with_lives_and_stops(
+    nodes: tuple[NodeStatus, ...], lives: Lives, desired: ExpandedShape
+) -> tuple[NodeStatus, ...]:
+    if lives.groups:
+        nodes = tuple(_with_life(n, lives) if n.node in lives.groups else n for n in nodes)
+    if desired.stopped:
+        nodes = tuple(replace(n, stopped=True) if n.node in desired.stopped else n for n in nodes)
+    return nodes
+
+
 def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
     node = replace(node, **lives.fields(node.node, node.group))
     wait = lives.wait(node.node, node.group)
     if wait is None or (wait[0] is None and (node.waits_for or "").endswith(TO_BE_RUNNING)):
         return node
     return replace(node, waits_for=wait[0], until=wait[1])
+
+
+def _wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> Wait:
+    names = (f"{name} (stopped)" if name in desired.stopped else name for name in named)
+    return " and ".join(names) + TO_BE_RUNNING, None
 
 
 def _wait_to_stop(order: StopOrder, node: ManagedNode) -> Wait:

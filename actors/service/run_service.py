@@ -256,6 +256,12 @@ class RunService:
         self._warn(printable(text))
         self.note_warning(text)
 
+    def silent_hosts(self) -> tuple[str, ...]:
+        """A warning for each host that nodes wait for, with the command that ends the wait."""
+        if self._run is None or self._desired is None:
+            return ()
+        return tuple(self._desired.cluster._assembly.hosts.warnings.values())
+
     def refuse_changes(self) -> None:
         """The drain begins."""
         if self._handler is not None:

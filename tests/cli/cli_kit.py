@@ -92,6 +92,9 @@ class Fake:
     def possibly_left(self):
         return self.left
 
+    def unchecked(self):
+        return ()
+
     def close(self, drain=True):
         if behaviour.get("close") == "ends them":
             self.left = ()

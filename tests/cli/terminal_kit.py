@@ -94,6 +94,9 @@ class Fake:
     def possibly_left(self):
         return LEFT if scene().get("holds") else ()
 
+    def unchecked(self):
+        return ()
+
     def close(self, drain=True):
         self.ended.set()
 

@@ -90,8 +90,8 @@ def _wake_every_minute(_right, host, moment):
     host.wake = moment or host.clock.now() + timedelta(seconds=60)
 
 
-def _drain_and_go_on(right, driver):
-    generation = right(driver)
+def _drain_and_go_on(right, driver, *wait):
+    generation = right(driver, *wait)
     driver.draining = False
     return generation
 

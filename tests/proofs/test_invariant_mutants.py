@@ -89,7 +89,7 @@ def seen():
     return None
 
 
-_DECIDE = "    decisions = _decisions(observed, expanded, now)\n"
+_DECIDE = "    decisions = _in_order(_decisions(observed, expanded, now), observed, now)\n"
 _APPLY = "self._put(node_id, node, type(action) in ALLOCATED)\n"
 
 FAULTS = {

@@ -239,7 +239,7 @@ class UpSession:
         if left and code != exit_codes.LEFT_OR_DIED:
             code = exit_codes.LEFT_OR_DIED
             self._account.failed(errors.why_left(left))
-        for text in cluster._assembly.hosts.warnings.values() if left else ():
+        for text in self._service.silent_hosts() if left else ():
             self._account.failed(text)
         unchecked = cluster.unchecked()
         self._account.note(unchecked=tuple(one.text for one in unchecked))
