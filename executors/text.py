@@ -1,7 +1,7 @@
 """Quotes what a user has written, and finds the word that they meant."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 
 def printable(text: str) -> str:
@@ -26,6 +26,15 @@ def quoted(text: str) -> str:
     """Return the text in double quotes: on one line, shortened, and safe for a terminal."""
     written = json.dumps(shortened(text), ensure_ascii=False)
     return printable(written.replace("\\\\", "\\"))
+
+
+def some(names: Sequence[str], most: int = 5, between: str = ", ") -> str:
+    """The first few, and how many more there are."""
+    more = len(names) - most
+    if more <= 0:
+        return between.join(names)
+    rest = f" and {more} more" if between == ", " else f" (and {more} more)"
+    return between.join(names[:most]) + rest
 
 
 def shortened(text: str, length: int = 60) -> str:

@@ -11,11 +11,9 @@ from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system import describe
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.text import some
 
 COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")
-
-NAMED_MAX = 5
-"""How many nodes a line names.  The others are counted."""
 
 STYLES = {"running": "green", "succeeded": "green", "failed": "red"}
 STYLES |= dict.fromkeys(("stopped", "queued", "skipped"), "dim")
@@ -63,12 +61,11 @@ def drain_waits(status: ClusterStatus, left: timedelta) -> str:
         alike.setdefault(events.waits_for(node) or "its turn", []).append(node)
     lines = []
     for what, nodes in alike.items():
-        names = ", ".join(node.node for node in nodes[:NAMED_MAX])
-        more = f" and {len(nodes) - NAMED_MAX} more" if len(nodes) > NAMED_MAX else ""
+        names = some([node.node for node in nodes])
         longest = max(node.until - status.at if node.until else left for node in nodes)
         # A turn depends on other nodes, so it has no limit of its own.
         limit = "" if what.startswith("its turn") else f", at most {_seconds(min(longest, left))}"
-        lines.append(one_line(f"waiting for {names}{more}: {what}{limit}"))
+        lines.append(one_line(f"waiting for {names}: {what}{limit}"))
     return "\n".join(lines)
 
 

@@ -5,10 +5,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.jobs import is_spent, jobs_of, some
+from cluster_reconciler.actors.control.jobs import is_spent, jobs_of
 from cluster_reconciler.actors.control.reports import RunStatus, SpendView
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.money import Budget, Spend, dollars
 
 

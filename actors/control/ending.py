@@ -12,13 +12,14 @@ from cluster_reconciler.actors.control.archive import archive, ended_runs, id_of
 from cluster_reconciler.actors.control.connection import ANSWER_S, POLL_S, Connection
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
-from cluster_reconciler.actors.control.jobs import FETCHING, some
+from cluster_reconciler.actors.control.jobs import FETCHING
 from cluster_reconciler.actors.control.launch import Launch
 from cluster_reconciler.actors.control.reports import DownReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.actors.control.selection import hint
 from cluster_reconciler.executors.durations import duration, format_duration
 from cluster_reconciler.executors.outages import DECLARE_GONE
+from cluster_reconciler.executors.text import some
 
 FETCH_S = 60.0
 """For so long after the progress of a fetch or the end of a machine, a drain goes on."""

@@ -12,13 +12,13 @@ from cluster_reconciler.actors.control.connection import Connection
 from cluster_reconciler.actors.control.ending import silent_hosts
 from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused, RunFailed
 from cluster_reconciler.actors.control.host_reports import HostList
-from cluster_reconciler.actors.control.jobs import some
 from cluster_reconciler.actors.control.launch import report_of
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import HostMark
 from cluster_reconciler.executors.providers.common.gpu import is_shortage
+from cluster_reconciler.executors.text import some
 
 ACTIONS: dict[str, HostMark | None] = {"drain": "drained", "gone": "gone", "resume": None}
 """The words of the command line."""

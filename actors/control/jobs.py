@@ -3,7 +3,7 @@
 import os
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from msgspec.structs import replace
@@ -81,11 +81,6 @@ def why_unsuccessful(status: RunStatus) -> str | None:
 def is_under_way(status: RunStatus) -> bool:
     """Whether a job has a machine, and so will make room for another one."""
     return any(node.machine and not node.result for node in jobs_of(status))
-
-
-def some(names: Sequence[str]) -> str:
-    """The first five names, and how many follow."""
-    return ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
 
 
 def short_path(path: str) -> str:

@@ -22,13 +22,13 @@ from cluster_reconciler.actors.control.jobs import (
     ends_for_lack_of_jobs,
     is_cut_short,
     is_under_way,
-    some,
     stopped_jobs,
     why_unsuccessful,
 )
 from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.text import some
 
 WAIT = timedelta(minutes=10)
 

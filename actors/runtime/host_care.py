@@ -13,13 +13,13 @@ from functools import cache
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
 from cluster_reconciler.actors.driver.orders import moving
-from cluster_reconciler.actors.runtime.lease_check import some_of
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors.fleet import HasHosts
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.outages import DECLARE_GONE, HasOutages
 from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import (
     AttemptIdentity,
     CleanupUnblocked,
@@ -158,7 +158,7 @@ class HostCare:
             return {}
         does = "ends the run without it" if self._driver.draining else "starts its nodes elsewhere"
         return {
-            host: f"{host} does not answer, and may still run {some_of(sorted(nodes))}; "
+            host: f"{host} does not answer, and may still run {some(sorted(nodes))}; "
             f"if it is off, {self._hint(DECLARE_GONE, host)} {does}"
             for host, nodes in waiting.items()
         }

@@ -30,6 +30,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
 from cluster_reconciler.executors.outages import HasOutages, Unchecked
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
 from cluster_reconciler.executors.providers.common.doubt import Doubt
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import AttemptIdentity, ProviderKind, ProviderLeaseId, RunId
 from cluster_reconciler.messages.money import RENTED_AT
 
@@ -46,9 +47,6 @@ than the listing.  The driver is then told of the others too."""
 
 DOUBT_INTERVAL = timedelta(seconds=5)
 """Between two listings while nodes wait for the result of a trial."""
-
-NAMED_MAX = 5
-"""How many leases a warning names; the others are counted."""
 
 LAG_MAX = timedelta(minutes=1)
 """How long beyond the settle time the last listing may show a lease whose end is confirmed.  The
@@ -435,6 +433,4 @@ class LeaseCheck:
 
 def some_of(things: Sequence[object]) -> str:
     """The first few by name, and how many more there are."""
-    named = ", ".join(one_line(str(thing)) for thing in things[:NAMED_MAX])
-    more = len(things) - NAMED_MAX
-    return f"{named} and {more} more" if more > 0 else named
+    return some([one_line(str(thing)) for thing in things])

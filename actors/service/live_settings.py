@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.runtime.lease_check import some_of
 from cluster_reconciler.actors.shapes.plans import PlanReport, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.fleet import ChangesSettings
 from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import LogicalNodeId, NodeStage, ProviderKind
 from cluster_reconciler.messages.addresses import group_of
 
@@ -69,7 +69,7 @@ def with_moves(report: PlanReport, nodes: Displaced) -> PlanReport:
         nodes=tuple(node for node in report.nodes if node.node not in moved),
         moved=len(moved),
         moves=tuple(
-            printable(f"~ {some_of(its)}: stopped on {host}, and replaced on another host")
+            printable(f"~ {some(its)}: stopped on {host}, and replaced on another host")
             for host, its in moves.items()
             if its
         ),

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.shapes.group_spec import lifecycle_of
 from cluster_reconciler.actors.shapes.job_rules import folder_of, place_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import full_path
-from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import Lifecycle
 
 SEARCH_S = 0.5
@@ -49,8 +49,7 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
 
 
 def _named(paths: Sequence[str]) -> str:
-    more = f" and {len(paths) - _NAMED_MAX} more" if len(paths) > _NAMED_MAX else ""
-    return ", ".join(map(quoted, paths[:_NAMED_MAX])) + more
+    return some([*map(quoted, paths)], _NAMED_MAX)
 
 
 def _search(

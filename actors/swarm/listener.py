@@ -31,6 +31,7 @@ from cluster_reconciler.actors.system.log import traceback_text
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import SwarmTicket
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -49,7 +50,6 @@ RECONNECT_GRACE_MAX = timedelta(seconds=2)
 PATIENCE_GRACES = 5
 """For so many graces a member may be in doubt."""
 PATIENCE_MAX = timedelta(minutes=10)
-NAMED_MAX = 5
 ROUND_MAX = timedelta(milliseconds=250)
 ROUND_MIN = timedelta(milliseconds=10)
 
@@ -171,7 +171,6 @@ class SwarmListener:
         with self._lock:
             nodes = [identity.node for identity in self._members.in_doubt()]
             is_outage = self._members.is_outage()
-        more = f" and {len(nodes) - NAMED_MAX} more" if len(nodes) > NAMED_MAX else ""
         patience = f"{self._patience.total_seconds():g} s"
         then = f"a node that stays away for {patience} beyond its grace is restarted"
         if is_outage:
@@ -179,7 +178,7 @@ class SwarmListener:
                 "most nodes were away at once, so only one is restarted, and the others "
                 f"{patience} after a node joins or comes back; check the network to {self.address}"
             )
-        text = f"nothing is heard of {', '.join(nodes[:NAMED_MAX])}{more}; {then}"
+        text = f"nothing is heard of {some(nodes)}; {then}"
         return (text,) if nodes else ()
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from cluster_reconciler.executors.text import printable as printable  # noqa: PLC0414
+from cluster_reconciler.executors.text import some
 
 REASON_LENGTH_MAX = 500
 """How much of a reason is shown, which may contain a node's last lines of output."""
@@ -15,7 +16,7 @@ def one_line(text: str, length_max: int = REASON_LENGTH_MAX) -> str:
 
 def listed(names: Sequence[str]) -> str:
     """The first three names, and the number of the others."""
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
+    return some(names, 3)
 
 
 def counted(number: int, noun: str) -> str:

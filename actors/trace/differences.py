@@ -25,6 +25,7 @@ from cluster_reconciler.actors.trace.marks import (
     state_marks,
 )
 from cluster_reconciler.decider import ClusterState
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import LogicalNodeId, OperationId, PlannedEffect, kind_of
 
 Calls = Sequence[tuple[ExecutorCall, OperationId]]
@@ -152,11 +153,9 @@ def unlike_state(
     if not line.digest or found == line.digest:
         return None
     kind = type(line.message).__name__
-    named = ", ".join(touched[:NAMED_MAX]) or "no node"
-    more = f" and {len(touched) - NAMED_MAX} more" if len(touched) > NAMED_MAX else ""
     about = (
         f"after this {kind} the state has digest {found}, the trace says {line.digest}; "
-        f"the replay changed {named}{more}"
+        f"the replay changed {some(touched, NAMED_MAX) or 'no node'}"
     )
     if isinstance(line.message, OpaqueMessage):
         hidden = f"the message could not be written into the trace, it was a {kind}"

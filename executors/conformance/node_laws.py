@@ -312,7 +312,9 @@ def _web_server(trial: Trial, path: str) -> Node:
     serve = f"python3 -m http.server {port} -b 127.0.0.1 || httpd -f -p 127.0.0.1:{port}"
     ready = ReadyCheck(http=f"http://localhost:{port}{path}")
     boot = trial.boot(f"echo started; touch index.html; {serve}", ready=ready)
-    return trial.start(trial.machine(trial.identity(f"w-{len(trial.nodes)}", len(trial.nodes) + 1), boot=boot))
+    return trial.start(
+        trial.machine(trial.identity(f"w-{len(trial.nodes)}", len(trial.nodes) + 1), boot=boot)
+    )
 
 
 def _joins_before_its_end(trial: Trial, node: Node) -> bool:

@@ -17,11 +17,10 @@ from cluster_reconciler.actors.control.connection import Connection, damaged
 from cluster_reconciler.actors.control.errors import NoAnswer, NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.host_reports import HostList, HostView
-from cluster_reconciler.actors.control.jobs import some
 from cluster_reconciler.actors.control.selection import current_project, find_run, hint
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.fleet import HostGpu
-from cluster_reconciler.executors.text import nearest
+from cluster_reconciler.executors.text import nearest, some
 
 _ELSEWHERE = {
     "cordon": "drain", "uncordon": "resume", "undrain": "resume", "enable": "resume",

@@ -28,6 +28,7 @@ from cluster_reconciler.actors.control.reports import (
 )
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.money import dollars
 
 _PROGRAM = "(Python program)"
@@ -128,8 +129,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     )
     yield from (printable(f"differs from the file: {text}") for text in status.differences)
     if old := [node.node for node in status.nodes if node.has_old_code]:
-        names = ", ".join(old[:10]) + f" and {len(old) - 10} more" * (len(old) > 10)
-        yield printable(f"nodes with older code: {names}")
+        yield printable(f"nodes with older code: {some(old, 10)}")
     yield from _warnings(status)
     groups = [
         (

@@ -9,6 +9,7 @@ from cluster_reconciler.executors.node.gpus import VISIBLE, Device, Survey
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.gpu import EXPECTED, is_model, parse_gpu
 from cluster_reconciler.executors.redaction.secret_references import ReferenceUnresolved, resolve
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
 
 NAMED_MAX = 4
@@ -108,7 +109,7 @@ def why_never(wish: Wish, nodes: int, surveys: Mapping[str, Survey]) -> tuple[st
     alike: dict[str, list[str]] = {}
     for name, survey in surveys.items():
         alike.setdefault(survey["fault"] or contents(survey, wish), []).append(name)
-    there = some([f"{some(names, ', ')}: {text}" for text, names in alike.items()], "; ")
+    there = some([f"{some(names)}: {text}" for text, names in alike.items()], NAMED_MAX, "; ")
     asked = f"{wish} for a gang of {nodes}" if nodes > 1 else str(wish)
     if all(one["fault"] for one in surveys.values()):
         remedy = "make `nvidia-smi` work there, or remove gpu"
@@ -148,7 +149,7 @@ def shortage(wish: Wish, nodes: int, surveys: Mapping[str, Survey]) -> str:
         obstacles += [survey["fault"]] * bool(survey["fault"] and not survey["lasts"])
     count = nodes * wish.count
     what = " ".join(filter(None, (f"{count} free", wish.model, "GPU" + "s" * (count > 1))))
-    why = f" ({some(obstacles, '; ')})" if obstacles else " on a host with a free slot"
+    why = f" ({some(obstacles, NAMED_MAX, '; ')})" if obstacles else " on a host with a free slot"
     return what + " for its gang" * (nodes > 1) + why
 
 
@@ -163,9 +164,3 @@ def variables(uuids: Sequence[str], survey: Survey | None = None) -> dict[str, s
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
         "CLUSTER_RECONCILER_GPUS": ",".join(uuids),
     }
-
-
-def some(texts: Sequence[str], between: str) -> str:
-    """The first few."""
-    more = len(texts) - NAMED_MAX
-    return between.join([*texts[:NAMED_MAX], *[f"and {more} more"] * (more > 0)])

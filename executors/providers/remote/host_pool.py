@@ -20,6 +20,7 @@ from cluster_reconciler.executors.providers.common.keeper_reports import end_in
 from cluster_reconciler.executors.providers.remote.host_names import parse_host
 from cluster_reconciler.executors.providers.remote.link import Link
 from cluster_reconciler.executors.providers.remote.links import Links
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import DesiredNodeShape
 
 FIRST_HOST_S, NEXT_HOST_S = 17.0, 2.0
@@ -257,7 +258,7 @@ class HostPool:
         await look_at(self.hosts.values())
         links = [host.link for host in self.hosts.values()]
         if all(link.fault and link.fault.lasts and not link.machine for link in links):
-            raise ProviderError(some([link.trouble() for link in links]))
+            raise ProviderError(some_faults([link.trouble() for link in links]))
         found = {
             # A host may be in the list under two names.
             (host.link.machine.get("boot", host), host.link.machine.get("root"), name): Machine(
@@ -302,7 +303,6 @@ def _has_exited(state: Mapping[str, object]) -> bool:
     return (end := end_in(state)) is not None and end.exit_code is not None
 
 
-def some(texts: Sequence[str], between: str = ". ") -> str:
-    """The first few, and how many more there are."""
-    more = len(texts) - NAMED_MAX
-    return between.join(texts[:NAMED_MAX]) + f" (and {more} more)" * (more > 0)
+def some_faults(texts: Sequence[str]) -> str:
+    """Those of the first few hosts, as sentences."""
+    return some(texts, NAMED_MAX, ". ")

@@ -9,9 +9,9 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE, Ownership
 from cluster_reconciler.executors.providers.remote.gpus import inventory
 from cluster_reconciler.executors.providers.remote.host_list import HostsError, choices, chosen_by
-from cluster_reconciler.executors.providers.remote.host_pool import LISTING_S, Host, HostPool, some
+from cluster_reconciler.executors.providers.remote.host_pool import LISTING_S, Host, HostPool
 from cluster_reconciler.executors.providers.remote.placement import kept_places
-from cluster_reconciler.executors.text import nearest, quoted
+from cluster_reconciler.executors.text import nearest, quoted, some
 from cluster_reconciler.messages import RunId
 
 
@@ -59,7 +59,7 @@ async def hosts_to_mark(
         raise ProviderError(str(error)) from None
     if not chosen:
         near = nearest(word, choices(known))
-        hint = f"did you mean {quoted(near)}?" if near else f"there are {some([*known], ', ')}"
+        hint = f"did you mean {quoted(near)}?" if near else f"there are {some([*known])}"
         raise ProviderError(f"no host or label matches {quoted(word)}; {hint}")
     names = [name for name in known if name in chosen]
     if mark == "gone":

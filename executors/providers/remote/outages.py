@@ -12,9 +12,9 @@ from cluster_reconciler.executors.providers.common.ownership import NODE
 from cluster_reconciler.executors.providers.remote.abandoned import abandoned_places
 from cluster_reconciler.executors.providers.remote.link import Link
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec, RunId
 
-NAMED_MAX = 5
 REMOVAL_S, ANSWER_S = 20.0, 1.0
 
 
@@ -68,7 +68,7 @@ class Outages(MachinesProvider):
         run = self._run_name or str(run_id)
         found = [_left_on(host, had[host], run, marks.get(host) == "gone") for host in had]
         if others := self._silent_hosts().keys() - had.keys():
-            text = f"no answer from {_some(others)}; run `gc FILE` when that has changed"
+            text = f"no answer from {some(sorted(others))}; run `gc FILE` when that has changed"
             found.append(Unchecked(text, is_doubtful=False))
         return found
 
@@ -76,9 +76,11 @@ class Outages(MachinesProvider):
 def _left_on(host: str, nodes: set[str], run: str, is_gone: bool) -> Unchecked:
     later = "if it returns, the next `up` or `hosts` cleans up there"
     if is_gone:
-        return Unchecked(f"{host} is declared gone, with {_some(nodes)}; {later}", False)
+        return Unchecked(f"{host} is declared gone, with {some(sorted(nodes))}; {later}", False)
     way = f"if it is off, say so with `{DECLARE_GONE} {shlex.join([f'--run={run}', host])}`"
-    return Unchecked(f"{host} does not answer, and may still run {_some(nodes)}; {way}; {later}")
+    return Unchecked(
+        f"{host} does not answer, and may still run {some(sorted(nodes))}; {way}; {later}"
+    )
 
 
 async def _kept_on(link: Link) -> Sequence[str]:
@@ -90,8 +92,3 @@ async def _kept_on(link: Link) -> Sequence[str]:
         async with asyncio.timeout(ANSWER_S):
             return list((await link.ask("kept"))["folders"])
     return ()
-
-
-def _some(names: set[str]) -> str:
-    more = len(names) - NAMED_MAX
-    return ", ".join(sorted(names)[:NAMED_MAX]) + f" and {more} more" * (more > 0)

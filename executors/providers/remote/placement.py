@@ -25,10 +25,11 @@ from cluster_reconciler.executors.providers.remote.host_pool import (
     Host,
     HostPool,
     look_at,
-    some,
+    some_faults,
 )
 from cluster_reconciler.executors.providers.remote.link import Message, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId
 from cluster_reconciler.messages.addresses import group_of
 
@@ -118,10 +119,10 @@ class Placement:
             except ProviderError as error:
                 faults.append(str(error))
         if faults and not full:
-            raise ProviderError(f"no host is free: {some([*faults, *silent, *marked])}")
+            raise ProviderError(f"no host is free: {some_faults([*faults, *silent, *marked])}")
         advice = "add hosts, raise `slots`, or end another run there"
-        taken = [f"all places are taken on {some(full, ', ')}; {advice}"] * bool(full)
-        why = some([*taken, *silent, *marked, *faults]) or f"{only} has left the list"
+        taken = [f"all places are taken on {some(full)}; {advice}"] * bool(full)
+        why = some_faults([*taken, *silent, *marked, *faults]) or f"{only} has left the list"
         raise Throttled(f"a free place: {why}", retry_after=self._pause(who.identity.node))
 
     def _pause(self, node: LogicalNodeId) -> float:
