@@ -10,6 +10,7 @@
     ROOT/next-NODE/       a place without a node: it keeps the slot from one attempt to the next
     ROOT/ended/NAME/      the logs of a node that has failed
     ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it
+    ROOT/kept/.NAME       the `place.json` that it had
 
 A place is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash or a
 reboot frees the slot without anybody's help.  A place with the record of a life (see `life.py`) is
@@ -35,7 +36,7 @@ from typing import TYPE_CHECKING, Any, Collection, Iterator
 from cluster_reconciler.executors.node.connections import SOCKET
 from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.files import has_unfetched, left_behind
-from cluster_reconciler.executors.node.identity import host_folder
+from cluster_reconciler.executors.node.identity import HOST_FILE, host_folder
 from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.life import LIFE_FILE
 from cluster_reconciler.executors.node.logs import encoded, write_file
@@ -70,6 +71,10 @@ class Places:
     def root(self) -> str:
         """This host's folder.  The hosts of a lab often share their home folders."""
         return self._find_root()
+
+    def aliases(self) -> list[str]:
+        """The names by which this host has been reached."""
+        return list(self.read("", HOST_FILE).get("aliases", ()))
 
     def folder(self, name: str) -> str:
         """The path of a place."""
@@ -245,7 +250,19 @@ class Places:
         names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
         path = next(itertools.filterfalse(os.path.lexists, names))
         os.rename(self.work(name), path)
+        with suppress(OSError):
+            self.write(KEPT, f".{os.path.basename(path)}", self.read(name, PLACE_FILE))
         return path
+
+    def kept(self) -> dict[str, dict[str, str]]:
+        """The path of each working folder that has stayed, with the tags of its place."""
+        folder = self.folder(KEPT)
+        names = sorted(os.listdir(folder)) if os.path.isdir(folder) else []
+        return {
+            os.path.join(folder, name): self.read(KEPT, f".{name}").get("tags", {})
+            for name in names
+            if not name.startswith(".")
+        }
 
     def _sweep(self) -> None:
         old = time.time() - KEPT_S
