@@ -61,9 +61,9 @@ def descendants(pid: int) -> list[int]:
     return found
 
 
-def marked(folders: Collection[str]) -> dict[str, list[int]]:
+def marked(folders: Collection[str], variable: str = LEASE_VARIABLE) -> dict[str, list[int]]:
     """The living processes with the mark of each of these nodes, found in one pass."""
-    marks = {os.fsencode(f"{LEASE_VARIABLE}={folder}"): folder for folder in folders}
+    marks = {os.fsencode(f"{variable}={folder}"): folder for folder in folders}
     found: dict[str, list[int]] = {}
     for pid in _numbers_in("/proc"):
         for mark in marks.keys() & read(pid, "environ").split(b"\0"):

@@ -80,7 +80,7 @@ class Tunnels:
         """This child of the agent has ended."""
         self._visitors.pop(pid, None)
 
-    def end(self, name: str, *, is_removed: bool) -> Callable[[], None]:
+    def end(self, name: str, folder: str = "", *, is_removed: bool) -> Callable[[], None]:
         """End the commands in this node; if it is removed, all its visits.  Returns a wait for
         that, for a child."""
         pids = [
