@@ -96,6 +96,7 @@ class ProcessProvider:
     threads."""
 
     machine_prices = "free"
+    boot_options = ("ready.http", "stop_signal")
 
     def __init__(
         self,
@@ -309,6 +310,10 @@ class ProcessProvider:
         """See `ListsRuns`."""
         numbers = {path.parent.name[4:] for path in self._leases.state_dir.glob("run-*/*")}
         return sorted(RunId(int(number)) for number in numbers if number.isdecimal())
+
+    def kept_of(self, run_id: RunId) -> Sequence[str]:
+        """See `KeepsOutputs`."""
+        return self._leases.kept_of(run_id)
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against other processes.  Raises RunHeld or ProviderError."""
