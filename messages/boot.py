@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 
 from msgspec import Struct
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict, astuple, replace
 
 from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
 
@@ -37,8 +37,9 @@ STOP_SIGNALS = (
 """Only names are allowed, because the numbers differ between machines."""
 URL_MAX = 2000
 _LOCAL_URL = (
-    r"(?ai:http(?P<tls>s)?://(?:[^/?#@\[\]]*@)?(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\]))"
-    r"(?::(?P<port>[0-9]{1,5}))?(?:[/?#].*)?"
+    r"(?P<origin>(?ai:http(?P<tls>s)?://(?:[^/?#@\[\]]*@)?"
+    r"(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])))"
+    r"(?::(?P<port>[0-9]{1,5}))?(?P<rest>[/?#].*)?"
 )
 
 
@@ -71,6 +72,8 @@ class ReadyCheck(Struct, frozen=True, gc=False):
     """The limit of one run of `command`, or of one request."""
     http: str = ""
     """A GET of this URL on the node's localhost is answered with a status from 200 to 399."""
+    port_step: int = 0
+    """Each node adds this, times its index, to the port of `port` or `http`."""
 
 
 class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
@@ -144,6 +147,16 @@ def port_of(ready: ReadyCheck) -> int | None:
     return ready.port
 
 
+def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
+    """The check of one node, with its own port."""
+    if not ready.port_step or (first := port_of(ready)) is None:
+        return ready
+    port = first + ready.port_step * int(node.rpartition("-")[2])
+    if (url := re.fullmatch(_LOCAL_URL, ready.http)) is None:
+        return replace(ready, port=port, port_step=0)
+    return replace(ready, http=f"{url['origin']}:{port}{url['rest'] or ''}", port_step=0)
+
+
 def expected_url(url: str) -> str | None:
     """What `ready.http` should be, if this text is not allowed."""
     if len(url) > URL_MAX:
@@ -200,6 +213,10 @@ def _faults_of_ready(ready: ReadyCheck) -> Iterator[str]:
         yield f"ready.port must be from 1 to {PORT_MAX}, found {ready.port}"
     if expected := expected_url(ready.http):  # Not quoted: it may have a password.
         yield f"ready.http must be {expected}"
+    if not 0 <= ready.port_step < PORT_MAX:
+        yield f"ready.port_step must be from 0 to {PORT_MAX - 1}, found {ready.port_step}"
+    elif ready.port_step and (ready.command or ready.output):
+        yield "ready.port_step needs port or http; remove it"
     if ready.command.isspace():
         yield "ready.command is blank, so it would always succeed; give a command"
     if ready.failures < 1:

@@ -3,6 +3,7 @@
 from cluster_reconciler.decider.addresses import host_of
 from cluster_reconciler.messages import HostEndpoint, LocalEndpoint, NodeRecord
 from cluster_reconciler.messages.addresses import LOCALHOST
+from cluster_reconciler.messages.boot import ready_of
 
 
 def host_name(record: NodeRecord) -> str | None:
@@ -28,4 +29,5 @@ def ports(record: NodeRecord) -> tuple[str, ...]:
     if endpoint is None:
         return ()
     published = endpoint.ports if type(endpoint) is HostEndpoint else ()
-    return published if ready is None or ready.port is None else (str(ready.port), *published)
+    port = ready and ready_of(ready, record.logical_node_id).port
+    return (str(port), *published) if port else published

@@ -12,7 +12,7 @@ from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.decider.allowances import start_allowance, stop_allowance
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.messages import BootstrapStage, OperationKind, ReadyCheck, RetryPolicy
-from cluster_reconciler.messages.boot import KILL_TIME, time_to_verify
+from cluster_reconciler.messages.boot import KILL_TIME, ready_of, time_to_verify
 
 _STOPS = frozenset(
     {OperationKind.CANCEL_BOOTSTRAP, OperationKind.STOP_COMMAND, OperationKind.DESTROY_LEASE}
@@ -28,7 +28,8 @@ def wait_to_start(
     if stage is BootstrapStage.BOOT_CHECKING:
         what, limit = "its boot checks", time_to_verify(boot)
     elif stage is BootstrapStage.SWACTOR_STARTING and boot.ready is not None:
-        what, limit = _sign_of(boot.ready), boot.ready.timeout
+        ready = ready_of(boot.ready, node.record.logical_node_id)
+        what, limit = _sign_of(ready), ready.timeout
     else:
         return "the node to join the swarm", None
     if not limit or node.progress is None:
