@@ -228,6 +228,8 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
     spend: SpendView | None = None
     unchecked: tuple[str, ...] = ()
     """The hosts and services that could not be asked at the end, each with what to do."""
+    kept_outputs: tuple[str, ...] = ()
+    """The run's working folders whose outputs were never fetched, each as HOST:PATH."""
 
 
 class Orphan(Struct, frozen=True):

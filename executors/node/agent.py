@@ -37,7 +37,7 @@ from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import OF_THE_LOGIN
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
-from cluster_reconciler.executors.node.places import KEPT, START_FILE, Places
+from cluster_reconciler.executors.node.places import START_FILE, Places
 from cluster_reconciler.executors.node.timer import find_timer, renew
 from cluster_reconciler.executors.node.tunnels import Tunnels, become_visitor
 
@@ -102,7 +102,8 @@ class Agent:
         self._reconciler.silence = request["silence"]
         self._after_hang_up = self._places_stay = request["after_hang_up"]
         address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])
-        return {"root": self._places.root, "boot": _boot_id(), "address": address}
+        facts = {"boot": _boot_id(), "address": address, "aliases": self._places.aliases()}
+        return {"root": self._places.root, **facts}
 
     def on_ping(self, _request: Message) -> Message:
         """Answer."""
@@ -130,9 +131,7 @@ class Agent:
 
     def on_kept(self, _request: Message) -> Message:
         """Say which working folders have stayed because their outputs were not fetched."""
-        kept = self._places.folder(KEPT)
-        names = sorted(os.listdir(kept)) if os.path.isdir(kept) else []
-        return {"folders": [os.path.join(kept, name) for name in names]}
+        return {"folders": self._places.kept()}
 
     def on_claim(self, request: Message) -> Message:
         """See `Places.claim`."""
