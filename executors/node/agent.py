@@ -318,7 +318,8 @@ class Agent:
         name, seconds = request["name"], request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:
             keeper.send(encoded({"t": "stop"}))
-        await_visitors = self._tunnels.end(name, is_removed=request["t"] == "remove")
+        folder = self._places.folder(name)
+        await_visitors = self._tunnels.end(name, folder, is_removed=request["t"] == "remove")
 
         def stop() -> None:
             await_visitors()

@@ -21,7 +21,7 @@ MODULES = (
 """Each imports only those before it."""
 _COPYING = (*MODULES[: MODULES.index("logs") + 1], "life", "files"), ("tar_stream", "copies")
 _VISITOR_NEEDS = {
-    "run": (("loop", "machine", "containment"), ("visit_command",)),
+    "run": (("loop", "machine", "containment", "visit_records"), ("visit_command",)),
     "read": _COPYING,
     "write": _COPYING,
 }
@@ -68,7 +68,7 @@ def agent_program() -> bytes:
     It has the source, and compiled code for a machine with this release of Python.  Compressed,
     both together are about as large as the source.
     """
-    own = "identity", "files", "places", "tunnels", "nvidia_smi", "gpus", "agent"
+    own = "identity", "files", "places", "visit_records", "tunnels", "nvidia_smi", "gpus", "agent"
     forms = {
         key: zlib.compress(_marshalled((*MODULES, *own), compiled=key is not None))
         for key in (None, (sys.implementation.cache_tag, "final"))
