@@ -70,6 +70,10 @@ class Unreachable(ProviderError):
     """The machine did not answer.  It may have carried the request out."""
 
 
+class AgentFailed(ProviderError):
+    """The machine has answered that it cannot do this."""
+
+
 class Link:
     """Belongs to the thread of its event loop."""
 
@@ -147,7 +151,7 @@ class Link:
         if answer is None:
             raise Unreachable(self.trouble())
         if "error" in answer:
-            raise ProviderError(f"{self.name}: {_WORK.get(what, what)}: {answer['error']}")
+            raise AgentFailed(f"{self.name}: {_WORK.get(what, what)}: {answer['error']}")
         return answer
 
     def abandon(self, name: str) -> None:

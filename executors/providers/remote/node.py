@@ -36,7 +36,13 @@ from cluster_reconciler.executors.providers.common.reporter import ANOTHER_BOOT,
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.archive import Archive, Archives, saved_archive
 from cluster_reconciler.executors.providers.remote.gpus import NodeGpus
-from cluster_reconciler.executors.providers.remote.link import Link, Message, Unreachable, happens
+from cluster_reconciler.executors.providers.remote.link import (
+    AgentFailed,
+    Link,
+    Message,
+    Unreachable,
+    happens,
+)
 from cluster_reconciler.executors.providers.remote.links import Links, UnreadSink
 from cluster_reconciler.executors.providers.remote.variables import variables_of
 from cluster_reconciler.messages import (
@@ -108,6 +114,10 @@ class Node:
         """None: its provider hands out none."""
         self.claim_fields: Callable[[], Mapping[str, object]] = dict
         """What the claim of its place has beside name, tags and slots, or in their place."""
+        self.note_unfit: Callable[[], bool] = bool
+        """Called if its machine cannot take it.  Returns whether another may."""
+        self._is_unused = earlier is None
+        """Whether no command or setup has ever begun in its folder."""
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
         self._archives, self._may_run = archives, earlier is not None
         self._stop_time = earlier.stop_time if earlier else 0.0
@@ -315,9 +325,12 @@ class Node:
                 except Unreachable:
                     continue
                 except ProviderError as error:
+                    is_refused = isinstance(error, AgentFailed) and self._is_unused
+                    is_unfit = is_refused and self.note_unfit()
                     if session.life is None or isinstance(error, GpusLost):
                         raise
-                    session.end_life(LifeEnd(session.life, EndCause.START, str(error)))
+                    end = LifeEnd(session.life, EndCause.START, str(error), is_unfit=is_unfit)
+                    session.end_life(end)
                 self.waits(None)
                 if session.end is None:
                     await self._detached.wait()
@@ -360,6 +373,7 @@ class Node:
         if self.gpus is not None:
             session.spec["env"].update(self.gpus.found(found["gpus"]))
         self._may_run |= found["runs"]
+        self._is_unused = not (self._has_lived or found["has_lived"] or found["runs"])
         if found["runs"] and found["start"].get("protocol", 1) > VERSION:
             session.fail(LATER_RELEASE)
         elif self._is_new(session, found) if session.life is None else self._is_due(session, found):
@@ -377,7 +391,7 @@ class Node:
             self._may_run = True
             self._detached.set()
         elif verdict == "start" and session.starts >= STARTS_MAX:
-            raise ProviderError(self._refusal or why_gone(has_booted=False))
+            raise AgentFailed(self._refusal or why_gone(has_booted=False))
         elif not isinstance(verdict, str):
             session.end_life(life_end(verdict))
         return verdict == "start" and session.end is None
@@ -433,6 +447,7 @@ class Node:
                 is_setup=life is not None and life.is_setup,
                 outputs=lifecycle.outputs if (lifecycle := session.asked.boot.lifecycle) else (),
             )  # fmt: skip
+            self._is_unused = False
 
     async def _code_for(self, session: Session, present: str) -> Archive | None:
         """None: the machine has the right code, or gets none."""
