@@ -79,13 +79,19 @@ _IN_MESSAGES: dict[type, Keys] = {
         "port": Key(
             "Ready when this port of localhost accepts connections.",
             bounds=(1, PORT_MAX),
-            hint="for a URL use ready.http, and for a computed port ready.command, such as "
-            '"curl -sf http://localhost:$((8000 + CLUSTER_RECONCILER_INDEX))/"',
+            hint="for a URL use ready.http, for a port of each node's own ready.port_step, and for "
+            "anything else ready.command",
         ),
         "http": Key(
             "Ready when a GET of this URL on localhost is answered with a status from 200 to 399.",
             expected=expected_url,
-            hint="for another host or a computed port use ready.command",
+            hint="for a port of each node's own add ready.port_step = 1, and for another host use "
+            "ready.command",
+        ),
+        "port_step": Key(
+            "Each node adds this, times its index, to the port of `port` or `http`.  The command "
+            "finds the sum in $CLUSTER_RECONCILER_PORT.  Default: 0.",
+            bounds=(0, PORT_MAX - 1),
         ),
         "command": Key("Ready when this shell command line exits with 0."),
         "output": Key("Ready when a line of output contains this plain text."),

@@ -1,5 +1,6 @@
 """Checks how the keys of `ready` go together, and warns about probable mistakes."""
 
+from collections.abc import Iterator
 from datetime import timedelta
 
 from cluster_reconciler.actors.shapes.checked import Checked
@@ -10,16 +11,16 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.executors.text import quoted
-from cluster_reconciler.messages.boot import ReadyCheck, port_of, signs_of
+from cluster_reconciler.messages.boot import PORT_MAX, ReadyCheck, port_of, signs_of
 
 _EVERY_LEAST = timedelta(milliseconds=100)
+_OWN_PORT = "set ready.port_step = 1, and let the command listen on $CLUSTER_RECONCILER_PORT"
 _ONE = "exactly one of port, http, command and output"
-_OWN_PORT = "give each its own port, and check it in ready.command with $CLUSTER_RECONCILER_INDEX"
 
 
 def judge_readiness(document: Document, checked: Checked) -> None:
     """Add the faults and warnings to the document."""
-    ports: dict[int, GroupTable] = {}
+    local: list[tuple[GroupTable, range]] = []
     for path, group in checked.groups.items():
         ready = group.short.get("ready") or group.boot.ready
         place = (*path, "ready") if "ready" in group.short else (*path, "boot", "ready")
@@ -31,20 +32,33 @@ def judge_readiness(document: Document, checked: Checked) -> None:
             document.caution((*path, "shape", "options", "join_after"), text)
         if (port := port_of(ready)) is None or not group.count:
             continue
+        step = ready.port_step
+        ports = range(port, port + step * (group.count - 1) + 1, step or 1)
+        if ports[-1] > PORT_MAX:
+            cause = f"the last of {group.count} nodes would have port {ports[-1]}"
+            document.conflict((*place, "port_step"), cause, "lower the port, the step or count")
         place = (*place, "http" if ready.http else "port")
         provider = checked.providers[group.provider]
         if not provider.local_address():
-            if kind_of(provider.kind).shares_ports(provider.settings, group):
+            if not step and kind_of(provider.kind).shares_ports(provider.settings, group):
                 text = f"nodes on the same host cannot all have port {port}"
                 document.caution(place, f"{text}; {_OWN_PORT}")
             continue
-        first = ports.setdefault(port, group)
-        if group.at_once > 1:
+        if group.at_once > 1 and not step:
             text = f"{group.at_once} nodes on this machine cannot all have port {port}"
             document.caution(place, f"{text}; {_OWN_PORT}")
-        elif first is not group and not _take_turns(first, group):
-            text = f"group {quoted(first.group_id)} has port {port} on this machine too"
-            document.caution(place, f"{text}; choose another one")
+        elif clash := next(_clashes(group, ports, local), None):
+            document.caution(place, f"{clash}; choose another one")
+        local.append((group, ports))
+
+
+def _clashes(
+    group: GroupTable, ports: range, others: list[tuple[GroupTable, range]]
+) -> Iterator[str]:
+    for other, its in others:
+        both = (port for port in ports[:PORT_MAX] if port in its)
+        if not _take_turns(other, group) and (port := next(both, None)):
+            yield f"group {quoted(other.group_id)} has port {port} on this machine too"
 
 
 def _take_turns(one: GroupTable, other: GroupTable) -> bool:
@@ -69,6 +83,8 @@ def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:
     if signs == ["output"] and ready.every is not None:
         hint = "the output is awaited only once, so remove every"
         document.fault((*place, "every"), "port, http or command beside it", "output", hint=hint)
+    if ready.port_step and signs in (["command"], ["output"]):
+        document.fault((*place, "port_step"), "port or http beside it", signs[0], hint="remove it")
     if not is_whole:
         return
     if ready.every is None and (*place, "failures") in document.places:

@@ -150,7 +150,8 @@ def _version_of(stored: Stored) -> int:
     """An older release ignores the fields that it does not know, so it must refuse such a file."""
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     has_options = any(mount.options for boot in boots for mount in boot.mounts)
-    if has_options or any(boot.stop_signal or (boot.ready and boot.ready.http) for boot in boots):
+    has_new_check = any(boot.ready and (boot.ready.http or boot.ready.port_step) for boot in boots)
+    if has_options or has_new_check or any(boot.stop_signal for boot in boots):
         return 3
     return 2 if stored.shape.budget or any(boot.lifecycle or boot.shell for boot in boots) else 1
 

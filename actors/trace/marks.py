@@ -90,8 +90,10 @@ def _older_type(table: type[Struct], field: str) -> type[Struct]:
 
 
 def _unless_set(value: Struct, field: str) -> Struct:
-    """The value without its last field, which older traces do not know, unless that is set."""
-    return value if getattr(value, field) else _older_type(type(value), field)(*astuple(value)[:-1])
+    """The value without this field and the later ones, which older traces do not know, unless one
+    of them is set."""
+    values, known = astuple(value), value.__struct_fields__.index(field)
+    return value if any(values[known:]) else _older_type(type(value), field)(*values[:known])
 
 
 def _summed_boot(boot: BootSpec) -> Struct:

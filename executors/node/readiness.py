@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import re
 import socket
 import time
@@ -10,6 +12,7 @@ from typing import TYPE_CHECKING, Callable
 
 from cluster_reconciler.executors.node.command import Command, Shell
 from cluster_reconciler.executors.node.http_check import fault_in_child
+from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
 from cluster_reconciler.executors.node.streams import ESCAPE, Lines
 
 if TYPE_CHECKING:
@@ -24,6 +27,7 @@ NOT_RUN = (126, 127)
 """The shell's exit codes for a program that it cannot run or find."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.05, 2.0
 """Until a node is ready, the pause between two checks is a tenth of the time since its start."""
+OWN_PORTS = "set ready.port_step = 1, and let the command listen on $CLUSTER_RECONCILER_PORT"
 
 
 def accepts(port: int) -> bool:
@@ -35,6 +39,28 @@ def accepts(port: int) -> bool:
             if probe.getsockname() != probe.getpeername():  # TCP can connect a socket to itself.
                 return True
     return False
+
+
+def _post_name(sign: str, node: str) -> None:
+    """The file is locked until this process ends.  Other nodes cannot see its processes."""
+    with suppress(OSError):
+        descriptor = os.open(sign, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        os.write(descriptor, node.encode())
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+
+
+def _neighbour_with(sign: str) -> str | None:
+    """The living node in a folder beside this one that has posted its name in the same file."""
+    own, name = os.path.split(sign)
+    above = os.path.dirname(own)
+    with suppress(OSError):
+        for folder in os.listdir(above):
+            with suppress(OSError), open(os.path.join(above, folder, name), "rb") as file:
+                try:
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    return file.read(200).decode(errors="replace")
+    return None
 
 
 class Readiness:
@@ -51,10 +77,21 @@ class Readiness:
 
     def obstacle(self) -> str | None:
         """Why the command must not start: another program would pass its check."""
-        port = self._ready["port"]
-        if port is None or not accepts(port):
+        port, env = self._ready["port"], self._shell.env
+        if port is None:
             return None
-        return f"port {port} is taken by another program; end that, or choose another port"
+        sign = os.path.join(env[LEASE_VARIABLE], f"port-{port}")
+        own, group, run = (
+            env.get(f"CLUSTER_RECONCILER_{x}") for x in ("NODE", "GROUP", "RUN_NAME")
+        )
+        if not accepts(port):
+            _post_name(sign, f"{own} of run {run}")
+            return None
+        if (node := _neighbour_with(sign)) is None:
+            return f"port {port} is taken by another program; end that, or choose another port"
+        is_replica = re.sub(r"-\d+ of run ", " ", node, count=1) == f"{group} {run}"
+        advice = OWN_PORTS if is_replica else "choose another port"
+        return f"port {port} is taken by node {node} on the same machine; {advice}"
 
     def read(self, lines: Lines) -> None:
         """Look for the awaited text in this output."""

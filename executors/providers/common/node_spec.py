@@ -23,7 +23,7 @@ from cluster_reconciler.messages import (
     LifeSpec,
     ReadyCheck,
 )
-from cluster_reconciler.messages.boot import port_of, signal_name
+from cluster_reconciler.messages.boot import PORT_MAX, port_of, ready_of, signal_name
 
 JOIN_AFTER = timedelta(seconds=1)
 VERIFY_TIMEOUT = timedelta(seconds=60)
@@ -46,6 +46,9 @@ def node_spec(
     boot, identity, ticket = session.boot_without_addresses, context.identity, context.ticket
     life, shell = session.life, shell_of(boot)
     variables = {**_own_variables(identity, run_name), **(life.variables if life else {})}
+    ready = boot.ready and ready_of(boot.ready, identity.node)
+    if ready is not None and not (ready.command or ready.output):
+        variables["CLUSTER_RECONCILER_PORT"] = str(_own_port(ready, identity.node))
     # Into a pipe Python prints in blocks: logs would be late, and lost at a KILL.
     env = {"PYTHONUNBUFFERED": "1", **variables, **context.env}
     for text in (
@@ -71,7 +74,7 @@ def node_spec(
         "env": env,
         "secrets": sorted(parts_to_hide((*secrets_of(boot, context.env), *token))),
         "sources": {"stdout": list(boot.stdout_sources), "stderr": list(boot.stderr_sources)},
-        "ready": None if boot.ready is None else _ready(boot.ready),
+        "ready": None if ready is None else _ready(ready),
         "ready_after": join_after.total_seconds(),
         "stop_time": boot.stop_time.total_seconds(),
         "orphan_after": 0,
@@ -120,6 +123,12 @@ def _own_variables(identity: AttemptIdentity, run_name: str) -> dict[str, str]:
         "CLUSTER_RECONCILER_INDEX": index,
         "CLUSTER_RECONCILER_ATTEMPT": str(identity.attempt),
     }
+
+
+def _own_port(ready: ReadyCheck, node: str) -> int:
+    if (port := port_of(ready)) is None or port > PORT_MAX:
+        raise ProviderError(f"{node} would have a port above {PORT_MAX}; lower ready.port_step")
+    return port
 
 
 def _ready(check: ReadyCheck) -> Ready:

@@ -179,7 +179,8 @@ class Session(Reporter):
             return End(f"the image has no shell `{name}`; use one that has it, or change shell")
         if stage == "port" and (ready := self.spec["ready"]):
             taken = f"port {ready['port']} is taken by another program"
-            return End(f"{taken}; end that, or choose another port")
+            own = "ready.port_step gives each node of a group its own"
+            return End(f"{taken} or node; end that, or choose another port: {own}")
         limit, is_killed = found["HostConfig"].get("Memory"), code == 128 + signal.SIGKILL
         # What the engine says of a container with lives may be about an earlier life.
         is_flagged = found["State"].get("OOMKilled") and (is_killed or self.life is None)
