@@ -212,6 +212,8 @@ def _check_words(
             known = choices(hosts)
             near, listed = nearest(word, known), ", ".join(known[:8]) + ", ..." * bool(known[8:])
             hint = f"did you mean {quoted(near)}?" if near else f"it has {listed}"
+            if word.startswith(("!", "^", "~", "-")):
+                hint = "no host can be excluded; name the others, or give them a label"
             findings.fault(at, f"a host or label of {group.provider}", quoted(word), hint=hint)
 
 

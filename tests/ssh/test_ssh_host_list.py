@@ -115,6 +115,9 @@ def test_a_host_file_beside_the_shape_file_adds_its_hosts(read, content):
         ("a\n10.0.0.2 b\n", 'found "b" on line 2 of hosts'),
         ("a slots=eight\n", 'found "slots=eight" on line 1'),
         ("a slots=2\na slots=4\n", "the slots of each host only once"),
+        ("name,slots\ngpu1,8\n", "CSV is not read"),
+        ("gpu1, a100\ngpu2, v100\n", 'found "gpu1,a100" on line 1'),
+        ("gpu1,8\n", "CSV is not read"),
         ("a:8\n", "write `a slots=8`, or for a port `ssh://a:8`"),
     ],
 )
@@ -123,6 +126,17 @@ def test_a_wrong_host_file_gets_one_fault_with_its_line(read, content, said):
 
     assert fault.path == "providers.ssh.hosts_file"
     assert said in str(fault)
+
+
+def test_a_host_file_may_be_one_node_list_of_slurm(read):
+    assert hosts_of(read("hosts_file = 'hosts'", file="n[1,3],login\n")) == ["n1", "n3", "login"]
+
+
+@pytest.mark.parametrize("word", ["!login", "^a100"])
+def test_a_negation_is_not_taken_for_a_misspelling(read, word):
+    [fault] = read(LAB, group("w", 1, f"hosts = '{word}'")).faults
+
+    assert "no host can be excluded" in str(fault)
 
 
 @pytest.mark.parametrize(

@@ -158,9 +158,11 @@ def _checked(entry: object) -> str | SshHost:
 def read_host_file(path: str) -> list[SshHost]:
     """As for MPI, a host that is named again gets more slots: PBS writes a line for each."""
     hosts: dict[object, SshHost] = {}
-    for number, line in enumerate(_text_of(path).splitlines(), 1):
+    lines = [line.partition("#")[0].strip() for line in _text_of(path).splitlines()]
+    is_alone = sum(map(bool, lines)) == 1
+    for number, line in enumerate(lines, 1):
         try:
-            for host in _hosts_on(line.partition("#")[0]):
+            for host in _hosts_on(line, is_alone=is_alone):
                 key = login_of(host)
                 hosts[key] = _added(hosts[key], host) if key in hosts else host
             check_count(len(hosts))
@@ -187,10 +189,15 @@ def _text_of(path: str) -> str:
     return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
 
 
-def _hosts_on(line: str) -> list[SshHost]:
+def _hosts_on(line: str, *, is_alone: bool) -> list[SshHost]:
     words = re.sub(r"\s*([=,])\s*", r"\1", " ".join(line.split())).split()
     if not words:
         return []
+    columns = _PIECE.findall(words[0])
+    # The cells of a table would all pass for hosts.  One line may be a node list of Slurm.
+    if columns[1:] and (not is_alone or any(map(str.isdecimal, columns))):
+        hint = "CSV is not read; give each host or range a line of its own"
+        raise HostsError(_A_LINE, quoted(words[0]), hint)
     host = SshHost(words[0])
     for word in words[1:]:
         key, _, value = word.partition("=")
