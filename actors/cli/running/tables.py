@@ -223,7 +223,11 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 def _wait(node: NodeView, now: datetime) -> str:
     limit = f", at most {_age(now, node.until)}" if node.until else ""
-    return f"{node.waits_for}{limit}" if node.waits_for else ""
+    if not node.waits_for:
+        return ""
+    # The event of the failure has named this restart, and RESTARTS does not count it yet.
+    number = f" (restart {node.restarts + 1})" * node.waits_for.startswith("its restart")
+    return f"{node.waits_for}{number}{limit}"
 
 
 def _unattended(run: RunInfo) -> str:
