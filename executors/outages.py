@@ -28,6 +28,33 @@ class Silence(Struct, frozen=True):
     """For how long so far."""
 
 
+class Login(Struct, frozen=True):
+    """All that it takes to reach the nodes of a host, without their provider."""
+
+    host: str
+    python: str
+    ssh_config: str | None
+    state_dir: str | None
+
+
+class GivenUp(Struct, frozen=True):
+    """The place of a node that may still run on a silent host."""
+
+    login: Login
+    root: str
+    """The folder of the host's places.  Empty: the host had not answered that process."""
+    name: str
+    tags: dict[str, str]
+
+
+@runtime_checkable
+class KeepsOutputs(Protocol):
+    """Optional: a provider that spares working folders whose outputs were never fetched."""
+
+    def kept_of(self, run_id: RunId) -> Sequence[str]:
+        """Those of this run: a path, or HOST:PATH.  It may run beside any other call."""
+
+
 @runtime_checkable
 class HasOutages(Protocol):
     """Optional.  The methods may run beside any other call."""
@@ -40,8 +67,14 @@ class HasOutages(Protocol):
         node there and keep its outputs."""
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
-        """By host, the folders with outputs that were never fetched.  Unlike the other methods it
-        asks the hosts, and first lets them remove the nodes that were given up."""
+        """By host, the folders with outputs that were never fetched.  It asks the hosts, and first
+        lets them remove the nodes that were given up."""
+
+    def owns(self, place: GivenUp) -> bool:
+        """Whether `unchecked` names it."""
+
+    def tries(self, login: Login) -> bool:
+        """Whether it keeps trying this login, and so removes what was given up there."""
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
         """The hosts for which `list_leases` cannot speak."""

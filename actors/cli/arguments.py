@@ -80,6 +80,7 @@ class Options(argparse.Namespace):
 
     files: list[str]  # validate
     machines: list[str]  # gc
+    forget: list[str]
     against: str | None
     strict: bool
 

@@ -135,7 +135,8 @@ def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
     unchecked = record.unchecked if (record := ended.record()) else ()
     doubts = "\n".join(one.text for one in unchecked if one.is_doubtful)
     texts = tuple(one.text for one in unchecked)
-    return DownReport(run.name, not doubts, error=doubts or None, unchecked=texts)
+    kept = record.kept_outputs if record else ()
+    return DownReport(run.name, not doubts, (), doubts or None, unchecked=texts, kept_outputs=kept)
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:

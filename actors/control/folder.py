@@ -38,6 +38,13 @@ ENDED_RUNS = "ended-runs"
 HANDOVER_S = 15.0
 
 
+_NOT_RECORDED = Unchecked(
+    "its reconciler has recorded no last look at the providers, which earlier releases do not; "
+    "`gc FILE` looks for machines",
+    is_doubtful=False,
+)
+
+
 class Record(Struct, frozen=True):
     """`run.json`: what `ps`, `down` and `gc` need when neither reconciler nor shape file exists."""
 
@@ -83,8 +90,10 @@ class Record(Struct, frozen=True):
     """With `keeps_trying`: a later `down` replaces that reconciler."""
     machines_last: float | None = None
     """The seconds after which its machines destroy themselves without a reconciler."""
-    unchecked: tuple[Unchecked, ...] = ()
+    unchecked: tuple[Unchecked, ...] = (_NOT_RECORDED,)
     """What its drain could not look at."""
+    kept_outputs: tuple[str, ...] = ()
+    """See `DownReport`."""
 
 
 class Origin(Struct, frozen=True):

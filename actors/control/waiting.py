@@ -1,7 +1,7 @@
 """Waits for a run from another process: until its nodes run, or its jobs have ended."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from math import inf
 from pathlib import Path
@@ -31,6 +31,8 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.text import some
 
 WAIT = timedelta(minutes=10)
+BRIEF = timedelta(seconds=1)
+"""A wait that is no longer is one of many, whose caller tells what holds it up."""
 
 
 def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
@@ -50,9 +52,9 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
 def successful(results: RunStatus) -> RunStatus:
     """The results of a run that has done its work.  Raises why it has not."""
     if results.refusal is not None:
-        unchecked = [f"not checked: {text}" for text in unchecked_by(results)]
-        end = "the run has ended" + ", and nothing is left" * (not unchecked)
-        raise RequestRefused("\n".join([results.refusal, end, *unchecked]))
+        remains = remains_of(results)
+        end = "the run has ended" + ", and nothing is left" * (not remains)
+        raise RequestRefused("\n".join([results.refusal, end, *remains]))
     if why := why_out_of_budget(results):
         raise OutOfBudget(why, results)
     if why := why_unsuccessful(results):
@@ -60,10 +62,19 @@ def successful(results: RunStatus) -> RunStatus:
     return results
 
 
-def unchecked_by(results: RunStatus) -> list[str]:
-    """What the drain of a run that has ended could not look at."""
+def remains_of(results: RunStatus) -> list[str]:
+    """Lines about what the drain of a run that has ended has left, or could not look at."""
     record = RunFolder(Path(results.run.folder)).record() if results.run.state == "ended" else None
-    return [one.text for one in record.unchecked] if record else []
+    if record is None:
+        return []
+    unchecked = (f"not checked: {one.text}" for one in record.unchecked)
+    return [*kept_lines(record.kept_outputs), *unchecked]
+
+
+def kept_lines(folders: Iterable[str]) -> list[str]:
+    """For `DownReport.kept_outputs`."""
+    advice = "copy what you need, then remove it"
+    return [f"outputs that were not fetched are kept in {one}; {advice}" for one in folders]
 
 
 def _wait_for_jobs(
@@ -125,6 +136,7 @@ def wait_after(
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
     failures = Failures(only_waits=True)
+    barred, told = set[str](), set[str]()
     while True:
         began = time.monotonic()
         status = run.status()
@@ -145,6 +157,8 @@ def wait_after(
             raise RequestRefused(f"run {run.name} is ending")
         elif status.started if jobs else status.converged:
             return status
+        earlier, barred = barred, _waits_for_marked_hosts(status)
+        told |= _warn(run, (earlier & barred) - told, timeout)  # One look may see a wait that ends.
         if timeout is None and any(map(_has_own_limit, status.nodes)):
             deadline = time.monotonic() + default.total_seconds()
         if why and timeout is None:
@@ -153,6 +167,19 @@ def wait_after(
             calm = {"running", "stopped", "queued"}
             raise _late([n for n in status.nodes if n.state not in calm and not n.result], status)
         time.sleep(min(pause, 2.0, left))
+
+
+def _waits_for_marked_hosts(status: RunStatus) -> set[str]:
+    """A person has caused these, perhaps long ago, and can end them."""
+    waits = ((node.group, node.waits_for or "") for node in status.nodes)
+    first = dict(reversed([one for one in waits if "`hosts resume " in one[1]]))
+    return {f"group {group} waits for {what}" for group, what in first.items()}
+
+
+def _warn(run: Connection, texts: set[str], timeout: timedelta | None) -> set[str]:
+    for text in sorted(texts) if timeout is None or timeout > BRIEF else ():
+        run.progress(RunEvent(datetime.now(UTC), "warning", None, None, text))
+    return texts
 
 
 def _has_own_limit(node: NodeView) -> bool:

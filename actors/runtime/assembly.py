@@ -270,6 +270,10 @@ class Assembly:
         """See `Cluster.unchecked`."""
         return [one for check in self._lease_checks.values() for one in check.unchecked()]
 
+    def kept_outputs(self) -> list[str]:
+        """See `LeaseCheck.kept`."""
+        return [one for check in self._lease_checks.values() for one in check.kept]
+
     def list_once_more(self, seconds: float) -> None:
         """Bring `unknown_leases` up to date: a short run has had no regular listing.  All providers
         are asked at once, for this time within the bounds of `lease_check`."""

@@ -27,7 +27,7 @@ from cluster_reconciler.executors.operations.checked_provider import (
     checked_listing,
     said,
 )
-from cluster_reconciler.executors.outages import HasOutages, Unchecked
+from cluster_reconciler.executors.outages import HasOutages, KeepsOutputs, Unchecked
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider
 from cluster_reconciler.executors.providers.common.doubt import Doubt
 from cluster_reconciler.executors.text import some
@@ -220,6 +220,8 @@ class LeaseCheck:
         """What the latest listing had and no node has."""
         self._unchecked: dict[str, Sequence[Unchecked]] = {}
         """By topic."""
+        self.kept: Sequence[str] = ()
+        """See `KeepsOutputs.kept_of`.  From the listing after a drain."""
         self._settle_time = provider.settle_time
         self._ended: deque[tuple[datetime, AttemptIdentity, ProviderLeaseId]] = deque()
         """Leases whose end was confirmed lately, oldest first."""
@@ -320,6 +322,8 @@ class LeaseCheck:
         asked_at, before = self._clock.now(), self._known()
         try:
             leases = self._listing_without_lag(deadline)
+            if isinstance(self._provider, KeepsOutputs):
+                self.kept = self._provider.kept_of(self._run_id)
         except BaseException as error:  # noqa: BLE001 - it must not fail a complete drain
             if self._is_newest():
                 self._warn_unchecked(said(error))

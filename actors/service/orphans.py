@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.reports import GcReport, Orphan
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover import LISTING_TIMEOUT, begin_call
 from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.given_up import try_hosts
 from cluster_reconciler.actors.service.providers import (
     engine_variables,
     use_engine,
@@ -25,7 +26,7 @@ from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
 from cluster_reconciler.executors.kinds import built_in
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
-from cluster_reconciler.executors.outages import HasOutages
+from cluster_reconciler.executors.outages import GivenUp, HasOutages
 from cluster_reconciler.executors.provider import (
     GivesNotices,
     LeaseState,
@@ -36,8 +37,15 @@ from cluster_reconciler.executors.provider import (
     Provider,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.remote.abandoned import (
+    forget,
+    given_up,
+    may_still_run,
+    nodes_by_host,
+)
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.executors.renting import FindsNamesakes
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape, RunId
 
 AT_ONCE = 32
@@ -46,7 +54,24 @@ AT_ONCE = 32
 def find_orphans(files: list[str], *, removes: bool, named: Collection[str] = ()) -> GcReport:
     """Ask the providers of these files and of all stored runs.  `named`: machines of other owners
     that are removed.  Raises RequestRefused."""
-    return _Search(removes=removes, named=named).run([*_sources(files)], len(files))
+    sources = [*_sources(files)]
+    try_hosts(given_up())
+    return _Search(removes=removes, named=named).run(sources, len(files))
+
+
+def forget_hosts(hosts: Collection[str]) -> list[str]:
+    """Stop looking for the nodes that were given up on these hosts, and return a line for each.
+    Raises RequestRefused."""
+    places = given_up()
+    known = nodes_by_host(places)
+    if unknown := [host for host in hosts if host not in known]:
+        others = f"; there are some on {some([*known])}" if known else ""
+        raise RequestRefused(f"no node was given up on {some(unknown)}{others}")
+    try:
+        forget(place for place in places if place.login.host in hosts)
+    except OSError as error:
+        raise RequestRefused(f"{error.filename} cannot be removed: {error.strerror}") from None
+    return [f"{host} is forgotten, with {known[host]}" for host in dict.fromkeys(hosts)]
 
 
 def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
@@ -82,6 +107,8 @@ class _Search(NoNotices):
         self._foreign: dict[tuple[str, str], Orphan] = {}
         self._found: dict[tuple[str, str], Orphan] = {}
         self._errors: list[str] = []
+        self._named_places: list[GivenUp] = []
+        """Those that a provider has among its unchecked ones."""
         self._turns: dict[str, threading.Lock] = {}
         """By place.  Two providers of one place take the same locks of runs."""
 
@@ -109,6 +136,8 @@ class _Search(NoNotices):
             thread.start()
         for thread in threads:
             thread.join()
+        unnamed = (one for one in given_up() if one not in self._named_places)
+        self._errors += (f"not checked: {text}" for text in may_still_run(unnamed))
         machines = tuple(self._found[key] for key in sorted(self._found))
         foreign = tuple(self._foreign[key] for key in sorted(self._foreign))
         for unknown in sorted({*self._named} - {one.machine for one in foreign}):
@@ -129,10 +158,9 @@ class _Search(NoNotices):
                     with self._turns.setdefault(place, threading.Lock()), suppress(RunHeld):
                         self._collect(provider, place, run_id)
             if isinstance(provider, HasOutages):  # A host may be silent without any error so far.
-                unchecked = (
-                    one for run_id in asked | run_ids for one in provider.unchecked(run_id)
-                )
-                self._errors += (f"not checked: {one.text}" for one in unchecked)
+                for run_id in asked | run_ids:
+                    self._errors += (f"not checked: {x.text}" for x in provider.unchecked(run_id))
+                    self._named_places += filter(provider.owns, given_up(run_id))
             if shape is not None and isinstance(provider, FindsNamesakes):
                 self._collect_foreign(provider, place, shape)
         except Exception as error:  # noqa: BLE001 - the other providers are still asked

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.earlier_down import finish_down
 from cluster_reconciler.actors.service.earlier_results import carry_over, last_results
+from cluster_reconciler.actors.service.given_up import Search
 from cluster_reconciler.actors.service.outcome import (
     Outcome,
     at_the_end,
@@ -41,6 +42,7 @@ from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider import Life
+from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
 from cluster_reconciler.executors.renting import prices_of
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
@@ -89,6 +91,7 @@ class RunService:
         self._handler: ControlHandler | None = None
         self._has_started = self._finishes = self._is_sealed = False
         self._desired: DesiredShape | None = None
+        self._search: Search | None = None
         self._readers: set[str] = set()
         """The providers that read a node's last output before they remove it."""
         self.repeats: str | None = None
@@ -135,6 +138,7 @@ class RunService:
         self._listen(handler, run.folder)
         cluster = start_cluster(start, run.folder)
         self._has_started = True
+        self._search = Search(start.shape.run_id, cluster._providers, is_named=bool(start.name))
         if not self._finishes:
             run.folder.forget_results()
             if run.record is not None:
@@ -340,13 +344,24 @@ class RunService:
             self._handler.leave()
         self._say(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
+    def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
+        """After a drain: what could not be checked, and the folders with unfetched outputs."""
+        unchecked, kept = [], {*cluster._assembly.kept_outputs()}
+        if (search := self._search) is not None:
+            search.end(tries=True)
+            unchecked, kept = search.unchecked(), kept | search.kept
+        return (*cluster.unchecked(), *unchecked), tuple(sorted(kept))
+
     def end(self, left: Sequence[object] | None, error: str | None) -> None:
         """`left`: what the drain has left.  None: there was no drain."""
         if self._handler is not None:
             self._handler.close()
         if self._run is not None and self._has_started:
             if left is not None and self._desired is not None:
-                self._run.update(unchecked=self._desired.cluster.unchecked())
+                unchecked, kept = self.remains(self._desired.cluster)
+                self._run.update(unchecked=unchecked, kept_outputs=kept)
+            if self._search is not None:
+                self._search.end(tries=False)
             self._run.end(left, error)
         elif self._run is not None:
             self._run.abandon()

@@ -1,8 +1,14 @@
 """An end says that nothing is left only if the provider could be asked."""
 
+import json
+
 import pytest
 
+from cluster_reconciler.actors.control.archive import ended_runs
+from cluster_reconciler.actors.control.connection import Connection
+from cluster_reconciler.actors.control.ending import down
 from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.runtime.cluster_kit import started
 from tests.runtime.test_lease_check import make
 
@@ -53,6 +59,33 @@ def test_down_does_not_take_it_for_clean(user, flaky):
     said = user("down", 1)
 
     assert (NOT_CHECKED in said, "nothing is left" in said) == (True, False)
+
+
+def test_an_end_names_the_local_folders_of_its_run_whose_outputs_were_not_fetched(user):
+    user.write(top="", count=1)
+    own, other = (default_state_dir() / "unfetched" / f"run-{n}-w-0-1-abc" for n in (1, 12))
+    own.mkdir(parents=True), other.mkdir()
+
+    said = user("up --once")
+
+    assert (f"kept in {own};" in said, str(other) in said) == (True, False)
+    assert "nothing is left" not in said
+
+
+def test_the_end_by_an_earlier_release_is_not_taken_for_checked(user):
+    user.write(count=1, command="echo up", more='restart = "never"')
+    assert "not checked" not in user("up")
+    [ended] = ended_runs()
+    record = json.loads((ended.path / "run.json").read_text())
+    del record["unchecked"], record["kept_outputs"]
+    (ended.path / "run.json").write_text(json.dumps(record))
+
+    report = down(Connection(ended, None), None, abandon_outputs=False)
+
+    assert (report.drained, ["earlier releases" in one for one in report.unchecked]) == (
+        True,
+        [True],
+    )
 
 
 @pytest.mark.usefixtures("quiet_log")

@@ -64,13 +64,19 @@ def add_running(
     new = waits(of_run("hosts", does, "drain gpu3", "ACTION HOST", about), "none for a drain")
     about = "drain at once, also running jobs, which start anew on other hosts"
     new.add_argument("--force", action="store_true", help=about)
-    add = verb("gc", "find machines that no run knows", "old.toml --yes", data).add_argument
+    _add_gc(verb("gc", "find machines that no run knows", "old.toml --yes", data))
+
+
+def _add_gc(parser: Parser) -> None:
+    add = parser.add_argument
     add("files", nargs="*", metavar="FILE", help="also ask the providers of this file")
     add("-y", "--yes", action="store_true", help="remove them")
     add(
         "--machine", dest="machines", nargs="+", default=[], metavar="ID",
         help="remove these, which have the file's run name and another owner",
     )  # fmt: skip
+    about = "stop looking for the nodes that were given up on these SSH hosts"
+    add("--forget", nargs="+", default=[], metavar="HOST", help=about)
 
 
 def count(text: str) -> int:

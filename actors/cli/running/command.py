@@ -15,6 +15,7 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.plain_text import harmless
 from cluster_reconciler.actors.cli.running import tables
+from cluster_reconciler.actors.cli.running.given_up import tell_given_up
 from cluster_reconciler.actors.cli.running.reporting import reported, tell_end, tell_result
 from cluster_reconciler.actors.cli.running.target import chosen, may_have_moved
 from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
@@ -24,7 +25,8 @@ from cluster_reconciler.actors.control.ending import keeps_trying
 from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
 from cluster_reconciler.actors.control.jobs import is_spent
 from cluster_reconciler.actors.control.reports import DownReport, RunList, RunStatus
-from cluster_reconciler.actors.control.selection import way_to_continue
+from cluster_reconciler.actors.control.selection import find_run, way_to_continue
+from cluster_reconciler.actors.control.waiting import kept_lines
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages.money import OF_ANOTHER_OWNER
 
@@ -241,6 +243,8 @@ def down(options: Options, output: Output) -> int:
         )
         output.say("\n".join(map(printable, said)))
         report = DownReport(options.run or "".join(options.names[:1]), drained=True)
+        with suppress(RequestRefused):
+            tell_given_up(find_run(report.name or None, ended=True), output)
     else:
         if not options.quiet:
             _tell_rate(run, output)
@@ -260,7 +264,10 @@ def down(options: Options, output: Output) -> int:
             if report.spend and is_priced(report.spend):
                 output.say(cost_line(report.spend))
         elif not options.json and not options.quiet:
-            output.data(f"run {printable(report.name)} has ended: nothing is left{_spent(report)}")
+            what = "no machine" if report.kept_outputs else "nothing"
+            output.data(f"run {printable(report.name)} has ended: {what} is left{_spent(report)}")
+        for text in kept_lines(report.kept_outputs):
+            output.say(printable(text))
     if options.json:
         output.data(as_json(report))
     is_lost = report.unfetched and not options.abandon_outputs

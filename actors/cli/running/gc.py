@@ -9,7 +9,7 @@ from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.cli.running.tables import table
 from cluster_reconciler.actors.control.reports import Orphan
-from cluster_reconciler.actors.service.orphans import find_orphans
+from cluster_reconciler.actors.service.orphans import find_orphans, forget_hosts
 from cluster_reconciler.actors.system.text import printable
 
 _FOREIGN = ", another owner"
@@ -18,6 +18,8 @@ _FOREIGN = ", another owner"
 @reported
 def gc(options: Options, output: Output) -> int:
     """Returns 1 if something could not be listed or removed."""
+    for text in forget_hosts(options.forget) if options.forget else ():
+        output.say(printable(text))
     configure_log(Options(verbose=0, quiet=True, log_file=None), output, output.say)
     try:
         report = find_orphans(options.files, removes=options.yes, named=options.machines)
@@ -38,7 +40,8 @@ def gc(options: Options, output: Output) -> int:
             cause = "a machine of another owner is a colleague's, or from a lost state directory"
             output.say(printable(f"{cause}; if they are yours, `{words}` removes them"))
     elif not report.errors:
-        output.data("found no machine without a run; `gc FILE` also asks the providers of a file")
+        more = "" if options.files else "; `gc FILE` also asks the providers of a file"
+        output.data(f"found no machine without a run{more}")
     return LEFT_OR_DIED if report.errors else DONE
 
 

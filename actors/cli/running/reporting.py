@@ -22,7 +22,7 @@ from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.jobs import CANNOT_FETCH
 from cluster_reconciler.actors.control.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.selection import hint
-from cluster_reconciler.actors.control.waiting import unchecked_by
+from cluster_reconciler.actors.control.waiting import remains_of
 from cluster_reconciler.actors.system.text import printable
 
 Verb = Callable[[Options, Output], int]
@@ -126,7 +126,7 @@ def tell_result(status: RunStatus, options: Options, output: Output) -> int:
 
 def tell_end(status: RunStatus, options: Options, output: Output) -> int:
     """Print the results of a run whose jobs have all succeeded."""
-    for text in (*status.unfetched, *(f"not checked: {one}" for one in unchecked_by(status))):
+    for text in (*status.unfetched, *remains_of(status)):
         output.say(printable(text))
     if options.json:
         output.data(as_json(status))

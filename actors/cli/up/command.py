@@ -241,8 +241,8 @@ class UpSession:
             self._account.failed(errors.why_left(left))
         for text in self._service.silent_hosts() if left else ():
             self._account.failed(text)
-        unchecked = cluster.unchecked()
-        self._account.note(unchecked=tuple(one.text for one in unchecked))
+        unchecked, kept = self._service.remains(cluster)
+        self._account.note(unchecked=tuple(one.text for one in unchecked), kept_outputs=kept)
         self._has_doubts = any(one.is_doubtful for one in unchecked)
         # Results have codes of their own, and a service manager would start the run anew.
         if self._has_doubts and self._results is None and not self._options.service:

@@ -45,6 +45,8 @@ class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
     """After the drain."""
     unchecked: tuple[str, ...] = ()
     """The hosts and services that could not be asked at the end, each with what to do."""
+    kept_outputs: tuple[str, ...] = ()
+    """See `DownReport`."""
 
 
 class EventLine(Struct, frozen=True, tag_field="type", tag="event"):

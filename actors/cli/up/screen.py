@@ -22,6 +22,7 @@ from cluster_reconciler.actors.cli.words import counted, event_line, node_lines,
 from cluster_reconciler.actors.control.costs import cost_line, is_priced
 from cluster_reconciler.actors.control.jobs import FetchProgress, why_unsuccessful
 from cluster_reconciler.actors.control.reports import RunStatus
+from cluster_reconciler.actors.control.waiting import kept_lines
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.event_log import Echoes
@@ -153,7 +154,9 @@ class UpScreen:
             hint = way_out or "the next `up` of this run names them and takes back what it can"
             self.warn("\n".join([head, *lines, hint]))
         elif report.drained and not report.results and not report.unchecked:
-            self.say("drained: nothing is left")
+            self.say(f"drained: {'no machine' if report.kept_outputs else 'nothing'} is left")
+        for text in kept_lines(report.kept_outputs):
+            self.warn(one_line(text))
         for text in report.unchecked:
             self.warn(f"not checked: {one_line(text)}")
         if report.spend is not None and is_priced(report.spend):

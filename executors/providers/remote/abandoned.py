@@ -1,72 +1,110 @@
 """The places that were given up while their host was silent.
 
-They are noted on this machine's disk, because the host may return after the run has ended.
-Whichever process of this user reaches it next removes them.
+They are noted on this machine's disk, because the host may return after the run has ended, or after
+it has left the run's file.  Whichever process of this user reaches it next removes them.
 """
 
 import os
-from collections.abc import Iterator, Mapping
+import shlex
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from urllib.parse import quote, unquote
+from typing import Any
 
 import msgspec
 
 from cluster_reconciler.executors.node.logs import replace_file
-from cluster_reconciler.executors.providers.remote.link import Settings
+from cluster_reconciler.executors.outages import GivenUp, Login
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.ownership import NODE, RUN
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.text import some
 
 
 class Abandoned(set[str]):
     """The `Link.abandoned` of a host, with a file for each place.  Without room for the file, only
     this process knows the place."""
 
-    def __init__(self, settings: Settings, host: str) -> None:
+    def __init__(self, login: Login) -> None:
         super().__init__()
-        self._folder = _folder_for(settings) / quote(host, safe="")
-        self._stored: set[str] = set()
-        self.reload()
+        self._login = login
+        self._stored: list[GivenUp] = []
+        self.reload({})
 
-    def reload(self) -> None:
-        """Another process may have added some.  Or it has removed one, and used its name again."""
-        self.difference_update(self._stored)
-        self._stored = {*_names_in(self._folder)}
-        self.update(self._stored)
+    def reload(self, machine: Mapping[str, Any]) -> None:
+        """Another process may have added some.  Or it has removed one, and used its name again.
+        `machine`: what the host has said of itself, if anything."""
+        self.difference_update(one.name for one in self._stored)
+        self._stored = [one for one in given_up() if self._is_here(one, machine)]
+        self.update(one.name for one in self._stored)
 
-    def store(self, name: str, tags: Mapping[str, str]) -> None:
+    def _is_here(self, place: GivenUp, machine: Mapping[str, Any]) -> bool:
+        """The host may have a new name by now, or its name may lead to another machine."""
+        old, own = place.login, self._login
+        if old.host != own.host and old.host not in machine.get("aliases", ()):
+            return False
+        if place.root and machine:
+            return bool(place.root == machine["root"])
+        return (old.ssh_config, old.state_dir) == (own.ssh_config, own.state_dir)
+
+    def store(self, name: str, tags: Mapping[str, str], root: str) -> None:
         """Make it outlast this process."""
+        place = GivenUp(self._login, root, name, dict(tags))
         with suppress(OSError):
-            self._folder.mkdir(0o700, parents=True, exist_ok=True)
-        if replace_file(str(self._folder / name), msgspec.json.encode(tags)):
-            self._stored.add(name)
+            _folder().mkdir(0o700, parents=True, exist_ok=True)
+        if replace_file(str(_file_of(place)), msgspec.json.encode(place)):
+            self._stored.append(place)
 
     def remove(self, name: str) -> None:
         """The host has removed it."""
         super().remove(name)
-        self._stored.discard(name)
         with suppress(OSError):
-            (self._folder / name).unlink()
-            self._folder.rmdir()
+            forget(one for one in self._stored if one.name == name)
+        self._stored = [one for one in self._stored if one.name != name]
 
 
-def abandoned_places(settings: Settings) -> Iterator[tuple[str, dict[str, str]]]:
-    """The host and the tags of each."""
-    base = _folder_for(settings)
-    for host in _names_in(base):
-        for name in _names_in(base / host):
+def given_up(run_id: int | None = None) -> list[GivenUp]:
+    """Those of the runs with this id, or all."""
+    found = []
+    with suppress(OSError, ProviderError):
+        for name in sorted(one for one in os.listdir(_folder()) if one.endswith(".json")):
             with suppress(OSError, msgspec.DecodeError):
-                data = (base / host / name).read_bytes()
-                yield unquote(host), msgspec.json.decode(data, type=dict[str, str])
+                found.append(msgspec.json.decode((_folder() / name).read_bytes(), type=GivenUp))
+    return [one for one in found if run_id is None or one.tags.get(RUN) == str(run_id)]
 
 
-def _folder_for(settings: Settings) -> Path:
-    """With other settings, the name of a host may lead to other places."""
-    key = sha256(repr((settings.ssh_config, settings.state_dir)).encode()).hexdigest()[:12]
-    return default_state_dir() / "abandoned" / key
+def forget(places: Iterable[GivenUp]) -> None:
+    """Nobody looks for them any more.  Raises OSError."""
+    for place in places:
+        _file_of(place).unlink(missing_ok=True)
 
 
-def _names_in(folder: Path) -> list[str]:
-    with suppress(OSError):
-        return sorted(one for one in os.listdir(folder) if not one.endswith(".new"))
-    return []
+def nodes_by_host(places: Iterable[GivenUp]) -> dict[str, str]:
+    """Their names, for a message."""
+    nodes: dict[str, set[str]] = defaultdict(set)
+    for place in places:
+        nodes[place.login.host].add(place.tags.get(NODE, place.name))
+    return {host: some(sorted(nodes[host])) for host in sorted(nodes)}
+
+
+def what_next(host: str) -> str:
+    """For a message about a host with such places."""
+    command = f"`gc --forget {shlex.quote(host)}`"
+    return f"if it returns, `up`, `hosts` or `gc` cleans up there; if it never will, run {command}"
+
+
+def may_still_run(places: Iterable[GivenUp]) -> list[str]:
+    """A line for each host."""
+    hosts = nodes_by_host(places).items()
+    return [f"{one} was given up, and may still run {its}; {what_next(one)}" for one, its in hosts]
+
+
+def _folder() -> Path:
+    return default_state_dir() / "abandoned"
+
+
+def _file_of(place: GivenUp) -> Path:
+    key = sha256(msgspec.json.encode([place.login, place.root, place.name])).hexdigest()[:24]
+    return _folder() / f"{key}.json"

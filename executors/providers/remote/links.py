@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from cluster_reconciler.executors.machines import Address
+from cluster_reconciler.executors.outages import Login
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
 from cluster_reconciler.executors.providers.remote.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.channel import Phase
@@ -26,7 +27,7 @@ BOOT_S = 5.0
 
 
 class Links:
-    """`run` and `close` are for any thread.  The other methods must be given to `run`."""
+    """The methods up to `tries` are for any thread.  The others must be given to `run`."""
 
     def __init__(self, settings: Settings, *, are_booted: bool) -> None:
         """`are_booted`: a machine that has never answered is a fault already."""
@@ -37,8 +38,6 @@ class Links:
         """Called on the links' thread when a link that was up is down."""
         self.known: dict[str, set[str]] = defaultdict(set)
         """The `Link.known` of each host.  Any thread may add to it."""
-        self.used: set[str] = set()
-        """The hosts that have ever had a link here."""
         self._settings, self._are_booted = settings, are_booted
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
@@ -74,14 +73,24 @@ class Links:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(CLOSE_S)
 
+    def login_of(self, host: str) -> Login:
+        """With these settings."""
+        settings = self._settings
+        return Login(host, settings.python, settings.ssh_config, settings.state_dir)
+
+    def tries(self, login: Login) -> bool:
+        """Whether there is a link to the same places."""
+        own, links = self.login_of(login.host), self._links.copy().values()
+        is_alike = (own.ssh_config, own.state_dir) == (login.ssh_config, login.state_dir)
+        return is_alike and any(link.name == login.host for link in links)
+
     def take(self, address: Address) -> Link:
         """The link to this address.  It lives until all who took it have given it back."""
         if address not in self._links:
             self._links[address] = link = Link(address, self._settings, self._changed)
             if self._are_booted:  # A rented machine ends with its place.
-                link.abandoned = Abandoned(self._settings, link.name)
+                link.abandoned = Abandoned(self.login_of(link.name))
                 link.known = self.known[link.name]
-                self.used.add(link.name)
         self._users[address] += 1
         return self._links[address]
 
@@ -92,7 +101,7 @@ class Links:
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
         """`Link.abandon`, for a place in which a node may have run."""
         if isinstance(link.abandoned, Abandoned):
-            link.abandoned.store(name, tags)
+            link.abandoned.store(name, tags, link.machine.get("root", ""))
         link.abandon(name)
 
     async def give_back(self, link: Link) -> None:
@@ -116,7 +125,7 @@ class Links:
         """One warning for each phase: during an outage the cause changes from try to try."""
         if link.fault is None:
             if isinstance(link.abandoned, Abandoned):
-                link.abandoned.reload()
+                link.abandoned.reload(link.machine)
             if self._warned.pop(link, None):
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")

@@ -2,20 +2,19 @@
 
 import asyncio
 import shlex
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
-from cluster_reconciler.executors.outages import DECLARE_GONE, Silence, Unchecked
-from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.ownership import NODE
-from cluster_reconciler.executors.providers.remote.abandoned import abandoned_places
-from cluster_reconciler.executors.providers.remote.link import Link
+from cluster_reconciler.executors.outages import DECLARE_GONE, GivenUp, Login, Silence, Unchecked
+from cluster_reconciler.executors.providers.common.ownership import OWNER
+from cluster_reconciler.executors.providers.remote.abandoned import (
+    given_up,
+    nodes_by_host,
+    what_next,
+)
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from cluster_reconciler.executors.providers.remote.sweep import await_removals, kept_on
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec, RunId
-
-REMOVAL_S, ANSWER_S = 20.0, 1.0
 
 
 class Outages(MachinesProvider):
@@ -50,45 +49,44 @@ class Outages(MachinesProvider):
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
         """See `HasOutages`."""
+        kept = self._links.run(self._kept(waits=True))
+        return {host: [*folders] for host, folders in kept.items()}
 
-        async def of_all() -> dict[str, Sequence[str]]:
-            links = self._links.connected()
-            folders = await asyncio.gather(*map(_kept_on, links))
-            return {link.name: kept for link, kept in zip(links, folders, strict=True)}
+    def kept_of(self, run_id: RunId) -> Sequence[str]:
+        """See `KeepsOutputs`."""
+        own, kept = self._ownership.tags_of_run(run_id), self._links.run(self._kept(waits=False))
+        folders = ((host, *one) for host in kept for one in kept[host].items())
+        return [f"{host}:{path}" for host, path, tags in folders if own.items() <= tags.items()]
 
-        return self._links.run(of_all())
+    async def _kept(self, *, waits: bool) -> dict[str, dict[str, dict[str, str]]]:
+        links = self._links.connected()
+        await asyncio.gather(*map(await_removals, links if waits else ()))
+        folders = await asyncio.gather(*map(kept_on, links))
+        return {link.name: kept for link, kept in zip(links, folders, strict=True)}
+
+    def owns(self, place: GivenUp) -> bool:
+        """See `HasOutages`."""
+        return place.tags.get(OWNER) == self._ownership.owner
+
+    def tries(self, login: Login) -> bool:
+        """See `HasOutages`."""
+        return self._links.tries(login)
 
     def unchecked(self, run_id: RunId) -> Sequence[Unchecked]:
         """See `HasOutages`."""
-        own, marks = self._ownership.tags_of_run(run_id).items(), self.marks(run_id)
-        had: dict[str, set[str]] = defaultdict(set)
-        for host, tags in abandoned_places(self._settings):
-            if own <= tags.items() and host in self._links.used:
-                had[host].add(tags[NODE])
-        run = self._run_name or str(run_id)
-        found = [_left_on(host, had[host], run, marks.get(host) == "gone") for host in had]
+        had, marks = nodes_by_host(filter(self.owns, given_up(run_id))), self.marks(run_id)
+        run, found = self._run_name or str(run_id), []
+        for host, nodes in had.items():
+            if marks.get(host) == "gone":
+                text = f"{host} is declared gone, with {nodes}; {what_next(host)}"
+            elif self.tries(self._links.login_of(host)):
+                words = shlex.join([f"--run={run}", host])
+                way = f"if it is off, say so with `{DECLARE_GONE} {words}`"
+                text = f"{host} does not answer, and may still run {nodes}; {way}"
+            else:
+                text = f"{host} does not answer, and may still run {nodes}; {what_next(host)}"
+            found.append(Unchecked(text, is_doubtful=marks.get(host) != "gone"))
         if others := self._silent_hosts().keys() - had.keys():
             text = f"no answer from {some(sorted(others))}; run `gc FILE` when that has changed"
             found.append(Unchecked(text, is_doubtful=False))
         return found
-
-
-def _left_on(host: str, nodes: set[str], run: str, is_gone: bool) -> Unchecked:
-    later = "if it returns, the next `up` or `hosts` cleans up there"
-    if is_gone:
-        return Unchecked(f"{host} is declared gone, with {some(sorted(nodes))}; {later}", False)
-    way = f"if it is off, say so with `{DECLARE_GONE} {shlex.join([f'--run={run}', host])}`"
-    return Unchecked(
-        f"{host} does not answer, and may still run {some(sorted(nodes))}; {way}; {later}"
-    )
-
-
-async def _kept_on(link: Link) -> Sequence[str]:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(REMOVAL_S):
-            while link.abandoned and link.up.is_set():  # noqa: ASYNC110 - it has no event
-                await asyncio.sleep(0.05)
-    with suppress(ProviderError, TimeoutError):
-        async with asyncio.timeout(ANSWER_S):
-            return list((await link.ask("kept"))["folders"])
-    return ()

@@ -1,0 +1,67 @@
+"""Goes on looking for nodes that were given up on a silent host, whatever the file says by now.
+
+A provider tries only the hosts of its list.  This covers a host that has left the list, and a
+provider that was removed or has other settings.
+"""
+
+import threading
+from collections.abc import Collection, Sequence
+
+from cluster_reconciler.executors.outages import GivenUp, HasOutages, Unchecked
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.remote.abandoned import given_up, may_still_run
+from cluster_reconciler.messages import RunId
+
+BRIEF_S, PATIENT_S = 2.0, 17.0
+"""How long a silent host is tried while a person waits, and in the background."""
+PAUSE_S = 10.0
+
+
+def try_hosts(
+    places: Collection[GivenUp], seconds: float = BRIEF_S, stop: threading.Event | None = None
+) -> list[str]:
+    """See `sweep`, which is slow to import."""
+    if not places:
+        return []
+    from cluster_reconciler.executors.providers.remote.sweep import sweep  # noqa: PLC0415
+
+    return sweep(places, seconds, stop or threading.Event())
+
+
+class Search:
+    """Tries the hosts of one run in the background, from its start until `end`."""
+
+    def __init__(self, run_id: RunId, providers: Sequence[Provider], *, is_named: bool) -> None:
+        self._run_id, self._is_named = run_id, is_named
+        self._providers = [one for one in providers if isinstance(one, HasOutages)]
+        self.kept: set[str] = set()
+        """What `sweep` has returned."""
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="given-up", daemon=True)
+        if self._providers or given_up(run_id):
+            self._thread.start()
+
+    def end(self, *, tries: bool) -> None:
+        """`tries`: once more.  Only the first call does anything."""
+        if not self._stop.is_set():
+            self._stop.set()
+            if self._thread.is_alive():
+                self._thread.join()
+            if tries:
+                self.kept.update(try_hosts(self._untried()))
+
+    def unchecked(self) -> list[Unchecked]:
+        """Those that no provider names.  Runs without a name share their id, so there they may be
+        another project's."""
+        places = given_up(self._run_id)
+        others = (one for one in places if not any(p.owns(one) for p in self._providers))
+        return [Unchecked(text, self._is_named) for text in may_still_run(others)]
+
+    def _untried(self) -> list[GivenUp]:
+        places = given_up(self._run_id)
+        return [one for one in places if not any(p.tries(one.login) for p in self._providers)]
+
+    def _run(self) -> None:
+        while not self._stop.is_set():
+            self.kept.update(try_hosts(self._untried(), PATIENT_S, self._stop))
+            self._stop.wait(PAUSE_S)
