@@ -10,7 +10,7 @@ from tests.ssh.ssh_kit import assert_clean
 
 # ruff: noqa: F811  # `user` is a fixture
 
-GPU1, ROOT = Login("gpu1", "python3", "/config", None), "/home/me/host-a"
+GPU1, ROOT = Login("gpu1", "python3", "/config", None), "/state/host-a"
 LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.output = "up"\n'
 
 
@@ -21,7 +21,7 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
         (ROOT, GPU1, {"root": ROOT}, True),
         (ROOT, Login("new", "python3", "/other", None), {"root": ROOT, "aliases": ["gpu1"]}, True),
         (ROOT, Login("new", "python3", "/config", None), {"root": ROOT}, False),
-        (ROOT, GPU1, {"root": "/home/me/host-b"}, False),
+        (ROOT, GPU1, {"root": "/state/host-b"}, False),
         ("", GPU1, {"root": ROOT}, True),
         ("", Login("gpu1", "python3", "/config", "/scratch"), {"root": ROOT}, False),
     ],
