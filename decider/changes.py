@@ -24,6 +24,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     is_asked_to_restart,
+    is_evicted,
     is_lost,
 )
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
@@ -70,7 +71,7 @@ def _differs(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) 
 def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
     """Whether the attempt is outdated, and goes on until its turn."""
     may_run = node.attach_until is not None and not steps.holds_nothing(node)
-    if not (node.record.ready or may_run):
+    if not (node.record.ready or may_run) or is_evicted(node, desired.shape):
         return False
     if _differs(node, observed, desired):
         return node.record.group_id in desired.max_unavailable and not _lacks_addresses(node)

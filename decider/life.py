@@ -31,6 +31,8 @@ class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
     ran: timedelta | None = None
     result: JobResult | None = None
     """None: it was interrupted, which says nothing about the command.  A service never succeeds."""
+    is_unfit: bool = False
+    """See `LifeEnd`."""
 
 
 class Life(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -78,6 +80,11 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     def runs(self) -> bool:
         """Whether it has begun or is about to, and no end is known."""
         return self.may_run and self.end is None
+
+    @property
+    def is_misplaced(self) -> bool:
+        """Whether its machine could not take it, so that there is nothing to keep or fetch."""
+        return self.end is not None and self.end.is_unfit
 
     @property
     def has_succeeded(self) -> bool:

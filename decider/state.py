@@ -29,7 +29,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.lifecycle import folder_name
-from cluster_reconciler.messages.shape import ALL_LIVES
+from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED
 
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """Never handed out: after each id the next one must still fit in 64 bits."""
@@ -218,10 +218,16 @@ def is_asked_to_move(node: ManagedNode, shape: ClusterShape) -> bool:
     return is_move and is_asked_to_restart(node, shape)
 
 
+def is_evicted(node: ManagedNode, shape: ClusterShape) -> bool:
+    """Whether the attempt must give up its machine now."""
+    node_id = node.record.logical_node_id
+    return shape.restart_lives.get(node_id) == EVICTED and shape.restarts[node_id] == node.attempt
+
+
 def owes_outputs(node: ManagedNode) -> bool:
     """Whether the machine may have outputs that are neither fetched nor given up."""
     life = node.life
-    if life is None or not life.has_run or not lifecycle_of(node).outputs:
+    if life is None or not life.has_run or life.is_misplaced or not lifecycle_of(node).outputs:
         return False
     return life.fetch is None or type(life.fetch) is Fetching
 

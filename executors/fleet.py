@@ -1,11 +1,17 @@
 """Optional methods of a provider that has a list of hosts, on which the verb `hosts` is built."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, RunId, RunNodeGroupSpec
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    RunId,
+    RunNodeGroupSpec,
+)
 
 HostMark = Literal["drained", "gone"]
 """What a person has declared.  Either keeps new nodes off the host.  "gone" also says that nothing
@@ -41,7 +47,7 @@ class HostReport(Struct, frozen=True):
     """One host, as it was last seen."""
 
     name: str
-    """As `hosts` has it, and as the `host` in the `provider_metadata` of its leases."""
+    """As `hosts` has it.  The ids of its leases are `NAME/PLACE`."""
     state: HostState
     cause: str = ""
     """Why it does not answer, whatever its state is.  Empty: it answers."""
@@ -72,7 +78,14 @@ class HasHosts(Protocol):
         """In the order of the list.  A silent host delays the answer by a few seconds at most."""
 
     def marks(self, run_id: RunId) -> Mapping[str, HostMark]:
-        """By host; answer at once.  One that has left the list with nodes counts as drained."""
+        """By host; answer at once."""
+
+    def removed_hosts(self) -> Collection[str]:
+        """Those that have left the list, and still have nodes; answer at once."""
+
+    def with_room(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
+        """Which of these nodes the hosts in use could take now, if they came in this order.  It
+        claims nothing."""
 
     def mark_host(self, run_id: RunId, host: str, mark: HostMark | None) -> Sequence[str]:
         """Set the mark of each host that matches this name, pattern or label; None puts them back

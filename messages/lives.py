@@ -67,6 +67,9 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     """For how long the command ran."""
     ago: timedelta = timedelta(0)
     """The time since the end, by the machine's own clock, which may differ from ours."""
+    is_unfit: bool = False
+    """Only with START.  Nothing has ever run on this machine, which cannot take the node, and
+    another may.  The node goes there, and loses no try."""
 
     @property
     def is_success(self) -> bool:

@@ -49,6 +49,9 @@ _SECONDS_MAX = -timedelta.min.total_seconds()
 
 ALL_LIVES = -1
 """In `restart_lives`: the node must give up its machine."""
+EVICTED = -2
+"""The same at once, and as if the machine had been lost without a failure: a job keeps its tries,
+its code and its result, and the rest of its gang their machines.  Also for nodes without lives."""
 
 NEXT_GENERATION = -1
 """The default: the cluster counts generations by itself, from 1 on, one for each change."""
@@ -201,7 +204,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
     restarts: dict[LogicalNodeId, NodeAttemptId] = {}
     """Nodes whose restart was asked for, each with the attempt that must end."""
     restart_lives: dict[LogicalNodeId, int] = {}
-    """For those of them that have a lifecycle: the life that must end, or `ALL_LIVES`."""
+    """For those of them that have a lifecycle: the life that must end, `ALL_LIVES` or `EVICTED`."""
     code: dict[NodeGroupId, str] = {}
     """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
     restarts nothing."""

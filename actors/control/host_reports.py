@@ -27,6 +27,8 @@ class HostView(Struct, frozen=True):
     """Working folders there whose outputs were never fetched.  Only a person removes them."""
     slots_taken: int = 0
     """By all runs.  A node that only its GPUs limit takes none."""
+    staying: tuple[str, ...] = ()
+    """Services that go on there although it is drained, because no other host has room."""
 
 
 class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):

@@ -1,7 +1,9 @@
 """Shows and marks the hosts of a run from another process."""
 
 import time
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from math import inf
 
 from msgspec.structs import replace
@@ -11,6 +13,7 @@ from cluster_reconciler.actors.control.archive import id_of
 from cluster_reconciler.actors.control.connection import Connection
 from cluster_reconciler.actors.control.ending import silent_hosts
 from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused, RunFailed
+from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.control.host_reports import HostList
 from cluster_reconciler.actors.control.launch import report_of
 from cluster_reconciler.actors.control.reports import RunEvent, RunStatus
@@ -26,6 +29,8 @@ LOOK_S = 0.5
 NO_ROOM_S = 3.0
 """A service that finds no place for so long waits for a person."""
 _AT_WORK = {"running", "setup"}
+_AT_REST = {"running", "stopped"}
+_START_S = waiting.WAIT.total_seconds()
 
 
 def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostList:
@@ -48,11 +53,18 @@ def mark(
 ) -> HostList:
     """See `Run.drain_hosts` and `Run.declare_gone`."""
     limit = None if timeout is None else duration("timeout", timeout)
+    before = status_of(run) if wait and request.mark == "drained" else None
     news, answer = run.news(), ask(run, request)
     if not wait or request.mark is None:
         return answer
     moves = _Moves(run, news, answer)
-    return moves.await_empty(limit) if request.mark == "drained" else moves.await_running(limit)
+    if request.mark == "gone":
+        return moves.await_running(limit)
+    there = (node for node in before.nodes if node.host in answer.marked) if before else ()
+    services = {node.node for node in there if not node.is_job and node.state == "running"}
+    answer = moves.await_empty(limit)
+    moves.await_services(services, limit)
+    return answer
 
 
 class _Moves:
@@ -61,6 +73,9 @@ class _Moves:
     def __init__(self, run: Connection, news: Cursor[RunEvent], answer: HostList) -> None:
         self._run, self._news, self._answer = run, news, answer
         self._began = self._had_room_at = time.monotonic()
+        self._failures = Failures(only_waits=True)
+        self._hopeless: dict[str | None, str] = {}
+        """Why each node that keeps failing is not waited for."""
 
     def await_empty(self, limit: timedelta | None) -> HostList:
         """There is no default limit, because a job may run for days."""
@@ -71,11 +86,13 @@ class _Moves:
                 if full := not_empty(self._look()):
                     raise NoAnswer(full if run.has_ended() else f"{full}; {run.why_alone()}")
                 break
-            told |= {event.text for event in run.tell(self._news)}
+            told |= {event.text for event in self._tell()}
             left = {node for host in self._answer.of_marked() for node in host.nodes}
             there = [node for node in status.nodes if node.node in left]
             is_held = any(not node.is_job and node.state == "running" for node in there)
-            if (why := status.stalled or self._lack_of_room(status)) and is_held and limit is None:
+            staying = [node for host in self._answer.of_marked() for node in host.staying]
+            why = status.stalled or self._lack_of_room([*without_place(status), *staying])
+            if why and (is_held or staying) and limit is None:
                 raise NotReady(f"{full}\n{why}\n{force} stops the rest anyway", status)
             if self._time_left(limit) <= 0:
                 raise NotReady(f"the time is up; {full}", status)
@@ -87,8 +104,33 @@ class _Moves:
             told.update(texts)
             time.sleep(LOOK_S)
             self._look()
-        run.tell(self._news)
+        self._tell()
         return self._answer
+
+    def await_services(self, names: Collection[str], limit: timedelta | None) -> None:
+        """Until those that have left the hosts run again."""
+        until = time.monotonic() + min(self._time_left(limit), inf if limit else _START_S)
+        while names and (status := status_of(self._run)) and status.run.state == "running":
+            self._tell()
+            down = [n for n in status.nodes if n.node in names and n.state not in _AT_REST]
+            if not down:
+                return
+            why = self._lack_of_room([node for node in without_place(status) if node in names])
+            why = why or next(filter(None, (self._hopeless.get(n.node) for n in down)), "")
+            if (why and limit is None) or time.monotonic() > until:
+                causes = (f"{n.node}: {cause}" for n in down if (cause := n.error or n.waits_for))
+                has, does = ("has", "does") if len(down) == 1 else ("have", "do")
+                lead = f"{some([n.node for n in down])} {has} left {some(self._answer.marked)}"
+                lines = f"{lead}, but {does} not run again", why, *islice(causes, 3)
+                raise NotReady("\n".join(filter(None, lines)), status)
+            time.sleep(LOOK_S)
+
+    def _tell(self) -> Sequence[RunEvent]:
+        events = [*self._run.tell(self._news)]
+        for event in events:
+            if why := self._failures.why_give_up(event):
+                self._hopeless[event.node] = why
+        return events
 
     def await_running(self, limit: timedelta | None) -> HostList:
         """As after any other change."""
@@ -99,7 +141,7 @@ class _Moves:
             except RunFailed:
                 raise
             except NotReady as late:
-                if limit is None and (why := self._lack_of_room(late.status)):
+                if limit is None and (why := self._lack_of_room(without_place(late.status))):
                     raise NotReady(why, late.status) from None
                 if self._time_left(waiting.WAIT if limit is None else limit) <= 0:
                     raise
@@ -112,8 +154,8 @@ class _Moves:
     def _time_left(self, limit: timedelta | None) -> float:
         return inf if limit is None else self._began + limit.total_seconds() - time.monotonic()
 
-    def _lack_of_room(self, status: RunStatus) -> str:
-        if not (nodes := without_place(status)):
+    def _lack_of_room(self, nodes: Sequence[str]) -> str:
+        if not nodes:
             self._had_room_at = time.monotonic()
         is_lasting = time.monotonic() > self._had_room_at + NO_ROOM_S
         return f"the other hosts have no room for {some(nodes)}" * is_lasting

@@ -1,4 +1,4 @@
-"""Turns a restart, move, stop or start of nodes into the next shape.
+"""Turns a restart, move, eviction, stop or start of nodes into the next shape.
 
 The generation stays: it belongs to the caller, who may count it in a file.
 """
@@ -26,7 +26,7 @@ from cluster_reconciler.messages import (
     ShapeError,
 )
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.shape import ALL_LIVES, with_their_gangs
+from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED, with_their_gangs
 
 
 def ordered(
@@ -35,6 +35,8 @@ def ordered(
     """The shape after the order, and the text of its event.  Raises ShapeError."""
     if order.verb == "move":
         return _with_moves(order, state, desired, now)
+    if order.verb == "evict":
+        return _with_evictions(order, state, desired)
     if not order.names:
         raise ShapeError(f"nothing to {order.verb}: name a node or a group")
     shape = replace(desired.shape, code=desired.shape.code | order.code)
@@ -91,6 +93,18 @@ def _with_moves(
     lives = {node: life for node, life in lives.items() if node in restarts}
     shape = replace(shape, restarts=restarts, restart_lives=lives)
     return expand_shape(shape, desired), "; ".join(texts) or "asked to move no further node"
+
+
+def _with_evictions(
+    order: OrderNodes, state: ClusterState, desired: ExpandedShape
+) -> tuple[ExpandedShape, str]:
+    """Unlike other orders it is not for whole gangs.  Their members stop by their own rules."""
+    nodes = (state.nodes.get(LogicalNodeId(name)) for name in order.names)
+    going = {node.record.logical_node_id: node.attempt for node in nodes if node}
+    shape = desired.shape
+    lives = shape.restart_lives | dict.fromkeys(going, EVICTED)
+    shape = replace(shape, restarts=shape.restarts | going, restart_lives=lives)
+    return expand_shape(shape, desired), f"asked to move {listed(order.names)} at once"
 
 
 def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool:

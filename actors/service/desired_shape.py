@@ -116,7 +116,8 @@ class DesiredShape:
         old = replace(self.started, shape=running, retry=self.retry)
         new = replace(new, shape=shape, generation=shape.generation)
         report = plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
-        return live_settings.with_moves(report, live_settings.displaced(self.cluster, old, new))
+        displaced = live_settings.displaced(self.cluster, old, new)
+        return live_settings.with_moves(report, displaced, shape)
 
     def shape_for(self, new: LoadedShape, *, keeps_scales: bool) -> ClusterShape:
         """What the cluster would get."""
@@ -126,10 +127,9 @@ class DesiredShape:
 
     def use(self, new: LoadedShape, *, keeps_scales: bool) -> bool:
         """Returns whether the shape has changed.  Raises what the cluster raises."""
-        with self.lock:
+        with self.lock, self.cluster._assembly.hosts.changing():
             self.refuse_if_sealed()
             shape = self.shape_for(new, keeps_scales=keeps_scales)
-            displaced = live_settings.displaced(self.cluster, self.started, new)
             started = live_settings.following(self.started, new)
             # New nodes need the new hosts.  But the shape may be refused, and then nothing changes.
             live_settings.tell_providers(self.cluster, self.started, started)
@@ -143,7 +143,6 @@ class DesiredShape:
                 if corrected:
                     self.cluster.restart(corrected)
             self.started = started
-            live_settings.move(self.cluster, displaced)
             if new.retry != self.retry:
                 self.cluster.update_retry(new.retry)
             self.file = replace(new, shape=next_generation(self.file.shape, new))

@@ -1,6 +1,6 @@
 """Answers the requests of `hosts`, with the providers of a cluster or with new ones."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from cluster_reconciler.actors.control import protocol
@@ -24,15 +24,12 @@ def answer(request: HostRequest, desired: DesiredShape | None) -> HostList:
     cluster, care = desired.cluster, desired.cluster._assembly.hosts
     fleets, run_id = _fleets(cluster._providers), cluster.shape.run_id
     if isinstance(request, protocol.Hosts):
-        return _listed(fleets, run_id)
-    try:
+        return _listed(fleets, run_id, (), care.staying)
+    with care.changing():
         marked = _mark(fleets, run_id, request)
-    finally:
-        care.look()
-    if request.force:
-        with desired.lock:
+        if request.force:
             care.evict(marked)
-    return _listed(fleets, run_id, marked)
+    return _listed(fleets, run_id, marked, care.staying)
 
 
 def answer_alone(request: HostRequest, loaded: LoadedShape) -> HostList:
@@ -45,7 +42,7 @@ def answer_alone(request: HostRequest, loaded: LoadedShape) -> HostList:
             raise ControlError(str(error)) from None
         fleets, run_id = _fleets(made), loaded.shape.run_id
         marked = _mark(fleets, run_id, request) if isinstance(request, protocol.MarkHosts) else ()
-        return _listed(fleets, run_id, marked)
+        return _listed(fleets, run_id, marked, {})
 
 
 def _fleets(providers: Sequence[Provider]) -> dict[str, HasHosts]:
@@ -69,18 +66,30 @@ def _mark(fleets: dict[str, HasHosts], run_id: RunId, request: protocol.MarkHost
     return [*dict.fromkeys(marked)]
 
 
-def _listed(fleets: dict[str, HasHosts], run_id: RunId, marked: Sequence[str] = ()) -> HostList:
+def _listed(
+    fleets: dict[str, HasHosts], run_id: RunId, marked: Sequence[str],
+    staying: Mapping[str, tuple[str, ...]],
+) -> HostList:  # fmt: skip
     hosts: list[HostView] = []
     for kind, fleet in fleets.items():
         listed = fleet.list_hosts(run_id)
         kept = fleet.kept_outputs() if isinstance(fleet, HasOutages) else {}
-        hosts += (_view(kind, host, kept.get(host.name, ())) for host in listed)
+        placed = {one.node for host in listed if host.state == "up" for one in host.nodes}
+        hosts += (
+            _view(kind, host, kept.get(host.name, ()), placed, staying.get(host.name, ()))
+            for host in listed
+        )
     return HostList(tuple(hosts), tuple(marked))
 
 
-def _view(provider: str, host: HostReport, kept: Sequence[str]) -> HostView:
+def _view(
+    provider: str, host: HostReport, kept: Sequence[str], placed: Collection[str],
+    staying: tuple[str, ...],
+) -> HostView:  # fmt: skip
+    """A node that is `placed` has just gone elsewhere, if this host still keeps a place for it."""
+    nodes = tuple(sorted({one.node for one in host.nodes}))
+    kept_for = tuple(node for node in host.kept_for if node in nodes or node not in placed)
     return HostView(
         host.name, provider, host.state, host.cause or None, host.address or None, host.labels,
-        host.slots, tuple(sorted({one.node for one in host.nodes})), host.kept_for, host.others,
-        host.gpus, tuple(kept), host.slots_taken,
+        host.slots, nodes, kept_for, host.others, host.gpus, tuple(kept), host.slots_taken, staying,
     )  # fmt: skip

@@ -1,19 +1,25 @@
 """Settings that running providers take from an edited file: the hosts of the kind `ssh`."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.shapes.plans import PlanReport, PlanWithMoves
+from cluster_reconciler.actors.shapes.plans import NodePlan, PlanReport, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.fleet import ChangesSettings
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.text import some
-from cluster_reconciler.messages import LogicalNodeId, NodeStage, ProviderKind
-from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeGroupId,
+    NodeStage,
+    ProviderKind,
+)
+from cluster_reconciler.messages.shape import with_their_gangs
 
 Displaced = Mapping[str, list[LogicalNodeId]]
 """Each host that leaves the list, with its nodes."""
@@ -54,19 +60,32 @@ def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
     }
 
 
-def with_moves(report: PlanReport, nodes: Displaced) -> PlanReport:
-    """The plan, in which these nodes are replaced unless it ends them anyway."""
-    kept = {node.node: node for node in report.nodes if node.change == "kept"}
+def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> PlanReport:
+    """The plan, in which these nodes are replaced unless it ends them anyway.  The rest of their
+    gangs restart."""
+    kept = {node.node for node in report.nodes if node.change == "kept"}
     moves = {host: [node for node in its if node in kept] for host, its in nodes.items()}
     moved = {node for its in moves.values() for node in its}
+    members = with_their_gangs(moved, shape) & kept
+    lifecycles = {group.group_id: group.boot.lifecycle for group in shape.groups}
+
+    def with_its_gang(node: NodePlan) -> NodePlan:
+        lifecycle = lifecycles[NodeGroupId(node.group_id)]
+        if lifecycle and lifecycle.restart_on == "new-machine":
+            return replace(node, change="replaced", restarted=False)
+        return replace(node, restarted=True)
+
+    others = (node for node in report.nodes if node.node not in moved)
+    plans = tuple(with_its_gang(node) if node.node in members else node for node in others)
+    lost = len(kept) - sum(node.change == "kept" for node in plans)
     counts = report.counts
+    restarted = Counter(node.group_id for node in plans if node.restarted)
     return replace(
         PlanWithMoves(**asdict(report)),
-        counts=replace(
-            counts, kept=counts.kept - len(moved), replaced=counts.replaced + len(moved)
-        ),
-        restarted=report.restarted - sum(kept[node].restarted for node in moved),
-        nodes=tuple(node for node in report.nodes if node.node not in moved),
+        counts=replace(counts, kept=counts.kept - lost, replaced=counts.replaced + lost),
+        restarted=restarted.total(),
+        groups=tuple(replace(one, restarted=restarted[one.group_id]) for one in report.groups),
+        nodes=plans,
         moved=len(moved),
         moves=tuple(
             printable(f"~ {some(its)}: stopped on {host}, and replaced on another host")
@@ -74,14 +93,3 @@ def with_moves(report: PlanReport, nodes: Displaced) -> PlanReport:
             if its
         ),
     )
-
-
-def move(cluster: Cluster, nodes: Displaced) -> None:
-    """Services leave a removed host as they do a drained one.  Jobs would stay there."""
-    if not nodes:
-        return
-    lifecycles = ((group.group_id, group.boot.lifecycle) for group in cluster.shape.groups)
-    jobs = {name for name, lifecycle in lifecycles if lifecycle and lifecycle.is_job}
-    if hosts := [host for host, its in nodes.items() if not jobs.isdisjoint(map(group_of, its))]:
-        cluster._assembly.hosts.evict(hosts)
-    cluster._assembly.hosts.look()  # Now, so that `apply` waits for the moves.

@@ -49,8 +49,13 @@ _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 def node_lines(report: plans.PlanReport) -> Iterator[str]:
     """Format the changes of the nodes: a line for equal changes, and below it the reasons."""
     groups = {group.group_id: group for group in report.groups}
-    for (group, fate), nodes in groupby(report.nodes, lambda node: (node.group_id, node.change)):
-        first, *others = (printable(node.node) for node in nodes)
+
+    def series(item: tuple[int, plans.NodePlan]) -> tuple[str, plans.NodeChange, int]:
+        position, node = item  # A range of names must not cover a node that is left out.
+        return node.group_id, node.change, int(node.node.rpartition("-")[2]) - position
+
+    for (group, fate, _), nodes in groupby(enumerate(report.nodes), series):
+        first, *others = (printable(node.node) for _, node in nodes)
         names = f"{first}..{others[-1]}" if others else first
         plan = groups[group]
         restarts = fate == "kept" and plan.restarted

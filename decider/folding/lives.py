@@ -88,7 +88,7 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     lifecycle, result = lifecycle_of(node), None
     if end.is_success and (life.is_setup or lifecycle.is_job):
         result = JobResult.SUCCEEDED
-    elif end.cause in _FAILURES or (
+    elif (end.cause in _FAILURES and not end.is_unfit) or (
         end.cause is EndCause.ORPHANED and lifecycle.restart == "never" and not life.is_setup
     ):
         result = JobResult.FAILED
@@ -99,7 +99,7 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     ago = max(_NO_TIME, min(end.ago, now - (life.began_at or now)))
     return replace(
         _caught_up(life, end),
-        end=Ending(end.cause, now - ago, reason, end.exit_code, end.ran, result),
+        end=Ending(end.cause, now - ago, reason, end.exit_code, end.ran, result, end.is_unfit),
         tries=life.tries + (result is JobResult.FAILED),
         set_up=set_up,
     )

@@ -147,7 +147,7 @@ def _check_effect(node: ManagedNode, life: Life, action: NodeAction, now: dateti
         assert started.number == life.number, f"{action.node}: starts life {started.number}"
     if isinstance(command, DestroyLease):
         is_safe = isinstance(life.fetch, Fetched | NotFetched)
-        has_outputs = life.has_run and _lifecycle(node).outputs
+        has_outputs = life.has_run and not life.is_misplaced and _lifecycle(node).outputs
         assert is_safe or not has_outputs, f"{action.node}: is destroyed before its fetch"
         gave_way = node.cancel_failures and node.cancel_deadline and node.cancel_deadline <= now
         assert gave_way or not life.may_run, f"{action.node}: is destroyed before its stop"

@@ -10,6 +10,7 @@ from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import ACTIVE, DESTROYED, ClusterState, is_live
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.shape import EVICTED
 
 
 class Paced:
@@ -37,6 +38,8 @@ class Paced:
             found = node.attach_until and (record.lease or node.retry.ambiguous_operation)
             is_whole = node.addresses or not references_in(record.desired.boot.env)
             limited = not differs or (is_whole and record.group_id in desired.max_unavailable)
+            order = desired.shape.restarts.get(node_id), desired.shape.restart_lives.get(node_id)
+            limited = limited and order != (node.attempt, EVICTED)
             if limited and is_live(node) and (record.ready or found):
                 self._spared.add(node_id)
                 if runs and node.pending is None:

@@ -21,6 +21,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     is_asked_to_restart,
+    is_evicted,
     is_live,
     lifecycle_of,
 )
@@ -107,6 +108,11 @@ def must_move(node: ManagedNode, life: Life) -> bool:
     """Whether the next life needs another machine."""
     is_used = life.has_run or (life.is_setup and not life.set_up)
     return is_used and lifecycle_of(node).restart_on == "new-machine"
+
+
+def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
+    """Whether the node gives up its machine at once, whatever its group does."""
+    return life.is_misplaced or is_evicted(node, desired.shape)
 
 
 def is_exhausted(node: ManagedNode, life: Life) -> bool:
@@ -295,7 +301,8 @@ def _standings(
             and (life.may_run or life.has_succeeded),
             Standing.EXHAUSTED: not outdated and is_exhausted(node, life),
             Standing.PREPARED: _is_prepared(node, life, spec, now)
-            and not (outdated or awaited(node, observed, desired)),
+            and not (outdated or must_leave(node, life, desired))
+            and not awaited(node, observed, desired),
         }
     return [standing for standing, holds in facts.items() if holds]
 

@@ -26,6 +26,7 @@ from cluster_reconciler.decider.lives.groups import (
     is_exhausted,
     is_kept,
     is_outdated,
+    must_leave,
     must_move,
     needs_setup,
 )
@@ -103,6 +104,8 @@ class LifeRules:
             return self._cleanup(node, life)
         if steps.has_failed(node) or life.result is not None:
             return steps.replace_failed(node, spec, self._now)
+        if must_leave(node, life, self._desired):
+            return steps.begin_delete(node, spec, self._now)
         if life.runs:
             return self._running(node, life, spec)
         return self._stop(node, life) if life.may_run else self._quiet(node, life, spec)

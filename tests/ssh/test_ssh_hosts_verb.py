@@ -58,6 +58,14 @@ def test_the_table_has_the_gpus_and_nodes_of_each_host():
     ]
 
 
+def test_nodes_that_take_no_slot_are_counted_beside_the_slots():
+    gpus = HostGpu(0, "A100", "w-0"), HostGpu(1, "A100", "w-1")
+
+    _, row = host_lines([HostView("a", "ssh", "up", slots=1, nodes=("w-0", "w-1"), gpus=gpus)])
+
+    assert "0/1 +2 on GPUs" in row
+
+
 def test_wrong_words_are_refused_with_the_right_ones(user):
     assert "did you mean resume?" in user("hosts uncordon h0", 2)
     assert "a host is missing" in user("hosts gone", 2)
@@ -173,15 +181,17 @@ def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab)
 
 
 @pytest.mark.slow
-def test_a_drain_without_room_takes_down_one_node_and_can_be_called_off(user, lab, monkeypatch):
+def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
-    hosts = up(user, lab, 1, {"w": workers(2)}, "slots = 2")
+    hosts = up(user, lab, 2, {"w": workers(3)}, "slots = 2")
+    stays = max(node.node for node in connect().status().nodes if node.host == "h0")
 
-    assert "the other hosts have no room for w-0" in user("hosts drain h0", 4)
-    user("hosts resume h0")
+    assert f"the other hosts have no room for {stays}" in user("hosts drain h0", 4)
 
-    assert [node.restarts for node in connect().wait(30).nodes] == [1, 0]
-    await_commands(hosts, [2])
+    await_commands(hosts, [1, 2])
+    assert f"h0 is drained, but the other hosts have no room for {stays}" in user("status")
+    assert "no room" not in user("hosts resume h0") + user("status")
+    assert sum(node.restarts for node in connect().wait(30).nodes) == 1
 
 
 @pytest.mark.proof

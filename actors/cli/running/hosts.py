@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.cli.running.given_up import tell_given_up
 from cluster_reconciler.actors.cli.running.reporting import progress, reported
 from cluster_reconciler.actors.cli.running.tables import table
 from cluster_reconciler.actors.control import hosts as control
@@ -17,6 +18,7 @@ from cluster_reconciler.actors.control.connection import Connection, damaged
 from cluster_reconciler.actors.control.errors import NoAnswer, NotUp, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.host_reports import HostList, HostView
+from cluster_reconciler.actors.control.hosts import without_place
 from cluster_reconciler.actors.control.selection import current_project, find_run, hint
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.fleet import HostGpu
@@ -35,7 +37,19 @@ Request = protocol.Hosts | protocol.MarkHosts
 def hosts(options: Options, output: Output) -> int:
     """Works also without a reconciler, and for a project that is not up."""
     name, request = _parsed(options)
-    folder = _folder(name)
+    folder, found = _folder(name), HostList(())
+    try:
+        found = _shown(request, folder, options, output)
+    finally:  # Also if the run has no hosts any more.
+        if folder is not None and isinstance(request, protocol.Hosts):
+            tried = (host for host in found.hosts if host.state != "gone")
+            tell_given_up(folder, output, silent=[host.name for host in tried if host.cause])
+    return DONE
+
+
+def _shown(
+    request: Request, folder: RunFolder | None, options: Options, output: Output
+) -> HostList:
     if folder is None or folder.pid() is None:
         found = _alone(request, folder, options, output)
     else:
@@ -47,9 +61,9 @@ def hosts(options: Options, output: Output) -> int:
     elif not options.quiet:
         output.data("\n".join(printable(_outcome(host, folder)) for host in found.of_marked()))
     if isinstance(request, protocol.MarkHosts) and not options.quiet and folder is not None:
-        for text in _what_is_left(folder):
+        for text in _what_is_left(folder, request):
             output.say(printable(text))
-    return DONE
+    return found
 
 
 def _parsed(options: Options) -> tuple[str | None, Request]:
@@ -157,13 +171,14 @@ def _outcome(host: HostView, folder: RunFolder | None) -> str:
     return f"{host.name} {empty}; {resume} takes it back into use"
 
 
-def _what_is_left(folder: RunFolder) -> Iterator[str]:
+def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[str]:
+    """After `resume` the waiting nodes have not asked again yet."""
     run = Connection(folder, None)
     if run.has_ended():
         return
     if (status := control.status_of(run)) is None:
         yield from [run.why_alone()] * (not run.has_ended())
-    elif status.run.state == "running" and (nodes := control.without_place(status)):
+    elif request.mark and status.run.state == "running" and (nodes := without_place(status)):
         yield f"no host has room for {some(nodes)} now; {run.hint('status')} tells more"
 
 
@@ -174,7 +189,7 @@ def host_lines(found: Sequence[HostView]) -> Iterator[str]:
         "HOST": [host.name for host in found],
         "PROVIDER": [host.provider if several else None for host in found],
         "STATE": [host.state for host in found],
-        "SLOTS": [f"{'?' if h.cause else h.slots_taken}/{h.slots}" for h in found],
+        "SLOTS": [_slots(host) for host in found],
         "GPUS": [_gpus(host.gpus) for host in found],
         "LABELS": [",".join(host.labels) or None for host in found],
         "NODES": [_nodes(host) for host in found],
@@ -188,6 +203,16 @@ def host_lines(found: Sequence[HostView]) -> Iterator[str]:
             yield f"    {printable(host.cause)}"
         if host.kept_outputs:
             yield printable(f"    keeps outputs that were not fetched: {some(host.kept_outputs)}")
+
+
+def _slots(host: HostView) -> str:
+    """Nodes that only GPUs limit take no slot, and are counted beside them."""
+    if host.cause:
+        return f"?/{host.slots}"
+    beside = len({*host.nodes, *host.kept_for}) + host.others - host.slots_taken
+    return f"{host.slots_taken}/{host.slots}" + f" +{beside} on GPUs" * (
+        beside > 0 and bool(host.gpus)
+    )
 
 
 def _gpus(gpus: Sequence[HostGpu]) -> str | None:

@@ -5,7 +5,7 @@ out, and `host_marks.py` stores which hosts a person has taken out of use.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -15,7 +15,7 @@ from cluster_reconciler.executors.machines import Address, Throttled
 from cluster_reconciler.executors.node.logs import replace_file
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.gpu_checks import gpu_findings
-from cluster_reconciler.executors.providers.common.gpu_choice import wish_of
+from cluster_reconciler.executors.providers.common.gpu_choice import Wish, fitting, wish_of
 from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, Rooms
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -32,6 +32,7 @@ from cluster_reconciler.executors.providers.remote.outages import Outages
 from cluster_reconciler.executors.providers.remote.placement import Applicant, Placement
 from cluster_reconciler.executors.providers.remote.provider import LOST_AFTER
 from cluster_reconciler.executors.providers.remote.rental import Rental
+from cluster_reconciler.executors.providers.remote.vacancies import those_with_room
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import (
@@ -178,8 +179,18 @@ class SshProvider(Outages):
 
     def marks(self, run_id: RunId) -> Mapping[str, HostMark]:
         """See `HasHosts`."""
-        removed = self._pool.hosts.copy().keys() - self._pool.listed.keys()
-        return {**dict.fromkeys(removed, "drained"), **self._serve(run_id).all()}
+        return self._serve(run_id).all()
+
+    def removed_hosts(self) -> Collection[str]:
+        """See `HasHosts`."""
+        return self._pool.hosts.copy().keys() - self._pool.listed.keys()
+
+    def with_room(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
+        """See `HasHosts`."""
+        has_place, name = self._placement.has_place, self._ownership.name
+        placed = {one.node for one in nodes if has_place(one.node, name(one))}
+        others = {one: spec for one, spec in nodes.items() if one.node not in placed}
+        return {*placed, *those_with_room(others, self._rooms, self._gpus.surveys)}
 
     def mark_host(self, run_id: RunId, host: str, mark: HostMark | None) -> Sequence[str]:
         """See `HasHosts`."""
@@ -293,9 +304,21 @@ class SshProvider(Outages):
         node.claim_fields = lambda: {"slots": self._placement.limit(host, options)}
         wish = wish_of(rental.spec) if rental.spec else None
         node.gpus = NodeGpus(self._gpus, identity, HostSite(self._links, node.link), wish)
+        node.note_unfit = lambda: self._placement.note_unfit(
+            identity.node, host, self._fitting(options.get("hosts", ""), wish)
+        )
         if self._pool.mark_of(host) == "gone":
             await node.host_is_gone()
         return node
+
+    def _fitting(self, choice: str, wish: Wish | None) -> list[str]:
+        """The hosts that could run such a node if they were empty."""
+
+        def has_gpus(name: str, wish: Wish) -> bool:
+            survey = self._gpus.surveys.last(HostSite(self._links, self._pool.hosts[name].link))
+            return survey is not None and len(fitting(wish, survey)) >= wish.count
+
+        return [one for one in self._placement.chosen(choice) if not wish or has_gpus(one, wish)]
 
     def _without_login(
         self, identity: AttemptIdentity, rental: Rental, node: Node | None, *, is_first: bool  # noqa: ARG002
@@ -309,15 +332,6 @@ class SshProvider(Outages):
                 raise ProviderError(node.link.trouble(), Disposition.ATTEMPT_ENDING)
             self._links.run(node.show_silence())
         return EndpointLookup()
-
-    def lookup_endpoint(
-        self, identity: AttemptIdentity, lease: LeaseFacts
-    ) -> EndpointLookup | LeaseAbsent:
-        """A node on a host that has left the list is replaced as soon as it can be stopped."""
-        found, host = super().lookup_endpoint(identity, lease), lease.lease_id.rpartition("/")[0]
-        if isinstance(found, EndpointLookup) and found.endpoint and host not in self._pool.listed:
-            raise ProviderError(f"{host} is not in `hosts` any more", Disposition.ATTEMPT_ENDING)
-        return found
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """If the node is to restart, its place is kept for it first."""

@@ -7,7 +7,7 @@ Before the place of a node that is to restart is removed, its slot passes to a p
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
 
@@ -32,6 +32,7 @@ from cluster_reconciler.executors.providers.remote.node import RECONNECT_S
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.boot import port_of, ready_of
 
 STARTS_MAX = 3
 """A node that never became ready in so many starts on one host prefers another."""
@@ -63,11 +64,15 @@ class Placement:
         self._pool, self._kind = pool, kind
         self._placed: dict[LogicalNodeId, tuple[AttemptIdentity, str]] = {}
         """The latest attempt of each node that has a place, with its host."""
+        self._last_hosts: dict[LogicalNodeId, str] = {}
+        """Also between two attempts.  No other host keeps a place for the node."""
         self._claiming: dict[LogicalNodeId, Host] = {}
         self._holders: dict[tuple[str, str], Message] = {}
         """For each kept place, the `Link.machine` of the agent that holds it."""
         self._failed: dict[LogicalNodeId, dict[str, set[int]]] = {}
         """By node and host: the attempts that never became ready, since one has."""
+        self._unfit: dict[LogicalNodeId, set[str]] = {}
+        """The hosts that could not take the node, since it was last ready."""
         self._waiting: dict[LogicalNodeId, float] = {}
         """Until when each is expected to ask again."""
         self._choices: tuple[Mapping[str, SshHost], dict[str, set[str]]] = {}, {}
@@ -78,6 +83,7 @@ class Placement:
         known = self._placed.get(identity.node)
         if known is None or known[0].attempt < identity.attempt:
             self._placed[identity.node] = identity, machine.rpartition("/")[0]
+            self._last_hosts[identity.node] = machine.rpartition("/")[0]
 
     # -- choosing ---------------------------------------------------------------------------------
 
@@ -107,8 +113,8 @@ class Placement:
         for host in await self._ranked(who):
             if only not in {None, host.name}:
                 continue
-            if mark := self._pool.mark_of(host.name):
-                marked.append(f"{host.name} is {mark}; `hosts resume {host.name}` ends that")
+            if why := self.why_barred(host.name):
+                marked.append(why)
                 continue
             try:
                 if await self._claim(host, who):
@@ -122,8 +128,30 @@ class Placement:
             raise ProviderError(f"no host is free: {some_faults([*faults, *silent, *marked])}")
         advice = "add hosts, raise `slots`, or end another run there"
         taken = [f"all places are taken on {some(full)}; {advice}"] * bool(full)
-        why = some_faults([*taken, *silent, *marked, *faults]) or f"{only} has left the list"
+        why = some_faults([*taken, *marked, *silent, *faults]) or f"{only} has left the list"
         raise Throttled(f"a free place: {why}", retry_after=self._pause(who.identity.node))
+
+    def why_barred(self, host: str) -> str:
+        """Its mark, and the way out.  Empty: it has none.  For any thread."""
+        mark = self._pool.mark_of(host)
+        return f"{host} is {mark}; `hosts resume {host}` ends that" if mark else ""
+
+    def has_place(self, node: LogicalNodeId, name: str) -> bool:
+        """Whether a host in use has the node, or keeps a place for it.  For any thread."""
+        host = self._pool.hosts.get(self._last_hosts.get(node, ""))
+        if host is None or not self._pool.is_in_use(host):
+            return False
+        return node in self._placed or next_of(name) in host.places
+
+    def note_unfit(self, node: LogicalNodeId, host: str, fitting: Collection[str]) -> bool:
+        """The host cannot take the node, as when its disk is full.  Returns whether another of the
+        `fitting` ones may.  After the last of them, each gets a new chance."""
+        unfit = self._unfit.setdefault(node, set())
+        unfit.add(host)
+        others = (self._pool.hosts[name] for name in fitting if name not in unfit)
+        if not (has_other := any(one.is_up and self._pool.is_in_use(one) for one in others)):
+            del self._unfit[node]
+        return has_other
 
     def _pause(self, node: LogicalNodeId) -> float:
         now = monotonic()
@@ -159,18 +187,32 @@ class Placement:
             raise ProviderError(f"{cause}; name a host or a label that it has", needs_user=True)
         free, failed = self._free(), self._failed.get(node, {})
         needed = self._needed_by_others(group_of(node), free)
-        claims = Counter(self._claiming.values())
+        claims, unfit = Counter(self._claiming.values()), self._unfit.get(node, ())
+        clashing = {*self._hosts_with_port_of(node)}
 
         def rank(host: Host) -> tuple[int, ...]:
             is_kept = self._is_kept_at(host, who.name)
             has_room = is_kept or free[host.name] or self.limit(host.name, who.options) is None
             return (
-                who.name not in host.places, not has_room,
-                len(failed.get(host.name, ())) // STARTS_MAX, not is_kept, host.is_late,
-                host.name in needed, claims[host] + host.load.nodes,
+                who.name not in host.places, not has_room, host.name in unfit,
+                host.name in clashing, len(failed.get(host.name, ())) // STARTS_MAX, not is_kept,
+                host.is_late, host.name in needed, claims[host] + host.load.nodes,
             )  # fmt: skip
 
         return sorted((pool.hosts[name] for name in pool.listed if name in chosen), key=rank)
+
+    def _hosts_with_port_of(self, node: LogicalNodeId) -> Iterator[str]:
+        """Those on which another node of the run has the port of this one's `ready`."""
+        groups = self.demand.groups() if self.demand else ()
+        checks = {group.group_id: group.boot.ready for group in groups}
+
+        def port(name: str) -> int | None:
+            return port_of(ready_of(ready, name)) if (ready := checks.get(group_of(name))) else None
+
+        if (own := port(node)) is not None:
+            hosts = {name: host for name, (_, host) in self._placed.items()}
+            hosts |= {name: host.name for name, host in self._claiming.items()}
+            yield from (host for name, host in hosts.items() if name != node and port(name) == own)
 
     def _is_kept_at(self, host: Host, name: str) -> bool:
         return next_of(name) in host.places and host.is_up and self._pool.is_in_use(host)
@@ -232,7 +274,7 @@ class Placement:
             link.abandon(who.name)
             host.forget(who.name)
             return False
-        self._placed[node] = who.identity, host.name
+        self._placed[node], self._last_hosts[node] = (who.identity, host.name), host.name
         self._waiting.pop(node, None)
         return True
 
@@ -268,6 +310,7 @@ class Placement:
         self._placed.pop(node, None)
         if was_ready or not self._needs_place(node):
             self._failed.pop(node, None)
+            self._unfit.pop(node, None)
         elif was_ready is not None:
             self._failed.setdefault(node, {}).setdefault(name, set()).add(identity.attempt)
         host = self._pool.hosts.get(name)
@@ -281,8 +324,9 @@ class Placement:
         return self.demand is not None and self.demand.needs_place(node, self._kind)
 
     def _is_worth_keeping(self, host: Host, node: LogicalNodeId) -> bool:
-        is_elsewhere = node in self._placed and self._placed[node][1] != host.name
-        return self._pool.is_in_use(host) and not is_elsewhere and self._needs_place(node)
+        is_elsewhere = self._last_hosts.get(node, host.name) != host.name
+        has_left = is_elsewhere or host.name in self._unfit.get(node, ())
+        return self._pool.is_in_use(host) and not has_left and self._needs_place(node)
 
     async def _keep(self, host: Host, name: str, like: Place, takes: str = "") -> None:
         tags = {key: like["tags"][key] for key in (OWNER, RUN, NODE)}
