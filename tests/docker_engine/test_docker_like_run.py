@@ -69,7 +69,7 @@ def test_variables_that_a_shell_would_drop_arrive(make, engine, tmp_path, shell)
 
     own = Node(
         make(image=image),
-        f"f() {{ cd /bin && A=1 ./env; }}; for x in a; do f; done; echo end; {IDLE}",
+        f"cd /bin && A=1 ./env; echo end; {IDLE}",
         env=env,
         ready=ready,
     ).start()

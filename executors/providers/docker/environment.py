@@ -1,6 +1,5 @@
 """Gives a node's commands the variables that they would have with `docker run`."""
 
-import posixpath
 import re
 from collections.abc import Mapping
 from shlex import join, quote
@@ -9,14 +8,20 @@ from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.engine import Json
 
-_SHELL_WORDS = frozenset({
-    ".", "alias", "bg", "break", "case", "cd", "command", "continue", "do", "done", "echo", "elif",
-    "else", "esac", "eval", "exec", "exit", "export", "false", "fg", "fi", "for", "function",
-    "getopts", "hash", "if", "in", "jobs", "kill", "let", "local", "printf", "pwd", "read",
-    "readonly", "return", "set", "shift", "source", "test", "then", "times", "trap", "true", "type",
-    "ulimit", "umask", "unalias", "unset", "until", "wait", "while",
-})  # fmt: skip
-_DROPPING_SHELLS = ("sh", "dash", "ash")
+_MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
+"""A shell that may not pass on a variable such as `a.b`, and that reads no profile."""
+_WORD = r"""(?:[\w./~:,@%+=-]|\$\w|\$\{\w+\}|'[^']*'|"(?:[^"\\`$]|\$\w|\$\{\w+\})*+")++"""
+_FIRST_PROGRAM = re.compile(
+    rf"[ \t\n]*+(?:cd +{_WORD} *(?:&&|;|\n)[ \t\n]*+)?(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*+"
+    r"(?:exec +)?+(?P<name>[\w./][\w./+-]*+|'[\w./][^'=]*')(?![^ \t\n;&|])(?![\s\\]*\()"
+)
+"""Nothing before it can have defined a function of that name, and `env` reads it as a name."""
+_PREFIX_IF_NEEDED = """cr_prefix() {
+  [ "$cr_env" ] && case $("$cr_env" cr.kept=1 "$1" -c "$2") in
+    ""|*cr.kept=1*) ;;
+    *) printf %s "$3";;
+  esac
+}"""
 
 
 def of_image(found: Json) -> dict[str, str]:
@@ -41,7 +46,7 @@ def prepare(spec: Spec) -> str:
     if odd:
         variables = join(f"{name}={value}" for name, value in odd.items())
         lines += [f'cr_env=$(command -v env) && set -- "$cr_env" -- {variables} "$@"']
-        lines += ["export cr_env"]
+        lines += ["export cr_env", _PREFIX_IF_NEEDED]
         plain |= {f"cr_{number}": value for number, value in enumerate(odd.values())}
     return "\n".join([*lines, f"export {join(f'{name}={plain[name]}' for name in plain)}"])
 
@@ -49,19 +54,18 @@ def prepare(spec: Spec) -> str:
 def run(spec: Spec, line: str) -> str:
     """The words that run a line in the node's shell, after `prepare`.
 
-    Dash and ash do not pass on a variable such as `a.b`.  So each word of the line that may be a
-    program gets an alias that sets it again: only the shell knows which words are.
+    Dash does not pass on a variable such as `a.b`.  So if the line begins with a program, `env`
+    sets them again for that.  The rest of the line stays as it is, as with `docker run sh -c`.
     """
-    odd, shell = _odd(spec["env"]), (spec.get("shell") or ["sh"])[0]
-    if odd and posixpath.basename(shell) in _DROPPING_SHELLS:
-        variables = " ".join(f'{quote(name)}="$cr_{number}"' for number, name in enumerate(odd))
-        functions = re.findall(r"(\w+) *\( *\)", line)
-        words = {*re.findall(r"[\w./][\w./+-]*", line, re.ASCII)} - _SHELL_WORDS - {*functions}
-        aliases = (f'{word}="$cr_with {word}"' for word in sorted(words))
-        with_them = quote(f'"$cr_env" -- {variables}')
-        define = f"cr_with={with_them}; alias 'exec=exec ' {' '.join(aliases)} 2>/dev/null"
-        line = f'if [ "$cr_env" ]; then {define}; fi\n{line}'
-    return f'"$@" -c {quote(line)}'
+    odd, shell = _odd(spec["env"]), spec.get("shell") or ["/bin/sh"]
+    if not (odd and _MAY_DROP.fullmatch(" ".join(shell)) and (found := _FIRST_PROGRAM.match(line))):
+        return f'"$@" -c {quote(line)}'
+    name, before, rest = found["name"], line[: found.start("name")], line[found.start("name") :]
+    # Only the shell knows its builtins and keywords, and what it passes on.
+    probe = f'case {name} in */*) ;; "$(command -v {name})") exit;; esac; "$cr_env"'
+    variables = " ".join(f'{quote(one)}="$cr_{number}"' for number, one in enumerate(odd))
+    prefix = join(["cr_prefix", shell[0], probe, f'"$cr_env" -- {variables} '])
+    return f'"$@" -c {quote(before)}"$({prefix})"{quote(rest)}'
 
 
 def _odd(env: Mapping[str, str]) -> dict[str, str]:
