@@ -19,13 +19,13 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 it.  An answer of a wrong type counts as such an exception.
 
 More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`,
-`KnowsExitCodes`, `RunsLives` and `FetchesOutputs`, and `renting.py` for machines that cost money.
-`inside.py` has the method for `exec`, `cp` and `port-forward`.
+`KnowsExitCodes`, `RunsLives`, `FetchesOutputs` and `HasBootOptions`, and `renting.py` for machines
+that cost money.  `inside.py` has the method for `exec`, `cp` and `port-forward`.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
 `close()` releases the lock, or raise an exception that names the holder.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from enum import StrEnum, auto
 from typing import Protocol, runtime_checkable
@@ -335,6 +335,21 @@ class FetchesOutputs(Protocol):
         If `destroy_lease` comes without a complete fetch, keep the working folder where that costs
         nothing, and say where it is.
         """
+
+
+@runtime_checkable
+class HasBootOptions(Protocol):
+    """Optional: a provider that implements parts of a `BootSpec` which others need not know.  A
+    group that sets one is refused on those, so that it is never ignored."""
+
+    @property
+    def boot_options(self) -> Collection[str]:
+        """Any of "ready.http" and "stop_signal"."""
+
+
+def has_boot_option(provider: object, name: str) -> bool:
+    """See `HasBootOptions`."""
+    return isinstance(provider, HasBootOptions) and name in provider.boot_options
 
 
 class RunLock(Protocol):

@@ -12,9 +12,14 @@ from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.operations.routing import route_to
-from cluster_reconciler.executors.provider import FetchesOutputs, Provider, RunsLives
+from cluster_reconciler.executors.provider import (
+    FetchesOutputs,
+    Provider,
+    RunsLives,
+    has_boot_option,
+)
 from cluster_reconciler.executors.renting import RefusesGroups, prices_of
-from cluster_reconciler.messages import ClusterShape, ShapeError
+from cluster_reconciler.messages import BootSpec, ClusterShape, ShapeError
 
 
 class FileOptions(TypedDict, total=False):
@@ -100,6 +105,12 @@ def _has(part: object, member: str, protocol: type) -> bool:
     return callable(getattr(part, member, None))
 
 
+def boot_options_of(boot: BootSpec) -> list[str]:
+    """Those that it sets.  See `HasBootOptions`."""
+    options = {"ready.http": boot.ready and boot.ready.http, "stop_signal": boot.stop_signal}
+    return [name for name, value in options.items() if value]
+
+
 def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) -> None:
     """Raises ShapeError if a group needs optional methods that its provider lacks, or a budget
     cannot count its machines."""
@@ -112,7 +123,15 @@ def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) 
                 f"{about} does not tell what its machines cost, so a budget cannot limit them; "
                 "remove the budget, or let the provider tell its prices (see docs/machines.md)"
             )
-        if lifecycle is None or provider is None:
+        if provider is None:
+            continue
+        for name in boot_options_of(group.boot):
+            if not has_boot_option(provider, name):
+                raise ShapeError(
+                    f"{about} does not implement {name}; remove {name}, "
+                    "or implement it and list it in the provider's boot_options (HasBootOptions)"
+                )
+        if lifecycle is None:
             continue
         if isinstance(provider, RefusesGroups) and (why := provider.refuses(group)):
             raise ShapeError(f"group {group.group_id!r}: {why}")

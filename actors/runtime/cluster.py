@@ -28,6 +28,7 @@ from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, Upda
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import (
     FileOptions,
+    boot_options_of,
     checked_providers,
     checked_store,
     refuse_unable_providers,
@@ -627,7 +628,8 @@ def _needs_more(shape: object) -> bool:
     """Whether a shape that is not checked yet needs optional parts of its providers."""
     with suppress(AttributeError, TypeError):
         if isinstance(shape, ClusterShape):
-            return shape.budget is not None or any(g.boot.lifecycle for g in shape.groups)
+            needs = (g.boot.lifecycle or boot_options_of(g.boot) for g in shape.groups)
+            return shape.budget is not None or any(needs)
     return False
 
 

@@ -12,7 +12,7 @@ from cluster_reconciler.executors.conformance.node import Node
 from cluster_reconciler.executors.conformance.subject import LawBroken, require
 from cluster_reconciler.executors.conformance.trial import BOOT, STAY, Lease, Trial
 from cluster_reconciler.executors.operations.checked_provider import WrongType, checked
-from cluster_reconciler.executors.provider import LeaseState, Stream
+from cluster_reconciler.executors.provider import LeaseState, Stream, has_boot_option
 from cluster_reconciler.messages import ReadyCheck, SessionObservation, SwactorJoined
 
 AWKWARD = """two  words 'a' "b" $HOME \\ * é"""
@@ -91,6 +91,8 @@ def law_a_node_joins_only_when_ready(trial: Trial) -> None:
 
 def law_a_node_joins_only_when_its_url_answers(trial: Trial) -> None:
     """A server listens long before it has loaded its model.  `ready.http` asks on its loopback."""
+    if not has_boot_option(trial.provider, "ready.http"):
+        raise SkipTest("the provider has no ready.http in boot_options, which is optional")
     node = _web_server(trial, "/")
     if not _joins_before_its_end(trial, node):
         raise SkipTest(f"neither python3 nor httpd has started a server on the machine: {node}")

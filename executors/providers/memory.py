@@ -78,6 +78,7 @@ class MemoryProvider:
     """See the module's text.  The attributes may be changed at any time."""
 
     machine_prices = "free"
+    boot_options = ("ready.http", "stop_signal")
 
     def __init__(
         self,

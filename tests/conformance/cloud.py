@@ -111,6 +111,7 @@ class Cloud:
 
 class Lawful:
     kind = "simulated"
+    boot_options = ("ready.http",)
     settle_time = timedelta(seconds=2 * LAG)
     unattended = timedelta(hours=1)
 

@@ -2,8 +2,10 @@
 
 import pytest
 
-from cluster_reconciler import ProcessProvider
+from cluster_reconciler import DockerProvider, ProcessProvider, SshProvider
 from cluster_reconciler.executors.conformance import ProviderLaws, Subject, check
+from cluster_reconciler.executors.provider import has_boot_option
+from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from tests.conformance import subjects
 
 
@@ -21,6 +23,11 @@ def test_a_local_command_is_not_run_again_by_the_next_process(tmp_path, law):
         return ProcessProvider(tmp_path, join_after=0.02, unattended=60)
 
     check(law, Subject(make, quiet_time=0.2))
+
+
+@pytest.mark.parametrize("kind", [ProcessProvider, DockerProvider, SshProvider, MachinesProvider])
+def test_no_kind_is_spared_the_law_about_urls(kind):
+    assert has_boot_option(kind, "ready.http") and has_boot_option(kind, "stop_signal")
 
 
 class TestMemory(ProviderLaws):

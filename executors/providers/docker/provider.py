@@ -79,6 +79,7 @@ class DockerProvider:
     """See `executors.provider.Provider`, and docs/docker.md.  Safe for threads."""
 
     machine_prices = "free"
+    boot_options = ("ready.http", "stop_signal")
 
     def __init__(  # noqa: PLR0913 - the keys of a shape file
         self,

@@ -41,6 +41,7 @@ from cluster_reconciler.messages import (
 class Commands(ABC):
     """See `executors.provider.Provider`.  The other half has the machines, and makes the nodes."""
 
+    boot_options = ("ready.http", "stop_signal")
     _slots: int | None = None
     """How many nodes share a host.  None: a node has its machine alone, and ends with it."""
 

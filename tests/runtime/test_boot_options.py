@@ -1,0 +1,52 @@
+"""A provider that does not know `ready.http` or `stop_signal` is not asked for them."""
+
+from unittest import SkipTest
+
+import pytest
+
+from cluster_reconciler import Cluster, ClusterShape, Group, ReadyCheck
+from cluster_reconciler.executors.conformance import Subject, check
+from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.memory import MemoryProvider
+from cluster_reconciler.messages import ShapeError
+
+OPTIONS = {
+    "ready.http": {"ready": ReadyCheck(http="http://localhost:8000/")},
+    "stop_signal": {"stop_signal": "INT"},
+}
+
+
+class Plain:
+    """Has only what every provider must have."""
+
+    def __init__(self):
+        inner = MemoryProvider()
+        vars(self).update({name: getattr(inner, name) for name in vars(Provider) if name[0] != "_"})
+
+
+def shape(**more):
+    return ClusterShape(groups=(Group("web", provider="memory", command="serve", **more),))
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_a_group_that_sets_one_is_refused(name):
+    with pytest.raises(ShapeError, match=f"'web': provider memory does not implement {name}; rem"):
+        Cluster.start(shape(**OPTIONS[name]), providers=[Plain()])
+
+
+def test_a_plug_in_is_given_those_that_it_lists():
+    plug_in = Plain()
+    plug_in.boot_options = ["stop_signal"]
+    providers = [proxy_of(plug_in, "memory", [])]
+
+    with (
+        Cluster.start(shape(**OPTIONS["stop_signal"]), providers=providers) as cluster,
+        pytest.raises(ShapeError, match=r"does not implement ready\.http"),
+    ):
+        cluster.update_desired(shape(**OPTIONS["ready.http"]))
+
+
+def test_the_law_about_urls_is_skipped():
+    with pytest.raises(SkipTest, match="boot_options"):
+        check("a_node_joins_only_when_its_url_answers", Subject(Plain))
