@@ -24,9 +24,11 @@ def main():
         with tempfile.TemporaryDirectory() as folder, Lab(folder) as lab:
             os.environ["XDG_STATE_HOME"] = folder
             works, said = verdicts(lab, case)
-        is_right = works == (not said or case.is_stricter) and bool(said) == bool(case.refusal)
-        wrong += not is_right
-        note = " (on purpose)" * case.is_stricter if is_right else " (WRONG)"
+        note = "" if works or case.refusal else " (this ssh cannot do it)"
+        if bool(said) != (not works or case.is_stricter):
+            wrong, note = wrong + 1, " (WRONG)"
+        elif works and said:
+            note = " (on purpose)"
         print(f"{case.name:46} {WORDS[works]:8} {WORDS[not said]}{note}", flush=True)
         if said and is_verbose:
             print(f"    {said}")

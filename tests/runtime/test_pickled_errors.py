@@ -67,6 +67,7 @@ def test_every_exception_survives():
         "DrainIncomplete": [LEFT],
         "DriverDied": ["why", LEFT],
         "Fault": ["login", "why"],
+        "_OffersDialog": ["login", "why"],
         "NotReady": ["why", status],
         "RunFailed": ["why", status],
         "Refused": ["why", 404],

@@ -99,6 +99,25 @@ def open_key(lab):
     lab.key.chmod(0o644)
 
 
+def key_without_newline(lab):
+    lab.host()
+    lab.key.write_text(lab.key.read_text().strip())
+
+
+def jump_alias(proxy_jump, alias):
+    def prepare(lab):
+        jump, _ = lab.host(), lab.host()
+        lab.configure(f"ProxyJump {proxy_jump}\nHost {alias}\nHostName 127.0.0.1\nPort {jump.port}")
+
+    return prepare
+
+
+def dialog_on_jump_host(lab):
+    lab.pam_host("pam_permit.so")
+    lab.host()
+    lab.configure("ProxyJump h0")
+
+
 def second_factor(lab):
     """A second key that no configuration names stands for a code that a person types."""
     both = (lab.folder / "key.pub").read_text() + new_key(lab.folder / "code")
@@ -138,12 +157,14 @@ def in_realm(*, has_ticket):
 
 SNTRUP = "KexAlgorithms sntrup761x25519-sha512@openssh.com"
 FOR_SESSIONS = "RequestTTY force\nLogLevel QUIET\nLocalForward 127.0.0.1:{port} 127.0.0.1:{port}"
+ASKS = "pam_exec.so expose_authtok /bin/false"
 JUMP = "Host h1\nProxyJump h0"
 CASES = [
     Case("a key and a known host", plain()),
     Case("a key with a passphrase, in the agent", key_in_agent),
     Case("a key with a passphrase, no agent", locked_key, "`ssh-add`"),
     Case("a key that others can read", open_key, "chmod 600"),
+    Case("a key without its last newline", key_without_newline, "has no newline"),
     Case("a key in the agent, its certificate on disk", certificate("+1h")),
     Case("the same, expired", certificate("-2h:-1h"), "no key is accepted"),
     Case("passwords only", plain("", "PasswordAuthentication yes\nPubkeyAuthentication no"),
@@ -152,6 +173,12 @@ CASES = [
     Case("a second factor, an open ControlMaster", open_master),
     Case("the same on a jump host", master_of_jump_host),
     Case("the socket of a dead ControlMaster", dead_master),
+    *[
+        Case("keyboard-interactive, with no question", lambda lab: lab.pam_host("pam_permit.so")),
+        Case("the same on a jump host", dialog_on_jump_host),
+        Case("keyboard-interactive, with a question", lambda lab: lab.pam_host(ASKS), "-MNf"),
+    ] * (os.getuid() == 0),
+    Case("MaxSessions 0", plain("", "MaxSessions 0"), "accepts the login, but starts no command"),
     Case("an unknown host key", plain(known=""), "is not in known_hosts"),
     Case("a changed host key", plain(known="* {other}"), "differs from the one in known_hosts"),
     Case("RevokedHostKeys lists the host's key", plain("RevokedHostKeys {at}/host_key.pub"),
@@ -166,6 +193,9 @@ CASES = [
     Case("no common cipher", plain("Ciphers aes128-ctr", "Ciphers aes256-ctr"), "no matching cipher"),
     Case("ProxyJump", plain(JUMP, hosts=2)),
     Case("ProxyJump over two hosts", plain("Host h2\nProxyJump h0,h1", hosts=3)),
+    Case("ProxyJump with %r, %n, %h and %p", jump_alias("%r@%n-%h-%p", "h1-127.0.0.1-*")),
+    Case("ProxyJump to an alias with = in it", jump_alias("lab=gw", "lab=gw")),
+    Case("ProxyJump beside ProxyUseFdpass", plain(f"ProxyUseFdpass yes\n{JUMP}", hosts=2)),
     Case("ProxyJump, forwarding forbidden", plain(JUMP, "AllowTcpForwarding no", hosts=2),
          "through h0: the jump host forbids it"),
     Case("ProxyCommand", plain("Host h1\nProxyCommand ssh -F {at}/config -W %h:%p h0", hosts=2)),

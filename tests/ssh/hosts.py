@@ -89,6 +89,22 @@ class Lab(ExitStack):
         """`settings`: lines for its sshd."""
         return self._add("127.0.0.1", free_port(), (), settings)
 
+    def pam_host(self, rule):
+        """It wants a key, and then a keyboard-interactive login by this PAM rule.  Needs root."""
+        if os.getuid() != 0:
+            lacks("root, for a mount namespace")
+        (rules := self.folder / f"pam{len(self.hosts)}").mkdir()
+        (rules / "sshd").write_text(
+            f"auth required {rule}\nauth required pam_permit.so\n"
+            "account required pam_permit.so\nsession required pam_permit.so\n"
+        )
+        own = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/pam.d && exec "$@"', rules)
+        settings = (
+            "LogLevel VERBOSE\nUsePAM yes\nKbdInteractiveAuthentication yes\nPermitRootLogin yes\n"
+            "AuthenticationMethods publickey,keyboard-interactive"
+        )
+        return self._add("127.0.0.1", free_port(), own, settings)
+
     def isolated_host(self):
         if self._bridge is None:
             self._bridge, self.network = make_bridge(self)

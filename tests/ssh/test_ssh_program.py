@@ -1,6 +1,7 @@
 """`ssh` works for us without a question, leaves the user's things alone, and ends with us."""
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -12,10 +13,11 @@ from cluster_reconciler import EventKind, StartFailed
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.machine import descendants, read
 from cluster_reconciler.executors.providers.remote import ssh_program, ssh_target
+from cluster_reconciler.executors.providers.remote.ssh import Dialer
 from tests.process.process_kit import wait_until
 from tests.ssh.configurations import lock, open_master, second_factor
 from tests.ssh.hosts import free_port
-from tests.ssh.logins import PASSES, refusal
+from tests.ssh.logins import PASSES, refusal, said_by
 from tests.ssh.ssh_kit import await_commands, first, restarts, workers
 
 slow = pytest.mark.slow
@@ -51,6 +53,30 @@ def test_no_askpass_is_run(lab, monkeypatch, way):
 
     assert refusal(SshAddress("h1"), str(lab.config))
     assert not (lab.folder / "askpass.ran").exists()
+
+
+@slow
+def test_a_question_gets_no_answer_and_is_not_asked_for_again(lab):
+    host = lab.pam_host(f"pam_exec.so expose_authtok /bin/touch {lab.folder}/answered")
+    dialer = Dialer(SshAddress("h0"), str(lab.config), lambda: None)
+
+    assert all("it asks for a second factor" in said_by(dialer) for _ in range(3))
+
+    assert not (lab.folder / "answered").exists()
+    assert host.log.read_text().count("Postponed keyboard-interactive") == 1
+
+
+@slow
+def test_a_first_key_is_taken_by_an_ssh_that_lacks_accept_new(lab, monkeypatch):
+    lab.host()
+    (old := lab.folder / "ssh").write_text(
+        f'#!/bin/sh\ncase $* in *accept-new*) exit 255;; esac; exec {shutil.which("ssh")} "$@"\n'
+    )
+    old.chmod(0o700)
+    monkeypatch.setenv("PATH", f"{lab.folder}:{os.environ['PATH']}")
+    dialer = Dialer(SshAddress("h0", trust_first_key=True), str(lab.config), lambda: None)
+
+    assert said_by(dialer) == "" and lab.host_key.startswith(dialer.host_key())
 
 
 @slow

@@ -1,7 +1,8 @@
 """Runs programs on an SSH host: with the installed `ssh`, or else with asyncssh.
 
 ssh_program.py   runs `ssh`; ssh_settings.py has its options, ssh_log.py reads what it says
-ssh_fallback.py  does the same with asyncssh
+ssh_keys.py      makes a provider's key file fit for `ssh`, and says why a key cannot be loaded
+ssh_fallback.py  logs in with asyncssh
 ssh_target.py    what both share
 """
 
@@ -17,7 +18,7 @@ from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase
 from cluster_reconciler.executors.providers.remote.ssh_program import by_ssh
-from cluster_reconciler.executors.providers.remote.ssh_target import Target
+from cluster_reconciler.executors.providers.remote.ssh_target import Dialog, Target
 
 LOOK_S = 0.25
 
@@ -30,7 +31,7 @@ class Dialer:
         Raises ProviderError if there is neither `ssh` nor asyncssh."""
         require("ssh")
         self._address, self._config, self._heard = address, config, heard
-        self._host_key = address.host_key
+        self._host_key, self._dialog = address.host_key, Dialog.UNTRIED
         self._agent = os.environ.get(ssh_agents.VARIABLE, "")
         """That of the last login."""
         self._seen: set[ssh_agents.Agent] = set()
@@ -51,8 +52,9 @@ class Dialer:
 
             async def log_in(agent: str) -> Channel:
                 target = Target(
-                    self._address, self._config, agent, ended, heard, self._host_key, is_bulk
-                )
+                    self._address, self._config, agent, ended, heard, self._host_key, is_bulk,
+                    self._dialog,
+                )  # fmt: skip
                 try:
                     channel = await opened.enter_async_context(_open(target, command))
                 except OSError as error:  # Of this machine, such as a full disk.
@@ -60,6 +62,7 @@ class Dialer:
                     raise Fault(Phase.CONNECTION, text) from error
                 finally:
                     self._host_key = self._host_key or target.host_key
+                    self._dialog = target.dialog
                 self._agent = agent or self._agent
                 return channel
 

@@ -13,8 +13,8 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
+from cluster_reconciler.executors.providers.remote import ssh_keys
 from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase
-from cluster_reconciler.executors.providers.remote.host_names import parse_host
 from cluster_reconciler.executors.providers.remote.ssh_target import (
     JUMPS_MAX,
     NEW_KEY,
@@ -115,8 +115,11 @@ class _Login(asyncssh.SSHClient):
         self._options.update(client_certs=[], agent_path=None, known_hosts=self._trusted())
         allowed = [name.decode() for name in self._read.encryption_algs]
         self._options["encryption_algs"] = target.ciphers(allowed)
-        jumps = (config.get("ProxyJump") or "").split(",")
-        return [target.jump(parse_host(jump)) for jump in jumps if jump]
+        read = self._read
+        return target.jumps(
+            config.get("ProxyJump") or "", host=read.host, port=str(read.port), user=read.username,
+            alias=read.host_key_alias or "",
+        )  # fmt: skip
 
     def _trusted(self) -> tuple[list[asyncssh.SSHKey], ...]:
         """Keys, authorities and revoked keys, by name alone.  asyncssh would also trust those of
@@ -192,6 +195,9 @@ class _Login(asyncssh.SSHClient):
         if isinstance(error, asyncssh.KeyExchangeFailed):
             return Fault(Phase.HOST_KEY, f"{cause}; {_ALGORITHMS}", lasts=True)
         if isinstance(error, asyncssh.PermissionDenied):
+            file = target.address.key_file
+            if file and not (self._keys or ssh_keys.is_locked(file)):
+                return Fault(Phase.LOGIN, ssh_keys.not_loaded(file, "says asyncssh"), lasts=True)
             return target.denied(self._read.username)
         if "authentication failures" in cause:
             return target.too_many_keys()

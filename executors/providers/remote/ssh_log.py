@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Sequence
 
 from cluster_reconciler.executors.providers import ssh_agents
+from cluster_reconciler.executors.providers.remote import ssh_keys
 from cluster_reconciler.executors.providers.remote.channel import Fault, Phase, Readable
 from cluster_reconciler.executors.providers.remote.ssh_settings import Hop
 from cluster_reconciler.executors.providers.remote.ssh_target import NEW_KEY, refused_key
@@ -16,13 +17,17 @@ from cluster_reconciler.executors.providers.remote.ssh_target import NEW_KEY, re
 DIALS = re.compile(rb"debug1: (Connecting to|Executing proxy)")
 KNOWS_HOST = re.compile(rb"debug1: SSH2_MSG_NEWKEYS sent")
 HAS_SESSION = re.compile(rb"debug1: (Sending command: echo;|\w+: master session id).*\n")
+OFFERS_DIALOG = re.compile(rb"Permission denied \(.*keyboard-interactive")
 
 _PROXY_ENDED = re.compile(r"Connection closed by UNKNOWN port 65535")
 _ECHOES = re.compile(
     r"debug\d: |@|\w+_exchange_identification: Connection closed|stdio forwarding failed"
     rf"|Killed by signal|Host key verification failed|Disconnected from|{_PROXY_ENDED.pattern}"
+    r"|Transferred: sent|Bytes per second|Authenticated to|\*\* "
 )
 """Lines that add nothing to the cause."""
+_NO_SESSION = r"^(?:channel \d+: open failed: .*|exec request failed on channel \d+)"
+_OLD_ALGORITHM = r"no mutual signature algorithm|Skipping \S+ key .* not in PubkeyAccepted"
 _KEY_FAULTS = {
     r"^Host key .* revoked by file (.*)": "is revoked by RevokedHostKeys {}; " + NEW_KEY,
     r"^Error checking host key .* in revoked keys file (.*)":
@@ -124,12 +129,15 @@ def _of_login(hop: Hop, log: _Log) -> Fault | None:
     target = hop.target
     if log.find("^Received disconnect .*Too many authentication failures"):
         return target.too_many_keys()
+    if log.find(KNOWS_HOST.pattern.decode()) and (said := log.find(_NO_SESSION)):
+        cause = f"it accepts the login, but starts no command ({said})"
+        return Fault(Phase.LOGIN, f"{cause}; ask its administrator, who may have set MaxSessions")
     if not (methods := log.find(r"Permission denied \((.*)\)\.$")):
         return None
     own_agent = hop.get("identityagent")
-    if file := log.find("^Permissions .* for '(.*)' are too open"):
-        text = f"others can read the key {file}; run `chmod 600 {shlex.quote(file)}`"
-    elif "publickey" not in methods or log.find("with partial success"):
+    if text := _of_key_file(hop, log):
+        return Fault(Phase.LOGIN, text, lasts=True)
+    if "publickey" not in methods or log.find("with partial success"):
         asked = "a second factor" if log.find("with partial success") else methods
         advice = "renew your ticket with `kinit`"
         if "gssapi" not in methods or "keyboard-interactive" in methods:
@@ -139,9 +147,25 @@ def _of_login(hop: Hop, log: _Log) -> Fault | None:
         text = f"it asks for {asked}, and nobody can be prompted; {advice}"
     elif "/" in own_agent and not ssh_agents.answers(own_agent):
         text = f"the ssh-agent at {own_agent} (IdentityAgent) has ended; start it, and add the key"
+    elif log.find(_OLD_ALGORITHM):
+        advice = "use a key of another type, or see PubkeyAcceptedAlgorithms"
+        text = f"`ssh` and the host allow no common algorithm for a key; {advice}"
     else:
         return target.denied(hop.get("user"))
     return Fault(Phase.LOGIN, text, lasts=True)
+
+
+def _of_key_file(hop: Hop, log: _Log) -> str:
+    """Empty unless a key that the login needs cannot be loaded."""
+    if log.find("with partial success"):
+        return ""
+    if own := hop.target.address.key_file:  # The configuration's keys are tried after it.
+        said = log.find(rf'^(?:Load key "|no such identity: ){re.escape(hop.key_file)}"?: (.*)')
+        return said and ssh_keys.not_loaded(own, said)
+    if file := log.find("^Permissions .* for '(.*)' are too open"):
+        return f"others can read the key {file}; run `chmod 600 {shlex.quote(file)}`"
+    file = log.find('^Load key "(.*)": (?!incorrect passphrase)')
+    return file and ssh_keys.not_loaded(file, log.find('^Load key ".*": (.*)'))
 
 
 def _of_host_key(hop: Hop, log: _Log) -> Fault | None:

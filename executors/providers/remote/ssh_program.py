@@ -5,7 +5,7 @@ import os
 import subprocess
 import tempfile
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.providers import ssh_agents
-from cluster_reconciler.executors.providers.remote import ssh_log
+from cluster_reconciler.executors.providers.remote import ssh_keys, ssh_log
 from cluster_reconciler.executors.providers.remote.channel import (
     END_S,
     Channel,
@@ -22,23 +22,36 @@ from cluster_reconciler.executors.providers.remote.channel import (
     Program,
     started,
 )
-from cluster_reconciler.executors.providers.remote.host_names import parse_host
 from cluster_reconciler.executors.providers.remote.ssh_settings import (
     Hop,
+    Login,
     command_line,
     naming,
     pinned_keys,
 )
-from cluster_reconciler.executors.providers.remote.ssh_target import JUMPS_MAX, Target
+from cluster_reconciler.executors.providers.remote.ssh_target import JUMPS_MAX, Dialog, Target
 
 MASTER_S = 4.0
 """A ControlMaster that opens no session in this time is passed over."""
 _FAILED = 255
 """The exit code of `ssh` itself."""
+_ASKED = b"cluster-reconciler: a question was asked"
+_ASKPASS = f"""#!/bin/sh
+[ "$SSH_ASKPASS_PROMPT" = none ] || {{ echo '{_ASKED.decode()}' >&2; kill -s KILL $PPID; }}
+"""
+"""Without it, `ssh` would send an empty answer, which counts as a wrong password."""
 
 
 class _MasterIsSilent(Exception):
     pass
+
+
+class _OffersDialog(Fault):
+    """The login was refused, and the host offers a keyboard-interactive one."""
+
+
+class _Asks(Exception):
+    """The login needs a person."""
 
 
 @asynccontextmanager
@@ -49,13 +62,22 @@ async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
     except ValueError as error:
         raise target.bad_settings(error) from error
     async with AsyncExitStack() as opened:
+
+        async def log_in(*, uses_master: bool) -> Channel:
+            async with ssh_keys.for_ssh(target.address.key_file) as key_file:
+                way = [*hops[:-1], replace(hops[-1], key_file=key_file)]
+                return await _without_questions(
+                    target, lambda dialog: opened.enter_async_context(
+                        _session(way, command, uses_master=uses_master, allows_dialog=dialog)
+                    ),
+                )  # fmt: skip
+
         try:
-            channel = await opened.enter_async_context(_session(hops, command, uses_master=True))
+            channel = await log_in(uses_master=True)
         except _MasterIsSilent:
             stale = ssh_log.stale_master(hops[-1])
             try:
-                own = _session(hops, command, uses_master=False)
-                channel = await opened.enter_async_context(own)
+                channel = await log_in(uses_master=False)
             except Fault as fault:  # The master may come back, so this does not last.
                 cause = fault.text.rpartition("; ")[0]
                 raise Fault(fault.phase, f"{cause}, and {stale}") from fault
@@ -63,12 +85,40 @@ async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
         yield channel
 
 
+async def _without_questions(
+    target: Target, log_in: Callable[[bool], Awaitable[Channel]]
+) -> Channel:
+    """`log_in` is told whether to allow a keyboard-interactive login.  Raises Fault."""
+    if target.dialog is Dialog.PASSES:
+        with suppress(_Asks):
+            return await log_in(True)
+        target.dialog = Dialog.FAILS
+    try:
+        return await log_in(False)
+    except _OffersDialog as offer:
+        refusal = Fault(offer.phase, offer.text, lasts=offer.lasts)
+    if target.dialog is Dialog.UNTRIED:
+        try:
+            channel = await log_in(True)
+        except (_Asks, Fault) as error:
+            if isinstance(error, Fault) and error.phase is not Phase.LOGIN:
+                raise
+            target.dialog = Dialog.FAILS
+        else:
+            target.dialog = Dialog.PASSES
+            return channel
+    raise refusal
+
+
 async def _way_to(target: Target, depth: int) -> list[Hop]:
     """Its jump hosts in order, then itself.  Raises ValueError or Fault."""
     if depth > JUMPS_MAX:
         raise ValueError("ProxyJump leads in a circle")
     hop = await _read(target)
-    jumps = [target.jump(parse_host(one)) for one in hop.get("proxyjump").split(",") if one]
+    jumps = target.jumps(
+        hop.get("proxyjump"), host=hop.get("hostname"), port=hop.get("port"), user=hop.get("user"),
+        alias=hop.get("hostkeyalias"),
+    )  # fmt: skip
     if not jumps:
         return [hop]
     first = await _way_to(jumps[0], depth + 1)  # Only the first is reached by its own jump hosts.
@@ -78,7 +128,7 @@ async def _way_to(target: Target, depth: int) -> list[Hop]:
 async def _read(target: Target) -> Hop:
     target.check()
     words, seconds = ["ssh", "-G", "-T", *naming(target)], target.seconds(0)
-    async with _ssh(words, target) as ssh:
+    async with _ssh(words, target, {}) as ssh:
         try:
             async with asyncio.timeout(seconds):
                 printed = os.fsdecode(await ssh.stdout.read())
@@ -99,13 +149,14 @@ async def _read(target: Target) -> Hop:
 
 @asynccontextmanager
 async def _session(
-    hops: Sequence[Hop], command: str, *, uses_master: bool
+    hops: Sequence[Hop], command: str, *, uses_master: bool, allows_dialog: bool
 ) -> AsyncIterator[Channel]:
     async with AsyncExitStack() as opened:
-        with _known_hosts(hops[-1]) as known_hosts:
+        with _known_hosts(hops[-1]) as known_hosts, _askpass(is_needed=allows_dialog) as askpass:
+            login = Login(known_hosts, uses_master, allows_dialog)
             # The empty line shows the login even if this `ssh` has other words for it.
-            words = [*command_line(hops, known_hosts, uses_master=uses_master), f"echo; {command}"]
-            ssh = await opened.enter_async_context(_ssh(words, hops[-1].target))
+            words = [*command_line(hops, login), f"echo; {command}"]
+            ssh = await opened.enter_async_context(_ssh(words, hops[-1].target, askpass))
             await _log_in(ssh, hops, has_master=uses_master and bool(hops[-1].master))
         # What came before the command, such as a banner, is no output of it.
         ssh.stderr.unread = ssh.stderr.unread.rpartition(b"debug1: Sending command")[2]
@@ -132,8 +183,14 @@ async def _log_in(ssh: Program, hops: Sequence[Hop], *, has_master: bool) -> Non
     await ssh.until(is_decided, seconds)
     if ssh.has_exited:
         await ssh.until(lambda: log.has_ended, END_S)
-    if not is_in():
-        raise ssh_log.fault_of(hops, log.unread, waited=None if ssh.has_exited else seconds)
+    if is_in():
+        return
+    if _ASKED in log.unread:
+        raise _Asks
+    fault = ssh_log.fault_of(hops, log.unread, waited=None if ssh.has_exited else seconds)
+    if ssh_log.OFFERS_DIALOG.search(log.unread):
+        raise _OffersDialog(fault.phase, fault.text, lasts=fault.lasts)
+    raise fault
 
 
 @contextmanager
@@ -152,12 +209,29 @@ def _known_hosts(hop: Hop) -> Iterator[Path | None]:
             hop.target.host_key = hop.target.host_key or " ".join(added) or None
 
 
+@contextmanager
+def _askpass(*, is_needed: bool) -> Iterator[dict[str, str]]:
+    """The variables with which `ssh` ends at its first question."""
+    if not is_needed:
+        yield {}
+        return
+    with tempfile.TemporaryDirectory(prefix="askpass-") as folder:
+        (program := Path(folder, "askpass")).write_text(_ASKPASS)
+        program.chmod(0o700)
+        if not os.access(program, os.X_OK):  # The folder is mounted with noexec.
+            raise _Asks
+        # OpenSSH before 8.4 runs it only if DISPLAY is set.
+        yield {"SSH_ASKPASS": str(program), "SSH_ASKPASS_REQUIRE": "force", "DISPLAY": "none"}
+
+
 @asynccontextmanager
-async def _ssh(words: Sequence[str], target: Target) -> AsyncIterator[Program]:
+async def _ssh(
+    words: Sequence[str], target: Target, askpass: Mapping[str, str]
+) -> AsyncIterator[Program]:
     # These stop the questions of an `ssh` in the user's ProxyCommand, which gets no option of ours.
     unset = {"DISPLAY", "WAYLAND_DISPLAY", "SSH_ASKPASS", ssh_agents.VARIABLE}
     environment = {name: value for name, value in os.environ.items() if name not in unset}
-    environment["SSH_ASKPASS_REQUIRE"] = "never"
+    environment |= askpass or {"SSH_ASKPASS_REQUIRE": "never"}
     if target.agent:
         environment[ssh_agents.VARIABLE] = target.agent
     with _watchman() as watchman:

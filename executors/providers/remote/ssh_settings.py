@@ -13,8 +13,8 @@ from msgspec import Struct
 from cluster_reconciler.executors.providers.remote.ssh_target import Target
 
 _OURS = {
-    # Nobody is there to answer, and nothing is added to the user's files or agent.
-    "BatchMode": "yes", "StrictHostKeyChecking": "yes", "NoHostAuthenticationForLocalhost": "no",
+    # Nobody is there to compare a key, and nothing is added to the user's files or agent.
+    "StrictHostKeyChecking": "yes", "NoHostAuthenticationForLocalhost": "no",
     "UpdateHostKeys": "no", "AddKeysToAgent": "no",
     # The user's master is used.  We become none: others would lose their sessions with ours.
     "ControlMaster": "no", "ControlPersist": "no",
@@ -26,6 +26,8 @@ _OURS = {
     # The link has pings of its own, and tells the machine before it gives up.
     "ServerAliveInterval": "0",
 }  # fmt: skip
+_BATCH = {"BatchMode": "yes"}
+_DIALOG = {"PasswordAuthentication": "no", "NumberOfPasswordPrompts": "1"}
 _PINNED = {
     # Nothing but the provider may vouch for the machine.
     "GlobalKnownHostsFile": os.devnull, "KnownHostsCommand": "none", "VerifyHostKeyDNS": "no",
@@ -39,6 +41,8 @@ class Hop(Struct, frozen=True):
     target: Target
     settings: Mapping[str, Sequence[str]]
     """As `ssh -G` prints them."""
+    key_file: str = ""
+    """What `ssh` is given for that of the address."""
 
     def get(self, name: str) -> str:
         """Empty if it is not set."""
@@ -61,6 +65,16 @@ class Hop(Struct, frozen=True):
         return [path for path in re.split(r" (?=[/~])", self.get(name)) if path]
 
 
+class Login(Struct, frozen=True):
+    """What differs between two runs of `ssh` for one host."""
+
+    known_hosts: Path | None
+    """For a pinned host."""
+    uses_master: bool
+    allows_dialog: bool
+    """A keyboard-interactive login, which BatchMode rules out even if it asks nothing."""
+
+
 def naming(target: Target) -> list[str]:
     """The last words of `ssh`, before a command."""
     address, config = target.address, target.config
@@ -71,18 +85,21 @@ def naming(target: Target) -> list[str]:
     return [*words, "--", address.host]
 
 
-def command_line(hops: Sequence[Hop], known_hosts: Path | None, *, uses_master: bool) -> list[str]:
-    """Up to the command.  `known_hosts` is for a pinned host, which is the last of the hops."""
+def command_line(hops: Sequence[Hop], login: Login) -> list[str]:
+    """Up to the command.  The host is the last of the hops."""
     *jumps, hop = hops
     target, ours = hop.target, {"LogLevel": "DEBUG1"}  # Only that tells how far a login has come.
-    if known_hosts:
+    if known_hosts := login.known_hosts:
         ours |= _known_to(hop, _PINNED) | {"UserKnownHostsFile": _path(known_hosts)}
-        ours["StrictHostKeyChecking"] = "yes" if target.host_key else "accept-new"
-    if file := target.address.key_file:
-        ours |= {"IdentityFile": _path(os.path.expanduser(file)), "IdentitiesOnly": "yes"}
-    if target.is_pinned or not uses_master:
+        # OpenSSH before 7.6 lacks "accept-new".  With an empty file, "no" means the same.
+        first_key = "accept-new" if known_hosts.stat().st_size else "no"
+        ours["StrictHostKeyChecking"] = "yes" if target.host_key else first_key
+    if hop.key_file:
+        ours |= {"IdentityFile": _path(hop.key_file), "IdentitiesOnly": "yes"}
+    if target.is_pinned or not login.uses_master:
         ours["ControlPath"] = "none"
-    return ["ssh", *_options(hop, jumps, ours), *naming(target)]
+    for_all = _DIALOG if login.allows_dialog else _BATCH
+    return ["ssh", *_options(hop, jumps, ours, for_all), *naming(target)]
 
 
 def pinned_keys(hop: Hop) -> bytes:
@@ -96,16 +113,24 @@ def pinned_keys(hop: Hop) -> bytes:
     return b"".join(line + b"\n" for line in lines)
 
 
-def _options(hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str]) -> list[str]:
+def _options(
+    hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str], for_all: Mapping[str, str]
+) -> list[str]:
     """Of two values for one option, `ssh` takes the first."""
-    options = [*first.items(), *_known_to(hop, _OURS).items(), *_in_other_home(hop)]
+    options = [
+        *first.items(),
+        *for_all.items(),
+        *_known_to(hop, _OURS).items(),
+        *_in_other_home(hop),
+    ]
     options.append(("Ciphers", ",".join(hop.target.ciphers(hop.get("ciphers").split(",")))))
     if jumps:
         # ProxyJump passes no option on, so a jump host could ask questions or take any key.
         *earlier, jump = jumps
-        words = ["ssh", *_options(jump, earlier, {"LogLevel": "INFO"})]
+        words = ["ssh", *_options(jump, earlier, {"LogLevel": "INFO"}, for_all)]
         before, after = (shlex.join(one).replace("%", "%%") for one in (words, naming(jump.target)))
         options.append(("ProxyCommand", f"{before} -W '[%h]:%p' {after}"))
+        options.append(("ProxyUseFdpass", "no"))
         if hop.master:  # Its name may be a hash of the ProxyJump that we replace.
             options.append(("ControlPath", _path(hop.master)))
     return [f"-o{name}={value}" for name, value in options]

@@ -3,12 +3,14 @@
 import os
 import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers import ssh_agents
+from cluster_reconciler.executors.providers.remote import ssh_keys
 from cluster_reconciler.executors.providers.remote.channel import Fault, Phase
 from cluster_reconciler.executors.providers.remote.host_names import host_text
 
@@ -17,6 +19,16 @@ LOGIN_S = 15.0
 JUMPS_MAX = 8
 NEW_KEY = "ask the host's administrator for a new one"
 _HOST, _USER = re.compile(r"[\w:][\w.+:%-]*"), re.compile(r"\w[\w.@\\+-]*")
+_JUMP = re.compile(r"(?:(?P<user>.+)@)?(?:\[(?P<v6>.+)\]|(?P<name>.+?))(?::(?P<port>[0-9]+))?")
+
+
+class Dialog(Enum):
+    """What is known of a host's keyboard-interactive login, which may pass without a question."""
+
+    UNTRIED = auto()
+    PASSES = auto()
+    FAILS = auto()
+    """It is not tried again: each try may count against the account, or ring a phone."""
 
 
 class Target(Struct):
@@ -35,19 +47,31 @@ class Target(Struct):
     """The only one to accept.  A login with `trust_first_key` sets it."""
     is_bulk: bool = False
     """It is for a large transfer."""
+    dialog: Dialog = Dialog.UNTRIED
+    """A login updates it."""
+    is_jump: bool = False
 
     @property
     def is_pinned(self) -> bool:
         """Whether its provider vouches for its key, in place of known_hosts."""
         return bool(self.host_key or self.address.trust_first_key)
 
-    def jump(self, address: SshAddress) -> "Target":
-        """A host on the way."""
-        return Target(address, self.config, self.agent, self.ended_agent, is_bulk=self.is_bulk)
+    def jumps(
+        self, proxy_jump: str, *, host: str, port: str, user: str, alias: str
+    ) -> list["Target"]:
+        """The hosts on the way.  The keywords are its own settings, for tokens such as `%r`.
+        `ssh` hands the text to a shell, so variables work too."""
+        name = self.address.host
+        tokens = {"%%": "%", "%h": host, "%p": port, "%r": user, "%n": name, "%k": alias or name}
+        text = re.sub("%.", lambda token: tokens.get(token[0], token[0]), proxy_jump)
+        shared = self.config, self.agent, self.ended_agent
+        return [Target(one, *shared, is_bulk=self.is_bulk, is_jump=True) for one in _jumps_in(text)]
 
     def check(self) -> None:
         """Raises ValueError for a name that could pass for an option, or that a ProxyCommand would
-        hand to a shell as more than a word."""
+        hand to a shell as more than a word.  The user's own configuration names jump hosts."""
+        if self.is_jump:
+            return
         host, user = self.address.host, self.address.user
         if not _HOST.fullmatch(host):
             raise ValueError(f"{host!r} is no host name")
@@ -119,6 +143,9 @@ class Target(Struct):
         if self.ended_agent and not (file and _needs_no_agent(file)):
             cause = f"{cause}, and the ssh-agent at {self.ended_agent} has ended"
             advice = ssh_agents.how_to_offer()
+        elif file and ssh_keys.is_locked(file):
+            cause = f"the key {file} has a passphrase, and no agent has a key that is accepted"
+            advice = f"run `ssh-add {shlex.quote(os.path.expanduser(file))}`"
         elif self.is_pinned and file:  # A cloud has installed it.
             advice = (
                 f"if {file} was lost or replaced since the machine was rented, put the old one "
@@ -137,6 +164,15 @@ def refused_key(fingerprint: str, text: str) -> Fault:
     return Fault(Phase.HOST_KEY, " ".join(filter(None, ("its key", fingerprint, text))), lasts=True)
 
 
+def _jumps_in(text: str) -> Iterator[SshAddress]:
+    for one in os.path.expandvars(text).split(","):
+        if found := _JUMP.fullmatch(re.sub("^ssh://(.*?)/?$", r"\1", one)):
+            port = int(found["port"]) if found["port"] else None
+            yield SshAddress(found["v6"] or found["name"], port, found["user"])
+
+
 def _needs_no_agent(key_file: str) -> bool:
     """The keys that we make for clouds have neither a passphrase nor a public half on disk."""
-    return not os.path.exists(os.path.expanduser(f"{key_file}.pub"))
+    return not (
+        ssh_keys.is_locked(key_file) or os.path.exists(os.path.expanduser(f"{key_file}.pub"))
+    )

@@ -1,0 +1,94 @@
+"""Private keys in files.  `ssh` is stricter about their mode and form than libraries are."""
+
+import asyncio
+import os
+import re
+import shlex
+import tempfile
+import warnings
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+_BYTES_MAX = 1 << 20
+_BLOCK = re.compile(rb"-----BEGIN ([A-Z ]*PRIVATE KEY)-----\n.*?-----END \1-----\n", re.DOTALL)
+_READ_BY_SSH = (b"-----BEGIN OPENSSH ", b"-----BEGIN RSA ")
+# The digits are the start of an OpenSSH key, in base64, whose cipher is not "none".
+_LOCKED = re.compile(rb"ENCRYPTED|b3BlbnNzaC1rZXktdjEAAAAA(?!BG5vbmU)")
+
+
+@asynccontextmanager
+async def for_ssh(file: str | None) -> AsyncIterator[str]:
+    """A provider's key file, or a private copy in a form that `ssh` accepts.  Raises OSError."""
+    path = os.path.expanduser(file or "")  # noqa: ASYNC240 - it reads no file
+    if not path or (key := await asyncio.to_thread(_mended, path)) is None:
+        yield path
+        return
+    with tempfile.TemporaryDirectory(prefix="key-") as folder:
+        yield _copy(path, key, folder)
+
+
+def is_locked(file: str) -> bool:
+    """Whether it has a passphrase."""
+    return bool(_LOCKED.search(_read(file)))
+
+
+def not_loaded(file: str, said: str) -> str:
+    """Why the key cannot be used, then what to do.  `said` is the client's own cause."""
+    data, quoted = _read(file), shlex.quote(file)
+    key = _tidy(data)
+    if not os.path.exists(os.path.expanduser(file)):
+        why = "it does not exist; put it back"
+    elif not os.access(os.path.expanduser(file), os.R_OK):
+        why = "you may not read it; correct its owner or mode"
+    elif key is None:
+        why = f"it is no private key in OpenSSH's format ({said}); restore or convert it"
+    elif not key.startswith(_READ_BY_SSH):
+        why = f"its format is not OpenSSH's ({said}); convert it, see docs/ssh-logins.md"
+    elif key == data + b"\n":
+        why = f"its last line has no newline; run `echo >> {quoted}`"
+    elif key != data:
+        why = "it has carriage returns, blanks or text around its lines; remove them"
+    else:
+        why = f"it is damaged ({said}); restore it"
+    return f"the key {file} cannot be loaded: {why}"
+
+
+def _copy(path: str, key: bytes, folder: str) -> str:
+    copy = os.path.join(folder, "key")
+    with open(os.open(copy, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as opened:
+        opened.write(key)
+    for suffix in (".pub", "-cert.pub"):  # `ssh` looks for these beside the key.
+        os.symlink(os.path.abspath(path + suffix), copy + suffix)
+    return copy
+
+
+def _mended(path: str) -> bytes | None:
+    """None if it is right already, or cannot be read."""
+    if not (data := _read(path)):
+        return None
+    key = _tidy(data) or data
+    if not key.startswith(_READ_BY_SSH):
+        key = _converted(data) or key
+    return key if key != data or os.stat(path).st_mode & 0o077 else None
+
+
+def _read(file: str) -> bytes:
+    with suppress(OSError), open(os.path.expanduser(file), "rb") as opened:
+        return opened.read(_BYTES_MAX)
+    return b""
+
+
+def _tidy(data: bytes) -> bytes | None:
+    found = _BLOCK.search(b"".join(line.strip() + b"\n" for line in data.splitlines()))
+    return found[0] if found else None
+
+
+def _converted(data: bytes) -> bytes | None:
+    """From PKCS#8 or DER, if asyncssh is installed."""
+    with suppress(ImportError, ValueError):
+        with warnings.catch_warnings():  # It names ciphers that its own library has deprecated.
+            warnings.simplefilter("ignore")
+            import asyncssh  # noqa: PLC0415 - an extra
+
+        return asyncssh.import_private_key(data).export_private_key("openssh")
+    return None
