@@ -158,6 +158,11 @@ class Agent:
         self._gpus.lend(request["key"], request["uuids"])
         return {}
 
+    def on_queue_for_gpus(self, request: Message) -> Message:
+        """See `Ledger.queue`."""
+        self._gpus.queue(request["turn"], request["uuids"])
+        return {}
+
     def on_let_go_gpus(self, request: Message) -> Message:
         """See `Ledger.let_go`."""
         self._gpus.let_go(request["key"])
