@@ -1,5 +1,6 @@
 """The key `gpu`, which means the same on every built-in kind.  It imports no provider."""
 
+import re
 from typing import Annotated
 
 from cluster_reconciler.executors.kinds import folders
@@ -10,7 +11,13 @@ from cluster_reconciler.executors.text import quoted
 
 def _expected(value: str | int) -> str | None:
     is_allowed = value == "" or parse_gpu(as_text(value))  # "" undoes the provider's default.
-    return None if is_allowed else EXPECTED
+    if is_allowed:
+        return None
+    if as_text(value).lower() in {"0", "none", "false", "no"}:
+        return f'{EXPECTED}, or "" for none'
+    if re.fullmatch(r"[\d ]+,[\d, ]*", as_text(value)):
+        return f"{EXPECTED} (to choose devices, also set CUDA_VISIBLE_DEVICES in env)"
+    return EXPECTED
 
 
 def _check(findings: Findings, place: Path, value: object) -> None:
@@ -29,5 +36,13 @@ class GroupKeys(folders.GroupKeys, total=False):
             to="shape.options.gpu",
             expected=_expected,
             check=_check,
+        ),
+    ]
+    ignore_gpu_use: Annotated[
+        bool | None,
+        Key(
+            "Also take GPUs that other programs seem to use, but never those of your other nodes.",
+            to="shape.options.ignore_gpu_use",
+            default="false",
         ),
     ]

@@ -2,10 +2,11 @@
 
 import pytest
 
-from cluster_reconciler import Group
+from cluster_reconciler import DesiredNodeShape, Group
 from cluster_reconciler.actors.shapes.faults import ShapeFileError
 from cluster_reconciler.actors.shapes.shape_file import load_shape
 from cluster_reconciler.executors.providers.common.gpu import is_model
+from cluster_reconciler.executors.providers.vast.wishes import spellings, wishes_of
 
 TABLES = {
     "process": "",
@@ -42,6 +43,49 @@ def test_a_model_consists_of_whole_words_of_the_name(name, fit, others):
     wanted = [*fit.split(","), *others.split(",")]
 
     assert [one for one in wanted if is_model(one, name)] == fit.split(",")
+
+
+def test_a_model_means_the_same_in_the_names_of_nvidia_smi_and_of_the_clouds():
+    cards = [  # nvidia-smi, Vast.ai, EC2, MiB
+        ("NVIDIA A100-SXM4-80GB", "A100 SXM4", "A100", 81920),
+        ("NVIDIA A100-PCIE-40GB", "A100 PCIE", None, 40960),
+        ("NVIDIA H100 80GB HBM3", "H100 SXM", "H100", 81559),
+        ("NVIDIA H100 PCIe", "H100 PCIE", None, 81559),
+        ("NVIDIA GeForce RTX 4070 Ti SUPER", "RTX 4070S Ti", None, 16376),
+        ("NVIDIA GeForce RTX 4070 Ti", "RTX 4070 Ti", None, 12282),
+        ("Quadro RTX 6000", "Q RTX 6000", None, 24576),
+        ("NVIDIA RTX 6000 Ada Generation", "RTX 6000Ada", None, 49140),
+        ("NVIDIA RTX PRO 6000 Blackwell Server Edition", "RTX PRO 6000 S", None, 97887),
+        ("NVIDIA L4", "L4", "L4", 22888),
+    ]
+    fits = {
+        "A100": [0, 1], "A100-80GB": [0], "a100 pcie": [1], "H100 SXM": [2], "H100-80GB": [2, 3],
+        "4070 Ti": [5], "RTX 6000": [6], "RTX 6000Ada": [7], "RTX PRO 6000": [8], "L4 24GB": [9],
+        cards[0][0]: [0], cards[4][0]: [4], cards[4][1]: [4], cards[8][0]: [8],
+    }  # fmt: skip
+
+    for wanted, numbers in fits.items():
+        shape = DesiredNodeShape(image="x", options={"gpu": wanted})
+        memory = [one for one in wishes_of(shape).conditions if one.field == "gpu_ram"]
+        for number, (here, vast, ec2, mib) in enumerate(cards):
+            at_vast = vast in spellings(wanted) and all(one.allows(mib) for one in memory)
+            verdicts = {at_vast, *(is_model(wanted, name, mib) for name in (here, ec2) if name)}
+            assert verdicts == {number in numbers}, (wanted, here)
+
+
+@pytest.mark.parametrize(
+    ("value", "end"),
+    [
+        ("0", 'or "" for none, found 0'), ("-1", "found -1"), ("1.5", "found a number"),
+        ("true", "found true"), ("'all'", 'found "all"'), ("'2xA100'", 'found "2xA100"'),
+        ("'A100 x2'", 'found "A100 x2"'), ("'0,1'", 'CUDA_VISIBLE_DEVICES in env), found "0,1"'),
+    ],
+)  # fmt: skip
+def test_what_is_no_model_is_refused_without_advice_that_misleads(loaded, value, end):
+    with pytest.raises(ShapeFileError) as refused:
+        loaded(f"gpu = {value}")
+
+    assert str(refused.value).splitlines()[0].endswith(end)
 
 
 @pytest.mark.parametrize("kind", TABLES)

@@ -1,7 +1,6 @@
 """Finds the instance types, images and subnets that fit a shape, and makes offers of them."""
 
 import math
-import re
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
@@ -9,7 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.gpu import parse_gpu
+from cluster_reconciler.executors.providers.common.gpu import is_model, parse_gpu
 from cluster_reconciler.executors.providers.ec2.api import Api, Json, Refused, filters, needs_user
 from cluster_reconciler.executors.providers.ec2.prices import PUBLIC_IP, Prices, Unknown
 from cluster_reconciler.executors.renting import Offer
@@ -240,7 +239,7 @@ def _against(about: Json, shape: DesiredNodeShape) -> str | None:
     name, gpus = about["InstanceType"], _gpus(about)
     if wish := shape.options.get("gpu") or shape.gpu_name:
         model, count = parse_gpu(wish) or (wish, 1)
-        if gpus.count < count or (model and _plain(model) != _plain(gpus.model)):
+        if gpus.count < count or (model and not is_model(model, gpus.model, gpus.memory_mb)):
             return f'gpu = "{wish}" excludes {name}, which has {gpus}'
     if gpus.memory_mb < (shape.min_gpu_ram_mb or 0):
         return f"min_gpu_ram_mb excludes {name}, which has {gpus.memory_mb} MB"
@@ -250,10 +249,6 @@ def _against(about: Json, shape: DesiredNodeShape) -> str | None:
     if gpus.model and not (has_driver or shape.image):
         return f"image must be set for {name}, because the default has no driver for {gpus}"
     return None
-
-
-def _plain(model: str) -> str:
-    return re.sub(r"nvidia|tesla|[\W_]", "", model.lower())
 
 
 def _user_of(image: Json, shape: DesiredNodeShape) -> str:

@@ -64,7 +64,7 @@ class Market:
             "order": [["dph_total", "asc"], ["reliability", "desc"]],
             "limit": limit,
             **({"gpu_name": {"in": spellings(model)}} if model else {}),
-            **{wish.field: {wish.operator: wish.value} for wish in conditions},
+            **_filters(conditions),
         }
         self._count_search()
         answer = self._api.ask("POST", "/api/v0/bundles/", body=query, penalty=self._minute / 5)
@@ -92,6 +92,14 @@ class Market:
         near = get_close_matches(wishes.model.upper(), models, 4, 0)
         advice = f"check its spelling, or choose one of {', '.join(near)}" if near else "try later"
         return f'gpu = "{wishes.model}" excludes all, as no free machine has that model; {advice}'
+
+
+def _filters(conditions: Sequence[Wish]) -> dict[str, dict[str, float | str]]:
+    """Of two lower limits on one field the search gets one, and `_unmet` checks both."""
+    filters: dict[str, dict[str, float | str]] = {}
+    for wish in conditions:
+        filters.setdefault(wish.field, {})[wish.operator] = wish.value
+    return filters
 
 
 def _disk_price(row: Row, wishes: Wishes) -> float:

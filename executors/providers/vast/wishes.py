@@ -8,7 +8,7 @@ from typing import Literal
 from msgspec import Struct
 
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.gpu import parse_gpu
+from cluster_reconciler.executors.providers.common.gpu import is_named, model_in, parse_gpu
 from cluster_reconciler.messages import DesiredNodeShape
 from cluster_reconciler.messages.money import MAX_PRICE
 
@@ -22,6 +22,12 @@ NO_GANG = (
     "the ranks of a gang connect to each other on random ports, which the NAT of Vast.ai blocks",
     'use one machine with several GPUs (count = 1, gpu = "RTX 4090:4"), or another provider',
 )
+_ENDS = {"super": "S", "d": "D", "ada": "Ada", "ti": " Ti", "laptop": " laptop"}
+_FORMS = (
+    "{}", "RTX {}", "GTX {}", "Tesla {}", "Q RTX {}", "Quadro {}", "{} PCIE", "{} SXM", "{} SXM4",
+    "{} NVL", "RTX PRO {}", "RTX PRO {} S", "RTX PRO {} WS",
+)  # fmt: skip
+"""How Vast.ai writes the variants of a model, and its whole name."""
 
 
 class Wish(Struct, frozen=True):
@@ -78,6 +84,7 @@ def wishes_of(shape: DesiredNodeShape) -> Wishes:
     price = _number(shape, MAX_PRICE) or math.inf
     conditions = tuple(_conditions(shape, gpu[1], disk, len(ports), price))
     is_spot, model = options.get("spot") == "true", gpu[0] or shape.gpu_name or ""
+    conditions += _memory_in(model)
     return Wishes(model, disk, ports, is_spot, price, conditions + (() if model else _USUAL))
 
 
@@ -94,11 +101,19 @@ def is_port(text: str) -> bool:
 
 def spellings(model: str) -> list[str]:
     """The names that Vast.ai may have for a model.  Its search compares whole names."""
-    given = " ".join(model.replace("_", " ").split())
-    usual = re.sub(r"^(RTX|GTX|TESLA)[ -]?", r"\1 ", given.upper())
-    usual = re.sub(r"(?<=[\d ]) ?TI$", " Ti", usual).replace("ADA", "Ada").replace("TESLA", "Tesla")
-    forms = ("{}", "RTX {}", "Tesla {}", "{} PCIE", "{} SXM", "{} SXM4", "{} NVL")
-    return [*dict.fromkeys((given, *(form.format(usual) for form in forms)))]
+    given, wish = " ".join(model.replace("_", " ").split()), model_in(model)
+    name = " ".join(word for word in wish.words if word not in {"rtx", "gtx"}).upper()
+    ends = "".join(end for variant, end in _ENDS.items() if variant in wish.variants)
+    names = (form.format(name + end) for end in (ends, f" {ends}".rstrip()) for form in _FORMS)
+    fitting = (one for one in names if "  " not in one and is_named(wish, model_in(one)))
+    return [*dict.fromkeys((given, given.upper(), *fitting))]
+
+
+def _memory_in(model: str) -> tuple[Wish, ...]:
+    """The names of Vast.ai leave the memory out."""
+    least, most = model_in(model).memory_mib
+    key = f'the memory in gpu = "{model}"'
+    return (Wish(key, "gpu_ram", "gte", least), Wish(key, "gpu_ram", "lte", most)) if most else ()
 
 
 def _conditions(
