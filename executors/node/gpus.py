@@ -1,7 +1,8 @@
 """Which node holds which GPU of this machine.  All runs and kinds of one user share this ledger.
 
     LEDGER/UUID       the latest `Claim` on that device
-    LEDGER/UUID.lock  locked while the claim is compared and replaced
+    LEDGER/UUID.next  the `Turn` of the group that gets it next; it counts while it is locked
+    LEDGER/UUID.lock  locked while either is compared and replaced
     FOLDER/gpus.json  the UUIDs of the node in that folder
 
 A claim need not be released.  It counts while the process that made it has its file locked, or
@@ -14,12 +15,13 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import shlex
 import socket
 import time
-from contextlib import ExitStack, suppress
-from typing import Any, Sequence, TypedDict
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Iterator, Literal, Sequence, TypedDict, cast
 
-from cluster_reconciler.executors.node.life import LIFE_FILE
+from cluster_reconciler.executors.node.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.logs import encoded, write_file
 from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.node.nvidia_smi import Ask, ask_here, read
@@ -31,7 +33,19 @@ LOCK_S, ENGINE_S = 2.0, 1.0
 """An agent answers nothing meanwhile."""
 
 
-class Claim(TypedDict):
+class _ClaimOptions(TypedDict, total=False):
+    run: str
+    """The name that commands know its run by."""
+    is_job: bool
+    last: Literal["try", "success"]
+    """What is its last life, after which it needs no devices."""
+    is_made: bool
+    """Whether its container existed when this was written."""
+    is_blocked: bool
+    """Whether its gang waits for further devices, and cannot lend these."""
+
+
+class Claim(_ClaimOptions):
     """Who wants devices, and how others can tell that it still exists."""
 
     key: str
@@ -52,6 +66,19 @@ class Holder(TypedDict):
     home: str
     is_there: bool
     """False: the device is only reserved for it."""
+    state: Literal["ends", "stays", "blocked", "unattended", "no engine"]
+    """Only one that "ends" frees the device without anybody's help."""
+    way_out: str
+    """The command that frees it in one of the last three states, if there is one."""
+
+
+class Turn(TypedDict):
+    """A group that has waited long for several devices, and gets them before later jobs do."""
+
+    key: str
+    title: str
+    since: float
+    """When it began to wait, by its reconciler's calendar."""
 
 
 class Device(TypedDict):
@@ -67,6 +94,7 @@ class Device(TypedDict):
     user: str
     """What shows that somebody computes on it.  That may be its holder."""
     holder: Holder | None
+    turn: Turn | None
 
 
 class Survey(TypedDict):
@@ -95,43 +123,66 @@ class Ledger:
         found["limit"] = None if ask else os.environ.get(VISIBLE)
         for device in found["devices"]:
             device["holder"] = _holder(ledger, device["uuid"])
+            device["turn"] = _turn(ledger, device["uuid"])
         return found
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
         """Claim and hold all these devices, or none.  A node may take its own again."""
         ledger = _ledger()
-        os.makedirs(ledger, 0o700, exist_ok=True)
-        with ExitStack() as locks, ExitStack() as undo:
-            end = time.monotonic() + LOCK_S
-            for uuid in sorted(uuids):
-                locks.callback(os.close, _lock(os.path.join(ledger, f"{uuid}.lock"), end))
-            if not all(is_open_to(_holder(ledger, uuid, claim), claim) for uuid in uuids):
-                return False
-            held = []
-            for path in (os.path.join(ledger, uuid) for uuid in uuids):
-                write_file(f"{path}.new", encoded(claim), os.O_TRUNC)
-                held.append(_lock(f"{path}.new", end))
-                undo.callback(os.close, held[-1])
-                os.replace(f"{path}.new", path)
-            if claim["engine"] is None and os.path.isdir(claim["home"]):
-                path = os.path.join(claim["home"], GPUS_FILE)
-                write_file(f"{path}.new", encoded(list(uuids)), os.O_TRUNC)
-                os.replace(f"{path}.new", path)
-            undo.pop_all()
-        self.let_go(claim["key"])
-        self._held[claim["key"]] = held
+
+        def are_open() -> bool:
+            return all(is_open_to(_holder(ledger, uuid, claim), claim) for uuid in uuids)
+
+        try:
+            with _locked(ledger, uuids):
+                if not are_open():
+                    return False
+                self._hold(claim, [os.path.join(ledger, uuid) for uuid in uuids])
+                _note_in_folder(claim, uuids)
+        except OSError:
+            # A node that is there has its devices, however full or read-only the disk is.
+            if not (are_open() and all(_is_there(claim, uuid) for uuid in uuids)):
+                raise
         return True
 
+    def queue(self, turn: Turn, uuids: Sequence[str]) -> None:
+        """Be next at these devices and no others, until `let_go`.  An earlier turn stays."""
+        ledger = _ledger()
+        with _locked(ledger, uuids):
+            found = {uuid: _turn(ledger, uuid) or turn for uuid in uuids}
+            later = [uuid for uuid, one in found.items() if not is_before(one, turn)]
+            self._hold(turn, [os.path.join(ledger, f"{uuid}.next") for uuid in later])
+
+    def _hold(self, entry: Claim | Turn, paths: Sequence[str]) -> None:
+        """A file that has the entry already is not written, so that needs no room on the disk."""
+        end, held = time.monotonic() + LOCK_S, []
+        self.let_go(entry["key"])
+        with ExitStack() as undo:
+            for path in paths:
+                is_written = _json_in(path) == entry and not _is_locked(path)
+                file = path if is_written else f"{path}.new"
+                if not is_written:
+                    write_file(file, encoded(entry), os.O_TRUNC)
+                held.append(_lock(file, end))
+                undo.callback(os.close, held[-1])
+                os.replace(file, path)
+            undo.pop_all()
+        self._held[entry["key"]] = held
+
     def lend(self, key: str, uuids: Sequence[str]) -> None:
-        """Withdraw the claims of a node that stays, and runs nothing until it has them again."""
+        """Withdraw the claims of a node that runs nothing until it has them again."""
         self.let_go(key)
-        for path in (os.path.join(_ledger(), uuid) for uuid in uuids):
-            lock = _lock(f"{path}.lock", time.monotonic() + LOCK_S)
-            try:
-                if isinstance(claim := _json_in(path), dict) and claim.get("key") == key:
-                    os.unlink(path)
-            finally:
-                os.close(lock)
+        ledger = _ledger()
+        with _locked(ledger, uuids):
+            for uuid in uuids:
+                if (claim := _claim_on(ledger, uuid)) and claim["key"] == key:
+                    os.unlink(os.path.join(ledger, uuid))
+
+    def forget(self, key: str) -> None:
+        """Withdraw all claims of a node that is gone."""
+        ledger = _ledger()
+        claims = {name: _claim_on(ledger, name) for name in os.listdir(ledger) if "." not in name}
+        self.lend(key, [uuid for uuid, one in claims.items() if one and one["key"] == key])
 
     def let_go(self, key: str) -> None:
         """From now on the claim counts only while its node is there."""
@@ -146,6 +197,12 @@ def is_open_to(holder: Holder | None, claim: Claim) -> bool:
     return holder["key"] == claim["key"] and (
         holder["home"] == claim["home"] or not holder["is_there"]
     )
+
+
+def is_before(one: Turn, other: Turn) -> bool:
+    """Whether the first is another group's, and has waited longer."""
+    is_earlier = (one["since"], one["key"]) < (other["since"], other["key"])
+    return is_earlier and one["key"] != other["key"]
 
 
 def uuids_in(folder: str) -> list[str]:
@@ -173,36 +230,79 @@ def _ledger() -> str:
     return os.path.join(base, "cluster-reconciler", "gpus")
 
 
+def _note_in_folder(claim: Claim, uuids: Sequence[str]) -> None:
+    home = claim["home"]
+    if claim["engine"] is None and os.path.isdir(home) and uuids_in(home) != list(uuids):
+        path = os.path.join(home, GPUS_FILE)
+        write_file(f"{path}.new", encoded(list(uuids)), os.O_TRUNC)
+        os.replace(f"{path}.new", path)
+
+
+def _claim_on(ledger: str, uuid: str) -> Claim | None:
+    found = _json_in(os.path.join(ledger, uuid))
+    is_whole = isinstance(found, dict) and found.keys() >= {"key", "title", "home", "engine"}
+    return cast("Claim", found) if is_whole else None
+
+
+def _turn(ledger: str, uuid: str) -> Turn | None:
+    path = os.path.join(ledger, f"{uuid}.next")
+    found = _json_in(path) if _is_locked(path) else None
+    is_whole = isinstance(found, dict) and found.keys() >= Turn.__annotations__.keys()
+    return cast("Turn", found) if is_whole else None
+
+
 def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | None:
     path = os.path.join(ledger, uuid)
     # In this order: a process lets go only when its node is there, or never will be.
-    is_held, claim = _is_locked(path), _json_in(path)
-    if not isinstance(claim, dict) or not claim.keys() >= Claim.__annotations__.keys():
+    is_held, claim = _is_locked(path), _claim_on(ledger, uuid)
+    if not claim or (asking and (claim["key"], claim["home"]) == (asking["key"], asking["home"])):
         return None
-    if asking and (claim["key"], claim["home"]) == (asking["key"], asking["home"]):
+    is_there, in_folder = _is_there(claim, uuid, is_held=is_held), claim["engine"] is None
+    is_awaited = in_folder and awaits_takeover(claim["home"]) and not _is_over(claim)
+    if not (is_held or is_awaited or is_there is not False):
         return None
-    if claim["engine"] is None:
-        is_there = _is_in_folder(claim["home"], uuid, is_held=is_held)
-        is_held = is_held or awaits_takeover(claim["home"])
-    else:
-        is_there = _is_in_engine(claim["engine"], claim["home"], uuid)
-    if not (is_held or is_there):
-        return None
-    return {
-        "key": claim["key"], "title": claim["title"], "home": claim["home"], "is_there": is_there,
+    holder: Holder = {
+        "key": claim["key"], "title": claim["title"], "home": claim["home"],
+        "is_there": is_there is not False, "state": "stays", "way_out": "",
     }  # fmt: skip
+    run = claim.get("run") and shlex.quote(claim["run"])
+    # An agent that has taken a node over holds its place, and its claims only from its next start.
+    place = os.path.join(claim["home"], "held")
+    if not (is_held or (in_folder and _is_locked(place, even_shared=True))):
+        if is_there is None:
+            return {**holder, "state": "no engine", "way_out": f"rm {shlex.quote(path)}"}
+        return {**holder, "state": "unattended", "way_out": f"down -r {run}" if run else ""}
+    if claim.get("is_blocked"):
+        group = claim["title"].partition(" ")[0].rpartition("-")[0]
+        return {**holder, "state": "blocked", "way_out": f"stop -r {run} {group}" if run else ""}
+    return {**holder, "state": "ends"} if claim.get("is_job") else holder
 
 
-def _is_in_folder(folder: str, uuid: str, *, is_held: bool) -> bool:
+def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
+    """None: its engine does not answer, which a container may outlive."""
+    if (engine := claim["engine"]) is not None:
+        is_there = _is_in_engine(engine, claim["home"], uuid)
+        return is_there if claim.get("is_made") else bool(is_there)
+    folder = claim["home"]
     if uuid not in uuids_in(folder):  # A later run may use the same folder.
         return False
     # While it is held a keeper may be starting, which a look at its lock would disturb.
-    if is_held or os.path.lexists(os.path.join(folder, LIFE_FILE)):
+    if is_held or (os.path.lexists(os.path.join(folder, LIFE_FILE)) and not _is_over(claim)):
         return True
     return _is_locked(os.path.join(folder, "lock")) or bool(marked([folder]))
 
 
-def _is_in_engine(engine: str, container: str, uuid: str) -> bool:
+def _is_over(claim: Claim) -> bool:
+    """Whether the node's last life has ended, so that a takeover would only fetch its result."""
+    with suppress(OSError, LookupError, TypeError):
+        if "last" in claim and (life := read_life(claim["home"])) and (end := life["end"]):
+            if claim["last"] == "success":
+                return (end["cause"], end["code"]) == ("exit", 0)
+            return end["cause"] in {"exit", "check", "time_limit", "orphaned"}
+    return False
+
+
+def _is_in_engine(engine: str, container: str, uuid: str) -> bool | None:
     if not engine:  # Those who use that engine read the labels of its containers.
         return False
     try:
@@ -216,10 +316,8 @@ def _is_in_engine(engine: str, container: str, uuid: str) -> bool:
             return False
         found = json.loads(body)
         return uuid in uuids_of(found["Config"]["Labels"] or {}, runs=found["State"]["Running"])
-    except (FileNotFoundError, ConnectionRefusedError):
-        return False  # When the engine is back, the node finds that its devices are gone.
     except (OSError, ValueError, LookupError):
-        return True  # Nobody can tell.
+        return None
 
 
 def _json_in(path: str) -> Any:  # noqa: ANN401 - a node may have written anything there
@@ -232,13 +330,24 @@ def _without_waiting(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NONBLOCK)
 
 
-def _is_locked(path: str) -> bool:
+def _is_locked(path: str, *, even_shared: bool = False) -> bool:
+    """NFS gives an exclusive lock only on a file that is open for writing."""
     try:
-        with open(path, "rb", opener=_without_waiting) as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        with open(path, "r+b" if even_shared else "rb", opener=_without_waiting) as file:
+            fcntl.flock(file, (fcntl.LOCK_EX if even_shared else fcntl.LOCK_SH) | fcntl.LOCK_NB)
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
+
+
+@contextmanager
+def _locked(ledger: str, uuids: Sequence[str]) -> Iterator[None]:
+    os.makedirs(ledger, 0o700, exist_ok=True)
+    end = time.monotonic() + LOCK_S
+    with ExitStack() as locks:
+        for uuid in sorted(uuids):
+            locks.callback(os.close, _lock(os.path.join(ledger, f"{uuid}.lock"), end))
+        yield
 
 
 def _lock(path: str, end: float) -> int:

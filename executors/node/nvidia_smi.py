@@ -20,9 +20,14 @@ ANSWER_S = 30.0
 """Without persistence mode, a healthy machine takes a second or two for each device."""
 IDLE_MIB, DESKTOP_SHARE = 1024, 0.25
 """So much memory may be used on a free device: the driver takes some, and a desktop more."""
+DESKTOP_MIB = 512
+"""With a display, a program that holds no more than this draws a window, unless it is Python."""
 
 _DEVICES = "--query-gpu=uuid,index,memory.total,memory.used,display_active,compute_mode,{},name"
-_PROCESSES = "--query-compute-apps=gpu_uuid,pid,process_name"
+_PROCESSES = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
+_HELPERS = re.compile(r"nvidia-cuda-mps-server|gnome-remote-desktop-daemon|Xorg|Xwayland")
+"""They are listed for as long as they run.  An MPS server's clients have rows of their own."""
+_NUMBER = re.compile(r"[0-9]{1,12}")
 _UUID = re.compile(r"GPU-[0-9a-fA-F-]{1,64}")
 _BROKEN = re.compile(r"\[(GPU is lost|GPU requires reset|Unknown Error)\]|ERR!")
 _NO_HANDLE = "Unable to determine the device handle"
@@ -55,24 +60,33 @@ def read(ask: Ask) -> Survey:
         listed = ask(_DEVICES.format("mig.mode.current"))
         if _NO_FIELD in listed:  # The driver is older than MIG.  Any other column will do.
             listed = ask(_DEVICES.format("pstate"))
-        devices = [_device(*row) for row in _rows(listed, 8) if row[1].isdecimal()]
+        rows = {row[0]: row for row in _rows(listed, 8) if _NUMBER.fullmatch(row[1])}
+        devices = [_device(*row) for row in rows.values()]
         if not devices:
             said = " ".join(listed.split())[:200] or "it prints nothing"
             return failed(f"nvidia-smi lists no GPU: {said}")
-        processes = _rows(ask(_PROCESSES), 3)
+        processes = _rows(ask(_PROCESSES), 4)
     except TimeoutError:
-        return failed(f"nvidia-smi has not answered for {ANSWER_S:.0f}s", lasts=False)
+        return failed(f"nvidia-smi gave no answer within {ANSWER_S:.0f}s", lasts=False)
     except FileNotFoundError:
         return failed("nvidia-smi is not on the PATH")
     except OSError as error:
         return failed(f"nvidia-smi cannot be run: {error}")
     by_uuid = {device["uuid"]: device for device in devices}
-    for uuid, pid, program in reversed(processes):
-        if uuid in by_uuid:
-            name = "" if program.startswith("[") else f" ({os.path.basename(program)[:40]})"
+    for uuid, pid, used, path in reversed(processes):
+        program = os.path.basename(path)
+        if uuid in rows and _computes(program, used, has_display=rows[uuid][4] == "Enabled"):
+            name = "" if path.startswith("[") else f" ({program[:40]})"
             by_uuid[uuid]["user"] = f"process {pid}{name}"
     is_plain = _NO_HANDLE not in listed and not any(device["fault"] for device in devices)
     return {"devices": devices, "fault": "", "lasts": False, "limit": None, "is_plain": is_plain}
+
+
+def _computes(program: str, used: str, *, has_display: bool) -> bool:
+    """Desktop programs open CUDA too.  What they hold still counts in the device's memory."""
+    is_small = bool(_NUMBER.fullmatch(used)) and int(used) <= DESKTOP_MIB
+    is_window = has_display and is_small and not program.startswith("python")
+    return not (is_window or _HELPERS.fullmatch(program))
 
 
 def _rows(output: str, columns: int) -> list[list[str]]:
@@ -83,7 +97,7 @@ def _rows(output: str, columns: int) -> list[list[str]]:
 
 def _device(*row: str) -> Device:
     uuid, index, total, used, display, mode, mig, name = row
-    memory, in_use = (int(text) if text.isdecimal() else 0 for text in (total, used))
+    memory, in_use = (int(text) if _NUMBER.fullmatch(text) else 0 for text in (total, used))
     fault = ""
     if broken := _BROKEN.search(" ".join(row)):
         fault = f"broken: {broken[1] or broken[0]}"
@@ -94,7 +108,7 @@ def _device(*row: str) -> Device:
     idle = max(IDLE_MIB, memory * DESKTOP_SHARE if display == "Enabled" else 0)
     return {
         "uuid": uuid, "index": int(index), "name": name, "memory": memory, "fault": fault,
-        "user": f"{in_use} MiB in use" if in_use > idle else "", "holder": None,
+        "user": f"{in_use} MiB in use" if in_use > idle else "", "holder": None, "turn": None,
     }  # fmt: skip
 
 

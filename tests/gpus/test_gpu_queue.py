@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.provider import NoNotices
-from cluster_reconciler.executors.providers.common import gpu_queue, gpu_sites
+from cluster_reconciler.executors.providers.common import gpu_line, gpu_queue, gpu_sites
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.shape import expand_node_group
 from tests.process.process_kit import wait_until
@@ -49,7 +49,8 @@ class Run(NoNotices):
 @pytest.fixture
 def run(bench, monkeypatch):
     monkeypatch.setattr(gpu_sites, "USABLE_S", 0)
-    monkeypatch.setattr(gpu_queue, "PAUSE_S", 0.01)
+    monkeypatch.setattr(gpu_line, "PAUSE_S", 0.01)
+    monkeypatch.setattr(gpu_queue, "TIDY_S", 0.01)
     monkeypatch.setattr(gpu_queue, "SURVEY_S", 30)
 
     def made(name, **keys):
@@ -65,7 +66,10 @@ def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machin
     first, second = run("first", gpu="A100:2"), run("second", gpu=2)
 
     assert first.ask() == "0,2"
-    assert second.ask() == "2 free GPUs (GPU 0,2: w-0 of run first; GPU 1: process 7 (python))"
+    assert second.ask() == (
+        "2 free GPUs (GPU 0,2: w-0 of run first; GPU 1: process 7 (python)); "
+        "ignore_gpu_use = true shares those of other programs"
+    )
     first.group = replace(first.group, count=0)
     first.end()
     wait_until(lambda: second.ask() == "0,2", "it gets them")
@@ -97,7 +101,7 @@ def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
 
 
 def test_a_gang_that_lacks_devices_lends_its_own_once_its_members_have_stopped(run, monkeypatch):
-    monkeypatch.setattr(gpu_queue, "LEND_S", 0)
+    monkeypatch.setattr(gpu_line, "LEND_S", 0)
     gang = run("gang", gpu=2, count=1, together=True)
     other = run("other", gpu=1, count=2)
     assert [gang.ask(0), other.ask(0)] == ["0,1", "2"]

@@ -16,7 +16,7 @@ from cluster_reconciler import (
     RetryPolicy,
     SshProvider,
 )
-from cluster_reconciler.executors.providers.common import gpu_queue
+from cluster_reconciler.executors.providers.common import gpu_line
 from cluster_reconciler.executors.providers.docker.making import Making
 from cluster_reconciler.executors.providers.remote import link
 from tests.docker_engine.engines import IMAGE, until
@@ -131,7 +131,7 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
 
 
 def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench, monkeypatch):
-    monkeypatch.setattr(gpu_queue, "LEND_S", 0)
+    monkeypatch.setattr(gpu_line, "LEND_S", 0)
     gang = {"count": 2, "gpu": 1, "together": True, "restart": "never"}
     with (
         started(bench, on_hosts(bench), 1, **gang) as one,
@@ -150,6 +150,45 @@ def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench,
     assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 6
     assert before.items() <= dict(bench.starts()).items()
     assert not bench.given_twice()
+
+
+@pytest.mark.proof
+def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, monkeypatch):
+    hook = bench.folder / "hook"
+    hook.mkdir()
+    (hook / "sitecustomize.py").write_text(f"import {gpu_line.__name__} as m\nm.LEND_S = 0\n")
+    monkeypatch.setitem(bench.env, "PYTHONPATH", str(hook))
+    runs = [bench.run(name, "docker", "count = 2\ngpu = 1\ntogether = true").up() for name in "ab"]
+    for run in runs:
+        run.await_nodes(2)
+
+    for run in runs:
+        run.file.write_text(run.file.read_text().replace("count = 2", "count = 3"))
+        bench.cli("apply", run.file, "--no-wait")
+
+    until(lambda: "a deadlock, which `stop -r b w` ends" in bench.cli("status", "a"), 90)
+    bench.cli("stop", "-r", "b", "w")
+    runs[0].await_nodes(3)
+    assert not bench.given_twice()
+
+
+@pytest.mark.proof
+def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(bench):
+    job = "gpu = 4\nrestart = 'on-failure'"
+    runs = [bench.run(kind, kind, job, "unattended = '1h'") for kind in ("process", "ssh")]
+    for run, other in (runs, runs[::-1]):
+        run.up().await_nodes(1)
+        run.kill()
+        waiting = bench.run(f"after-{run.name}", other.name, "gpu = 4").up()
+        said = f"which has no reconciler: `down -r {run.name}` ends that run"
+        until(lambda said=said, waiting=waiting: said in str(waiting.nodes()), 60)
+
+        (bench.shared / f"end-{run.name}").touch()
+        waiting.await_nodes(1)
+
+        assert "1 of 1 job succeeded" in bench.cli("up", run.file, "--timeout", "30s")
+        waiting.down()
+    assert len(bench.starts()) == 4
 
 
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):

@@ -18,6 +18,7 @@ def add_run(parser: Parser, duration: Callable[[str], timedelta]) -> None:
     add("--together", action="store_true", help="as one, with RANK, WORLD_SIZE and MASTER_ADDR")
     add("--parallel", type=count, metavar="N", help="at most so many nodes at a time")
     add("--gpu", metavar="MODEL:N", help="GPUs of its own for each node: 1, A100 or A100:2")
+    add("--ignore-gpu-use", action="store_true", help="also take GPUs that other programs use")
     add("--retries", type=count, default=0, metavar="N", help="further tries; default: 0")
     add("--time-limit", type=duration, metavar="TIME", help="a try that takes longer has failed")
     many = partial(add, action="append", default=[])

@@ -79,6 +79,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "parallel": options.parallel,
         "time_limit": None if limit is None else _exactly(limit),
         "gpu": options.gpu,
+        "ignore_gpu_use": options.ignore_gpu_use or None,
         "setup": options.setup,
         "outputs": options.outputs or None,
         "outputs_to": str(outputs_to) if options.outputs else None,

@@ -13,6 +13,7 @@ from cluster_reconciler.executors.providers.common.gpu_choice import (
 from cluster_reconciler.executors.providers.common.gpu_sites import Site, Surveys
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.boot import port_of
 
 
 def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Finding]:
@@ -24,6 +25,7 @@ def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Fin
     at_once = group.count if lifecycle and lifecycle.together else 1
     room, is_job = capacity(wish, surveys.values()), lifecycle is not None and lifecycle.is_job
     enough = f"the devices suffice for {room} of its {group.count} nodes at a time"
+    yield from _shared_port(group, [capacity(wish, [one]) for one in surveys.values()])
     if never := why_never(wish, at_once, surveys):
         yield Finding(topic, "error", *never)
     elif faults := [one["fault"] for one in surveys.values() if one["fault"] and not one["lasts"]]:
@@ -35,3 +37,14 @@ def gpu_findings(group: RunNodeGroupSpec, sites: Sequence[Site]) -> Iterator[Fin
         yield Finding(topic, "warning", waits, "end what uses them, or let it wait")
     else:
         yield Finding(topic, "ok", f"{wish}: there are devices for {room} such nodes")
+
+
+def _shared_port(group: RunNodeGroupSpec, rooms: Sequence[int]) -> Iterator[Finding]:
+    """Among several hosts, only their devices tell which the nodes can use."""
+    ready, hosts = group.boot.ready, sum(map(bool, rooms))
+    port = ready and not ready.port_step and port_of(ready)
+    at_once = min(group.parallel or group.count, group.count, sum(rooms))
+    if port and len(rooms) > 1 and hosts < at_once:
+        text = f"its GPUs are on {hosts} of the hosts, so several nodes there need port {port}"
+        advice = "set ready.port_step = 1, and let the command listen on $CLUSTER_RECONCILER_PORT"
+        yield Finding(f"port of {group.group_id}", "warning", text, advice)

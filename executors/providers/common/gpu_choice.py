@@ -1,11 +1,12 @@
 """Chooses devices from what machines have, and says why that is not possible.  It asks nobody."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Literal
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.gpus import VISIBLE, Device, Survey
+from cluster_reconciler.executors.node.gpus import VISIBLE, Device, Holder, Survey
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.gpu import EXPECTED, is_model, parse_gpu
 from cluster_reconciler.executors.redaction.secret_references import ReferenceUnresolved, resolve
@@ -13,6 +14,13 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
 
 NAMED_MAX = 4
+IGNORE_USE = "ignore_gpu_use"
+_WHY_HELD = {
+    "unattended": (", which has no reconciler", ": `{}` ends that run"),
+    "no engine": (", whose engine does not answer", ": start it, or if it is gone for good, `{}`"),
+    "blocked": (", whose gang waits for more GPUs", ": `{}` frees its own"),
+}
+_DEADLOCK = ", whose gang waits too", ": a deadlock, which `{}` ends"
 
 
 class Wish(Struct, frozen=True):
@@ -23,6 +31,8 @@ class Wish(Struct, frozen=True):
     count: int
     limit: str | None
     """`VISIBLE` in the group's `env`."""
+    ignores_use: bool = False
+    """Whether it takes a device that only programs outside the ledger use."""
 
     def __str__(self) -> str:
         return f'gpu = "{self.text}"' if self.model else f"gpu = {self.count}"
@@ -39,7 +49,7 @@ def wish_in(options: Mapping[str, str], env: Mapping[str, str]) -> Wish | None:
         return None
     if (parsed := parse_gpu(text)) is None:
         raise ProviderError(f"gpu: expected {EXPECTED}, found {text!r}", needs_user=True)
-    return Wish(text, *parsed, _limit_in(env))
+    return Wish(text, *parsed, _limit_in(env), options.get(IGNORE_USE) == "true")
 
 
 def _limit_in(env: Mapping[str, str]) -> str | None:
@@ -50,7 +60,10 @@ def _limit_in(env: Mapping[str, str]) -> str | None:
 
 
 def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
-    """As CUDA reads it: indexes and beginnings of UUIDs, up to the first that names nothing."""
+    """Those that its indexes and beginnings of UUIDs name, up to the first word that is neither.
+
+    Unlike CUDA, it reads on behind a device that is not there: a lost one hides no others.
+    """
     if limit is None:
         return list(devices)
     allowed: list[Device] = []
@@ -70,12 +83,23 @@ def why_not(device: Device, wish: Wish, survey: Survey) -> str:
     for limit in (survey["limit"], wish.limit):
         if not _allowed_by(limit, [device]):
             return f"not in {VISIBLE}={limit}"
-    return "" if wish.model is None or is_model(wish.model, device["name"]) else "another model"
+    fits = wish.model is None or is_model(wish.model, device["name"], device["memory"])
+    return "" if fits else "another model"
 
 
 def fitting(wish: Wish, survey: Survey) -> list[Device]:
     """The devices that the node could have if they were free."""
     return [one for one in survey["devices"] if not why_not(one, wish, survey)]
+
+
+def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
+    """One that is known without the ledger."""
+    return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
+
+
+def is_used(device: Device, wish: Wish) -> bool:
+    """Whether a program outside the ledger keeps the node from it."""
+    return bool(device["user"]) and not (device["holder"] or wish.ignores_use)
 
 
 def held_by(key: str, survey: Survey) -> list[str]:
@@ -88,13 +112,14 @@ def held_by(key: str, survey: Survey) -> list[str]:
 def choose(wish: Wish, survey: Survey, key: str, given: Collection[str]) -> list[Device]:
     """Enough devices for the node with this key, or none.  `given` are UUIDs to leave out.
 
-    It gets its own again.  Otherwise devices of one model are preferred.
+    It gets its own again.  Otherwise devices of one model are preferred, and then unused ones.
     """
     left = [one for one in fitting(wish, survey) if one["uuid"] not in given]
     own = [one for one in left if one["uuid"] in held_by(key, survey)]
-    free = [one for one in left if not (one["holder"] or one["user"])]
+    free = [one for one in left if not (one["holder"] or is_used(one, wish))]
     alike = Counter(one["name"] for one in free)
     first = {one["name"]: one["index"] for one in reversed(free)}
+    free.sort(key=lambda one: bool(one["user"]))
     free.sort(key=lambda one: (alike[one["name"]] < wish.count, first[one["name"]]))
     chosen = [*own, *free][: wish.count]
     return sorted(chosen, key=lambda one: one["index"]) if len(chosen) == wish.count else []
@@ -136,21 +161,69 @@ def contents(survey: Survey, wish: Wish | None = None) -> str:
     )
 
 
-def shortage(wish: Wish, nodes: int, surveys: Mapping[str, Survey]) -> str:
-    """What the nodes wait for, with who is in their way.  It follows the words "waits for"."""
-    obstacles = []
-    for name, survey in surveys.items():
-        users: dict[str, list[str]] = {}
-        for one in fitting(wish, survey):
-            if user := one["holder"]["title"] if one["holder"] else one["user"]:
-                users.setdefault(user, []).append(str(one["index"]))
-        where = f"{name} " * (len(surveys) > 1)
-        obstacles += [f"{where}GPU {','.join(each)}: {user}" for user, each in users.items()]
-        obstacles += [survey["fault"]] * bool(survey["fault"] and not survey["lasts"])
+def shortage(
+    wish: Wish,
+    nodes: int,
+    surveys: Mapping[str, Survey],
+    barred: Mapping[str, str] | None = None,
+    own: Collection[str] = (),
+) -> str:
+    """What the nodes wait for, with who is in their way.  It follows the words "waits for".
+
+    `barred` says why a machine takes no nodes.  `own` are the keys of their gang's other members.
+    A device with a turn counts as kept for that group.
+    """
+    barred = barred or {}
+    helpful = (name for name, one in surveys.items() if _may_serve(wish, one))
+    obstacles = dict.fromkeys((barred[name] for name in helpful if barred.get(name)), True)
+    others = {name: one for name, one in surveys.items() if not barred.get(name)}
+    for name, survey in others.items():
+        obstacles.update(_obstacles(wish, survey, f"{name} " * (len(surveys) > 1), own))
     count = nodes * wish.count
     what = " ".join(filter(None, (f"{count} free", wish.model, "GPU" + "s" * (count > 1))))
-    why = f" ({some(obstacles, NAMED_MAX, '; ')})" if obstacles else " on a host with a free slot"
-    return what + " for its gang" * (nodes > 1) + why
+    what += " for its gang" * (nodes > 1)
+    if not obstacles:
+        each = f", {wish.count} for each member" * (nodes > 1)
+        return f"{what}{each} on {'hosts with free slots' if each else 'a host with a free slot'}"
+    named = some(sorted(obstacles, key=lambda text: not obstacles[text]), NAMED_MAX, "; ")
+    used = any(is_used(one, wish) for survey in others.values() for one in fitting(wish, survey))
+    return f"{what} ({named})" + f"; {IGNORE_USE} = true shares those of other programs" * used
+
+
+def _may_serve(wish: Wish, survey: Survey) -> bool:
+    return len(fitting(wish, survey)) >= wish.count or bool(survey["fault"] and not survey["lasts"])
+
+
+def _obstacles(
+    wish: Wish, survey: Survey, where: str, own: Collection[str]
+) -> Iterator[tuple[str, bool]]:
+    """Each with whether somebody has to act on it."""
+    devices = fitting(wish, survey)
+    holders = [one["holder"] for one in devices if one["holder"]]
+    is_blocked = any(one["key"] in own and one["state"] == "blocked" for one in holders)
+    users: dict[tuple[str, bool], list[str]] = {}
+    for one in devices:
+        if holder := one["holder"]:
+            user = _held(holder, is_own=holder["key"] in own, is_blocked=is_blocked)
+        elif is_used(one, wish):
+            user = one["user"], False
+        elif one["turn"]:
+            user = f"kept for {one['turn']['title']}, which has waited longer", False
+        else:
+            continue
+        users.setdefault(user, []).append(str(one["index"]))
+    for (text, is_urgent), indexes in users.items():
+        yield f"{where}GPU {','.join(indexes)}: {text}", is_urgent
+    if survey["fault"] and not survey["lasts"]:
+        yield survey["fault"], True
+
+
+def _held(holder: Holder, *, is_own: bool, is_blocked: bool) -> tuple[str, bool]:
+    if is_own or holder["state"] not in _WHY_HELD:
+        return holder["title"], False
+    is_deadlock = is_blocked and holder["state"] == "blocked"
+    why, remedy = _DEADLOCK if is_deadlock else _WHY_HELD[holder["state"]]
+    return holder["title"] + why + remedy.format(holder["way_out"]) * bool(holder["way_out"]), True
 
 
 def variables(uuids: Sequence[str], survey: Survey | None = None) -> dict[str, str]:

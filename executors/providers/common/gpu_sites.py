@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from time import monotonic
 from typing import Protocol
 
-from cluster_reconciler.executors.node.gpus import Claim, Ledger, Survey
+from cluster_reconciler.executors.node.gpus import Claim, Ledger, Survey, Turn
 from cluster_reconciler.executors.node.nvidia_smi import failed
 from cluster_reconciler.executors.provider import ProviderError
 
@@ -29,7 +29,10 @@ class Site(Protocol):
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
         """It returns within seconds."""
 
-    def lend(self, key: str, uuids: Sequence[str]) -> None:
+    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
+        """It returns within seconds."""
+
+    def queue(self, turn: Turn, uuids: Sequence[str]) -> None:
         """It returns within seconds."""
 
     def let_go(self, key: str) -> None:
@@ -55,10 +58,17 @@ class ThisMachine:
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be written: {error}") from error
 
-    def lend(self, key: str, uuids: Sequence[str]) -> None:
+    def queue(self, turn: Turn, uuids: Sequence[str]) -> None:
         """See `Site`."""
         try:
-            self._ledger.lend(key, uuids)
+            self._ledger.queue(turn, uuids)
+        except OSError as error:
+            raise ProviderError(f"the turn at a GPU cannot be written: {error}") from error
+
+    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
+        """See `Site`."""
+        try:
+            self._ledger.lend(claim["key"], uuids)
         except OSError as error:
             raise ProviderError(f"the claim on a GPU cannot be removed: {error}") from error
 
@@ -70,7 +80,9 @@ class ThisMachine:
 class _Look:
     """One survey, in a thread of its own."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, good: Survey | None) -> None:
+        self.good = good
+        """The latest that has found devices: this one or an earlier one."""
         self.began, self.ended, self.is_outdated = monotonic(), math.inf, False
         self.found = failed(f"{site.name} has not listed its GPUs yet", lasts=False)
         self.thread = threading.Thread(target=self._run, args=[site], name="gpus", daemon=True)
@@ -78,11 +90,16 @@ class _Look:
 
     def _run(self, site: Site) -> None:
         try:
-            self.found = site.survey()
+            found = site.survey()
         except ProviderError as error:
-            self.found = failed(str(error), lasts=error.error.needs_user)
-        finally:
-            self.ended = monotonic()
+            found = failed(str(error), lasts=error.error.needs_user)
+        except Exception as error:  # noqa: BLE001 - or nodes would wait for it for ever
+            found = failed(f"its GPUs cannot be listed: {type(error).__name__}: {error}")
+        if found["devices"]:
+            self.good = found
+        elif self.good:  # As while its driver is updated.  Nodes wait for the devices to return.
+            found["lasts"] = False
+        self.found, self.ended = found, monotonic()
 
     def is_due(self) -> bool:
         if self.ended == math.inf:
@@ -117,13 +134,12 @@ class Surveys:
         if look is None or look.is_due():
             if look is not None:
                 self._earlier[site.name] = look
-            look = self._looks[site.name] = _Look(site)
+            look = self._looks[site.name] = _Look(site, look.good if look else None)
         return look
 
     def last(self, site: Site) -> Survey | None:
         """The latest that has found devices, however old it is."""
-        looks = (known.get(site.name) for known in (self._looks, self._earlier))
-        return next((look.found for look in looks if look and look.found["devices"]), None)
+        return look.good if (look := self._looks.get(site.name)) else None
 
     def outdate(self, site: Site) -> None:
         """Its holders have changed."""

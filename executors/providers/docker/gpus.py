@@ -19,7 +19,7 @@ from cluster_reconciler.executors.node import nvidia_smi
 from cluster_reconciler.executors.node.gpus import LABEL, VISIBLE, Claim, Survey, uuids_of
 from cluster_reconciler.executors.provider import BootstrapContext, Notices, ProviderError
 from cluster_reconciler.executors.providers.common.gpu_checks import gpu_findings
-from cluster_reconciler.executors.providers.common.gpu_choice import variables
+from cluster_reconciler.executors.providers.common.gpu_choice import new_holder, variables
 from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, with_variables
 from cluster_reconciler.executors.providers.common.gpu_sites import ThisMachine
 from cluster_reconciler.executors.providers.common.ownership import Ownership
@@ -68,7 +68,8 @@ class EngineSite(ThisMachine):
         for device in found["devices"]:
             if one := holders.get(device["uuid"]):
                 key, title = (one["Labels"].get(label, "") for label in (KEY, TITLE))
-                device["holder"] = {"key": key, "title": title, "home": "", "is_there": True}
+                if not (device["holder"] and device["holder"]["key"] == key):
+                    device["holder"] = new_holder(key, title, "stays")
         return found
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
@@ -76,10 +77,16 @@ class EngineSite(ThisMachine):
         own, rivals = self.rivals(claim["home"], uuids)
         if any(own is None or one["Created"] < own["Created"] for one in rivals):
             return False
-        return super().take({**claim, "engine": self._socket}, uuids)
+        return super().take({**claim, "engine": self._socket, "is_made": own is not None}, uuids)
 
-    def lend(self, key: str, uuids: Sequence[str]) -> None:
-        """Does nothing: a container's labels cannot be changed."""
+    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
+        """A container's labels cannot be changed, so others only learn why it stays."""
+        self.take({**claim, "is_blocked": True}, uuids)
+
+    def forget(self, key: str) -> None:
+        """The claim of a removed container would count again whenever the engine is away."""
+        with suppress(OSError):
+            self._ledger.forget(key)
 
     def rivals(self, name: str, uuids: Sequence[str]) -> tuple[Json | None, list[Json]]:
         """The container of this name if it holds devices, and the others that hold one of these."""
@@ -142,6 +149,7 @@ class DockerGpus(GpuQueue):
         notices: Callable[[], Notices],
     ) -> None:
         self.site, self._engine, self._making = EngineSite(engine), engine, making
+        self._name_of = ownership.name
         super().__init__(
             kind, ownership.owner, run_name, rooms=lambda _identity, _spec: [(self.site, None)],
             home=lambda _site, identity: ownership.name(identity), notices=notices,
@@ -180,9 +188,10 @@ class DockerGpus(GpuQueue):
             if not uuids:
                 yield request
                 return
-            own = {LABEL: ",".join(uuids), KEY: self._key(identity), TITLE: self._title(identity)}
+            key, title = self._grants.key(identity), self._grants.title(identity)
+            own = {LABEL: ",".join(uuids), KEY: key, TITLE: title}
             yield devices.with_gpus(request | {"Labels": request["Labels"] | own}, uuids)
-            self._withdraw_from_rivals(self._home(self.site, identity), uuids, undo)
+            self._withdraw_from_rivals(self._name_of(identity), uuids, undo)
 
     def _withdraw_from_rivals(
         self, name: str, uuids: Sequence[str], undo: Callable[[], object]
@@ -205,6 +214,13 @@ class DockerGpus(GpuQueue):
         self.hold(context.identity)
         numbers = {VISIBLE: ",".join(map(str, range(len(uuids))))}
         return with_variables(context, variables(uuids) | numbers)
+
+    def release(self, identity: AttemptIdentity) -> None:
+        """See `GpuQueue`.  An earlier process may have made the claims."""
+        super().release(identity)
+        with self._grants.lock:
+            if (key := self._grants.key(identity)) not in self._grants.by_key:
+                self.site.forget(key)
 
     def findings(self, group: RunNodeGroupSpec) -> Iterator[Finding]:
         """For `doctor`, which starts no container."""

@@ -8,7 +8,7 @@ from typing import cast
 from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import HostGpu
-from cluster_reconciler.executors.node.gpus import Claim, Device, Survey
+from cluster_reconciler.executors.node.gpus import Claim, Device, Survey, Turn
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.gpu_choice import Wish, variables
 from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue
@@ -38,9 +38,13 @@ class HostSite(Struct, frozen=True):
         """See `Site`."""
         return bool(self.links.run(self._ask("take_gpus", claim=claim, uuids=uuids))["is_taken"])
 
-    def lend(self, key: str, uuids: Sequence[str]) -> None:
+    def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
         """See `Site`."""
-        self.links.run(self._ask("lend_gpus", key=key, uuids=uuids))
+        self.links.run(self._ask("lend_gpus", key=claim["key"], uuids=uuids))
+
+    def queue(self, turn: Turn, uuids: Sequence[str]) -> None:
+        """See `Site`."""
+        self.links.run(self._ask("queue_for_gpus", turn=turn, uuids=uuids))
 
     def let_go(self, key: str) -> None:
         """An agent that is not reached ends soon, which lets go as well."""
@@ -52,7 +56,7 @@ class HostSite(Struct, frozen=True):
             async with asyncio.timeout(ANSWER_S):
                 return await self.link.ask(what, **fields)
         except TimeoutError:
-            raise Unreachable(f"{self.name} has not answered for {ANSWER_S:.0f}s") from None
+            raise Unreachable(f"{self.name} does not answer") from None
 
 
 class NodeGpus(Struct, frozen=True):
