@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 
 from cluster_reconciler.executors.outages import GivenUp, HasOutages, Unchecked
 from cluster_reconciler.executors.provider import Provider
-from cluster_reconciler.executors.providers.remote.abandoned import given_up, may_still_run
+from cluster_reconciler.executors.providers.common.abandoned import given_up, may_still_run
 from cluster_reconciler.messages import RunId
 
 BRIEF_S, PATIENT_S = 2.0, 17.0

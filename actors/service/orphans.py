@@ -37,7 +37,7 @@ from cluster_reconciler.executors.provider import (
     Provider,
     ProviderError,
 )
-from cluster_reconciler.executors.providers.remote.abandoned import (
+from cluster_reconciler.executors.providers.common.abandoned import (
     forget,
     given_up,
     may_still_run,

@@ -44,6 +44,7 @@ def status(ready):
 class Fake:
     found = _providers = ()
     _driver = SimpleNamespace(before_stop=None)
+    _assembly = SimpleNamespace(kept_outputs=list)
     leftovers = ()
 
     def __init__(self, shape):

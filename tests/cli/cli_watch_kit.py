@@ -7,6 +7,7 @@ import json
 import os
 import threading
 import time
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from queue import SimpleQueue
 from signal import Signals
@@ -45,6 +46,7 @@ class FakeCluster:
 
     found = _providers = ()
     _driver = SimpleNamespace(before_stop=None)
+    _assembly = SimpleNamespace(kept_outputs=list, hosts=SimpleNamespace(changing=nullcontext))
 
     def __init__(self, shape):
         self.shape = shape

@@ -59,6 +59,7 @@ def status():
 class Fake:
     found = _providers = ()
     _driver = SimpleNamespace(before_stop=None)
+    _assembly = SimpleNamespace(kept_outputs=list)
     leftovers = ()
 
     def __init__(self, loaded, *_):

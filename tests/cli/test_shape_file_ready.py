@@ -46,7 +46,7 @@ def shape_of(**boot):
         ('healthcheck = "x"\nready.port = 1', "3:1", "it is called ready"),
         ('ready = { http = "/" }', "3:11", 'such as "http://localhost:8000/health"'),
         ('ready = { path = "/" }', "3:11", "give the whole URL in ready.http"),
-        ('ready = { port = "$PORT" }', "3:11", 'ready.command, such as "curl'),
+        ('ready = { port = "$PORT" }', "3:11", "ready.port_step"),
         ("port = 80", "3:1", "move it to [groups.NAME.ready]"),
         ('stop_time = "169h"', "3:1", "from 0 to 7 days"),
         ('verify_time = "20"', "3:1", "a unit is missing"),
@@ -66,7 +66,7 @@ def test_one_mistake_is_one_fault_at_its_place(text, place, words):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("count = 2\nready.port = 80", "$CLUSTER_RECONCILER_INDEX"),
+        ("count = 2\nready.port = 80", "ready.port_step = 1"),
         ("ready.port = 80\n[groups.v]\nready.port = 80", 'group "w" has port 80'),
         ("ready = { port = 80, failures = 2 }", "no effect without every"),
         ("ready = { port = 80, check_time = 2 }", "no effect without ready.command"),
@@ -120,7 +120,7 @@ def test_the_schema_describes_the_keys(capsys):
     tables = json.loads(capsys.readouterr().out)["$defs"]
     short = [tables["Group"]["properties"][key] for key in ("ready", "stop_time", "verify_time")]
     ready = tables["ReadyCheck"]["properties"].values()
-    assert len({key["description"] for key in (*short, *ready)}) == 11
+    assert len({key["description"] for key in (*short, *ready)}) == 12
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler.executors.outages import Login
-from cluster_reconciler.executors.providers.remote.abandoned import Abandoned, given_up
+from cluster_reconciler.executors.providers.common.abandoned import Abandoned, given_up
 from tests.control.conftest import user  # noqa: F401
 from tests.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.ssh.ssh_kit import assert_clean

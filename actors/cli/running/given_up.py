@@ -6,7 +6,7 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.waiting import kept_lines
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.providers.remote.abandoned import given_up, may_still_run
+from cluster_reconciler.executors.providers.common.abandoned import given_up, may_still_run
 
 
 def tell_given_up(folder: RunFolder, output: Output, silent: Collection[str] = ()) -> None:

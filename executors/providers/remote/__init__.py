@@ -12,7 +12,7 @@
     archive.py    its code and inputs, on their way there
     download.py   its outputs, on their way back; rescue.py adds what a mistyped one would lose
     link.py       the one connection to a machine, made again when it breaks
-    abandoned.py  notes of nodes that were given up on a silent host; sweep.py goes back for them
+    sweep.py      goes back to hosts on which nodes were given up
     channel.py    a program on a machine, and why there is none; ssh.py starts one with `ssh`
 
 Nodes and links live on one thread, with asyncio.  On the machine `executors/node/agent.py` answers.

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from cluster_reconciler.executors.machines import Address
 from cluster_reconciler.executors.outages import Login
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
-from cluster_reconciler.executors.providers.remote.abandoned import Abandoned
+from cluster_reconciler.executors.providers.common.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.channel import Phase
 from cluster_reconciler.executors.providers.remote.link import Link, Settings
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED

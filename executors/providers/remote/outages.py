@@ -5,12 +5,12 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from cluster_reconciler.executors.outages import DECLARE_GONE, GivenUp, Login, Silence, Unchecked
-from cluster_reconciler.executors.providers.common.ownership import OWNER
-from cluster_reconciler.executors.providers.remote.abandoned import (
+from cluster_reconciler.executors.providers.common.abandoned import (
     given_up,
     nodes_by_host,
     what_next,
 )
+from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.remote.sweep import await_removals, kept_on
 from cluster_reconciler.executors.text import some

@@ -8,7 +8,7 @@ from time import monotonic
 
 from cluster_reconciler.executors.outages import GivenUp, Login
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.remote.abandoned import Abandoned
+from cluster_reconciler.executors.providers.common.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.host_names import parse_host
 from cluster_reconciler.executors.providers.remote.link import Link, Settings
 
