@@ -14,6 +14,8 @@ def run(tmp_path):
     (tmp_path / "lr=1").mkdir()
     (tmp_path / "lr=1/train").write_text("echo trains")
     (tmp_path / "lr=1/train").chmod(0o755)
+    (tmp_path / "lr=1/parent").write_text('cat /proc/$$/environ | tr "\\0" "\\n" | grep -c ^a.b=')
+    (tmp_path / "lr=1/parent").chmod(0o755)
     (tmp_path / "a b").mkdir()
     (tmp_path / "a b/env").symlink_to("/usr/bin/env")
 
@@ -37,6 +39,7 @@ def run(tmp_path):
         "ls () { echo mine; }; ls",
         "if true; then echo yes; fi",
         "cd lr=1 && ./train",
+        "cd $DIR && ./parent",  # With musl, `env` cannot run a script that lacks "#!".
         "./lr=1/train",
         'exec "$DIR/train"',
         "exec 2>&1; echo goes on",

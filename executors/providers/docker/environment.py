@@ -12,10 +12,17 @@ _MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
 """A shell that may not pass on a variable such as `a.b`, and that reads no profile."""
 _WORD = r"""(?:[\w./~:,@%+=-]|\$\w|\$\{\w+\}|'[^']*'|"(?:[^"\\`$]|\$\w|\$\{\w+\})*+")++"""
 _FIRST_PROGRAM = re.compile(
-    rf"[ \t\n]*+(?:cd +{_WORD} *(?:&&|;|\n)[ \t\n]*+)?(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*+"
-    r"(?:exec +)?+(?P<name>[\w./][\w./+-]*+|'[\w./][^'=]*')(?![^ \t\n;&|])(?![\s\\]*\()"
+    rf"[ \t\n]*+(?:cd +(?P<folder>{_WORD}) *(?:&&|;|\n)[ \t\n]*+)?"
+    rf"(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*+(?:exec +)?+"
+    r"(?P<name>[\w./][\w./+-]*+|'[\w./][^'=]*')(?![^ \t\n;&|])(?![\s\\]*\()"
 )
 """Nothing before it can have defined a function of that name, and `env` reads it as a name."""
+_PROBE = """exec 2>/dev/null; cd {folder} >&2
+case $(type {name}) in *" shell "*) exit;; esac
+cr_x='#!'; read -r cr_x <"$(command -v {name})"
+case $cr_x in '#!'*|?ELF*) "$cr_env";; esac"""
+"""Prints what the shell passes on.  Prints nothing for what only a shell is sure to run: a builtin,
+a keyword, or a script without `#!`."""
 _PREFIX_IF_NEEDED = """cr_prefix() {
   [ "$cr_env" ] && case $("$cr_env" cr.kept=1 "$1" -c "$2") in
     ""|*cr.kept=1*) ;;
@@ -54,15 +61,14 @@ def prepare(spec: Spec) -> str:
 def run(spec: Spec, line: str) -> str:
     """The words that run a line in the node's shell, after `prepare`.
 
-    Dash does not pass on a variable such as `a.b`.  So if the line begins with a program, `env`
-    sets them again for that.  The rest of the line stays as it is, as with `docker run sh -c`.
+    Dash and ash do not pass on a variable such as `a.b`.  So if the line begins with a program,
+    `env` sets them again for that.  The rest stays as it is, as with `docker run sh -c`.
     """
     odd, shell = _odd(spec["env"]), spec.get("shell") or ["/bin/sh"]
     if not (odd and _MAY_DROP.fullmatch(" ".join(shell)) and (found := _FIRST_PROGRAM.match(line))):
         return f'"$@" -c {quote(line)}'
     name, before, rest = found["name"], line[: found.start("name")], line[found.start("name") :]
-    # Only the shell knows its builtins and keywords, and what it passes on.
-    probe = f'case {name} in */*) ;; "$(command -v {name})") exit;; esac; "$cr_env"'
+    probe = _PROBE.format(folder=found["folder"] or ".", name=name)
     variables = " ".join(f'{quote(one)}="$cr_{number}"' for number, one in enumerate(odd))
     prefix = join(["cr_prefix", shell[0], probe, f'"$cr_env" -- {variables} '])
     return f'"$@" -c {quote(before)}"$({prefix})"{quote(rest)}'
