@@ -104,7 +104,6 @@ class HostCare:
             self._evict({*product(self._fleets, hosts)}, only_jobs=False)
 
     def _run(self, closed: threading.Event) -> None:
-        self._try_look()
         while not closed.wait(LOOK_S):
             self._try_look()
 

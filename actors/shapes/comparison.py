@@ -59,7 +59,7 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
         names = f"{first}..{others[-1]}" if others else first
         plan = groups[group]
         restarts = fate == "kept" and plan.restarted
-        words = "restarted on the same machine" if restarts else fate
+        words: str = "restarted on the same machine" if restarts else fate
         if fate == "kept" and plan.changed_in_place:
             words = "kept, changed in place"
         most = plan.parallel or plan.max_unavailable

@@ -1,11 +1,18 @@
 """How nodes leave a host that is emptied, removed or unable to take them."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import connect
 from cluster_reconciler.actors.control import hosts as control
+from cluster_reconciler.actors.testing.words import group, shape
+from cluster_reconciler.executors.node import gpus
+from cluster_reconciler.executors.providers.common.gpu_sites import Surveys
+from cluster_reconciler.executors.providers.remote.vacancies import those_with_room
+from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape
 from tests.control.conftest import user  # noqa: F401
 from tests.process.process_kit import wait_until
 from tests.ssh.outage_kit import workers, write_project
@@ -24,7 +31,24 @@ def remove_host(user, name):
 
 
 def starts(host):
-    return [path.read_text().split() for path in host.home.glob("**/work/starts")]
+    return [path.read_text().split() for path in host.home.glob("**/starts")]
+
+
+@pytest.mark.parametrize(
+    ("gpu", "slots", "fit"),
+    [("", 1, 1), ("", 0, 0), ("A100", None, 2), ("A100", 1, 1), ("2", None, 1), ("L4", None, 0)],
+)
+def test_room_for_a_move_counts_slots_and_devices_once(monkeypatch, tmp_path, gpu, slots, fit):
+    rows = [f"GPU-{n}, {n}, 81920, 4, Disabled, Default, [N/A], NVIDIA A100" for n in range(2)]
+    monkeypatch.setattr(gpus, "ask_here", lambda query: "" if "apps" in query else "\n".join(rows))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    site = SimpleNamespace(name="h1", survey=gpus.Ledger().survey)
+    specs = shape(replace(group("g", 3), shape=DesiredNodeShape(options={"gpu": gpu}))).expand()
+    nodes = {AttemptIdentity(1, name, 1): spec for name, spec in specs.items()}
+
+    found = those_with_room(nodes, lambda *_: [(site, slots)], Surveys())
+
+    assert [*found] == ["g-0", "g-1"][:fit]
 
 
 @pytest.mark.slow

@@ -16,7 +16,8 @@ from cluster_reconciler.executors.node.logs import replace_file
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.gpu_checks import gpu_findings
 from cluster_reconciler.executors.providers.common.gpu_choice import Wish, fitting, wish_of
-from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, Rooms
+from cluster_reconciler.executors.providers.common.gpu_plan import Rooms
+from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.extras import require
@@ -94,7 +95,7 @@ class SshProvider(Outages):
         self._gpus = GpuQueue(
             self.kind, self._ownership.owner, run_name, rooms=self._rooms,
             home=lambda _site, identity: self._ownership.name(identity),
-            notices=lambda: self._links.notices,
+            notices=lambda: self._links.notices, why_barred=self._placement.why_barred,
         )  # fmt: skip
         self._expected: list[AttemptIdentity] = []
         self._marks: dict[RunId, Marks] = {}

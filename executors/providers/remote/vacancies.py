@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.gpu_choice import choose, wish_of
-from cluster_reconciler.executors.providers.common.gpu_queue import SURVEY_S, Rooms
+from cluster_reconciler.executors.providers.common.gpu_plan import Rooms
+from cluster_reconciler.executors.providers.common.gpu_queue import SURVEY_S
 from cluster_reconciler.executors.providers.common.gpu_sites import Surveys
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, LogicalNodeSpec
 
