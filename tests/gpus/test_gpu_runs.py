@@ -164,7 +164,7 @@ def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, m
 
     for run in runs:
         run.file.write_text(run.file.read_text().replace("count = 2", "count = 3"))
-        bench.cli("apply", run.file, "--no-wait")
+        bench.cli("apply", run.file, "--no-wait", "--yes")
 
     until(lambda: "a deadlock, which `stop -r b w` ends" in bench.cli("status", "a"), 90)
     bench.cli("stop", "-r", "b", "w")
@@ -175,9 +175,9 @@ def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, m
 @pytest.mark.proof
 def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(bench):
     job = "gpu = 4\nrestart = 'on-failure'"
-    runs = [bench.run(kind, kind, job, "unattended = '1h'") for kind in ("process", "ssh")]
+    runs = [bench.run(kind, kind, job) for kind in ("process", "ssh")]
     for run, other in (runs, runs[::-1]):
-        run.up().await_nodes(1)
+        run.up("--unattended", "1h").await_nodes(1)
         run.kill()
         waiting = bench.run(f"after-{run.name}", other.name, "gpu = 4").up()
         said = f"which has no reconciler: `down -r {run.name}` ends that run"
@@ -189,6 +189,27 @@ def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(
         assert "1 of 1 job succeeded" in bench.cli("up", run.file, "--timeout", "30s")
         waiting.down()
     assert len(bench.starts()) == 4
+
+
+@pytest.mark.proof
+def test_a_stream_of_jobs_on_a_host_lets_a_large_node_of_its_run_through(bench, monkeypatch):
+    monkeypatch.setattr(gpu_line, "TURN_S", 0)
+    provider, done = on_hosts(bench), bench.shared / "done"
+    job = {"provider": provider.kind, "restart": "never"}
+    work = f"cd {bench.shared}; touch began; until [ -e go ]; do sleep 0.1; done"
+    small = Group("s", command=work, count=2, gpu=1, **job)
+    large = Group("large", command=f"touch {done}", gpu=4, **job)
+    with Cluster.start(ClusterShape(1, groups=[small]), providers=[provider]) as cluster:
+        until((bench.shared / "began").exists)
+        cluster.update_desired(ClusterShape(1, groups=[small, large]))
+        until(lambda: len([*bench.home.rglob("*.next")]) == 4)
+
+        cluster.update_desired(ClusterShape(1, groups=[replace(small, count=14), large]))
+
+        until(lambda: "GPU 2,3: kept for group large of run 1" in waits(cluster), 60)
+        (bench.shared / "go").touch()
+        until(done.exists, 60)
+        assert {node.result for node in cluster.wait_finished(90).nodes} == {"succeeded"}
 
 
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):

@@ -27,7 +27,6 @@ from cluster_reconciler.executors.providers.common.gpu_plan import (
     plan_later,
     plan_now,
 )
-from cluster_reconciler.executors.providers.common.gpu_sites import Site
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeSpec
 from cluster_reconciler.messages.addresses import group_of, references_in
 
@@ -58,7 +57,7 @@ class Line:
         self._grants, self._notices, self._why_barred = grants, notices, why_barred
         self._waiters: dict[str, _Waiter] = {}
         """By the node's key."""
-        self._turns: dict[str, tuple[Turn, list[Site]]] = {}
+        self._turns: dict[str, tuple[Turn, Plan]] = {}
         """By group."""
         self._told: set[str] = set()
         """The groups whose wait has had its line, since they last had no waiting node."""
@@ -215,20 +214,25 @@ class Line:
         return spec.group_id in self._turns and self._turns[spec.group_id][0]["since"] == began
 
     def _take_turn(self, group: str, turn: Turn, plan: Plan) -> None:
-        sites = {site.name: site for site, _ in plan}
-        for site in self._turns.pop(group, (turn, []))[1]:
-            if site.name not in sites:
+        before = self._turns.pop(group, (turn, []))[1]
+        for name, site in {site.name: site for site, _ in (*before, *plan)}.items():
+            if uuids := _uuids_at(name, plan):
+                with suppress(ProviderError):  # The next try repeats it.
+                    site.queue(turn, uuids)
+            else:
                 site.let_go(turn["key"])
-        for name, site in sites.items():
-            uuids = {uuid for at, some in plan if at.name == name for uuid in some}
-            with suppress(ProviderError):  # The next try repeats it.
-                site.queue(turn, sorted(uuids))
-        if sites:
-            self._turns[group] = turn, [*sites.values()]
+            if uuids != _uuids_at(name, before):
+                self._grants.surveys.outdate(site)
+        if plan:
+            self._turns[group] = turn, plan
 
     def _end_turn(self, group: str) -> None:
         if group in self._turns:
             self._take_turn(group, self._turns[group][0], [])
+
+
+def _uuids_at(name: str, plan: Plan) -> list[str]:
+    return sorted({uuid for site, uuids in plan if site.name == name for uuid in uuids})
 
 
 def _is_of(spec: LogicalNodeSpec, identity: AttemptIdentity) -> bool:

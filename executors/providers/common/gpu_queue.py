@@ -23,7 +23,7 @@ from cluster_reconciler.executors.providers.common.gpu_choice import (
 )
 from cluster_reconciler.executors.providers.common.gpu_grants import Grant, Grants
 from cluster_reconciler.executors.providers.common.gpu_line import Line
-from cluster_reconciler.executors.providers.common.gpu_plan import Rooms as Rooms  # noqa: PLC0414
+from cluster_reconciler.executors.providers.common.gpu_plan import Rooms
 from cluster_reconciler.executors.providers.common.gpu_sites import Site
 from cluster_reconciler.executors.redaction.secret_references import HiddenValues
 from cluster_reconciler.messages import (
