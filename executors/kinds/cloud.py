@@ -34,7 +34,7 @@ def _check(findings: Findings, place: Path, value: object) -> None:
         findings.fault(place, wanted, quoted(text))
 
 
-class GroupKeys(gpu.GroupKeys, total=False):
+class GroupKeys(gpu.CommonKeys, total=False):
     """The keys that every cloud adds to a group."""
 
     max_price: Annotated[

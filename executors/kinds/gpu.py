@@ -26,7 +26,7 @@ def _check(findings: Findings, place: Path, value: object) -> None:
         findings.fault(place, wanted, quoted(text))
 
 
-class GroupKeys(folders.GroupKeys, total=False):
+class CommonKeys(folders.GroupKeys, total=False):
     """The keys that every built-in kind adds to a group."""
 
     gpu: Annotated[
@@ -38,6 +38,11 @@ class GroupKeys(folders.GroupKeys, total=False):
             check=_check,
         ),
     ]
+
+
+class GroupKeys(CommonKeys, total=False):
+    """Those of the kinds that hand out devices."""
+
     ignore_gpu_use: Annotated[
         bool | None,
         Key(

@@ -28,9 +28,15 @@ def test_a_group_overrides_the_defaults_of_its_provider():
         ProviderMount("v", "/v"),
     )
     assert loading.cautions == ()
-    assert ["copy", "gpu", "image", "mounts", *settings.OPTIONS, *settings.LISTS] == [
-        *kinds.kind_of("docker").group_keys
-    ]
+    assert [
+        "copy",
+        "gpu",
+        "ignore_gpu_use",
+        "image",
+        "mounts",
+        *settings.OPTIONS,
+        *settings.LISTS,
+    ] == [*kinds.kind_of("docker").group_keys]
 
 
 def test_a_container_takes_what_docker_run_takes():

@@ -27,6 +27,6 @@ def test_the_schema_knows_the_keys_their_bounds_and_both_forms_of_a_group(capsys
     assert tables["RetryPolicy"]["properties"]["max_delay"]["type"] == ["string", "number"]
     assert [name for name in tables if tables[name]["additionalProperties"]] == ["ProviderEntry"]
     ssh, docker = (tables[name]["properties"] for name in ("SshProvider", "DockerProvider"))
-    assert ssh.keys() & docker.keys() == {"kind", "lost_after", "copy", "gpu"}
+    assert ssh.keys() & docker.keys() == {"kind", "lost_after", "copy", "gpu", "ignore_gpu_use"}
     assert ssh["slots"]["minimum"] == 1
     assert {"integer", "string"} <= {*docker["gpus"]["type"]}
