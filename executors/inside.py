@@ -38,8 +38,8 @@ class Terminal(Struct, frozen=True):
 
 
 class Run(Struct, frozen=True, tag="run"):
-    """Run a program in the node's folder and environment.  It ends, with all that it has started,
-    when the client leaves or the node's command ends."""
+    """Run a program in the node's folder and environment.  When the client leaves, its process
+    group gets HUP.  What is left runs until the node is stopped or removed."""
 
     words: tuple[bytes, ...] = ()
     """The program and its arguments, which no shell splits or expands.  Empty: a shell."""

@@ -26,6 +26,8 @@ OPENING_MAX = 8
 """Far below the reconciler's limit of clients, so that a burst of visits pushes nobody out."""
 TIDY_S = 2.0
 """The time that an interrupted copy gets to remove its unfinished file."""
+SIGNAL_S = 1.0
+"""At its timeout, a command gets so long to end after each signal."""
 
 T = TypeVar("T")
 Progress = Callable[[int], object]
@@ -64,7 +66,7 @@ class Visits:
             visit = Visit(self.run.ask(protocol.Open(node, request), socket.socket))
         self._open.add(visit)
         try:
-            with visit, _limited(visit, node, self._timeout):
+            with visit, _limited(visit, node, request, self._timeout):
                 self._refuse_if_closed(node)
                 yield visit
         except VisitFailed as error:
@@ -236,14 +238,21 @@ def _encoded(text: str) -> bytes:
 
 
 @contextmanager
-def _limited(visit: Visit, node: str, timeout: timedelta | None) -> Iterator[None]:
+def _limited(
+    visit: Visit, node: str, request: inside.Request, timeout: timedelta | None
+) -> Iterator[None]:
     if timeout is None:
         yield
         return
-    is_up = threading.Event()
+    is_up, has_ended = threading.Event(), threading.Event()
 
     def end() -> None:
         is_up.set()
+        # A command may ignore a hang-up, and would then go on.
+        for name in ("TERM", "KILL") if isinstance(request, inside.Run) else ():
+            in_background(visit.signal, name)
+            if has_ended.wait(SIGNAL_S):
+                break
         visit.close()
 
     timer = threading.Timer(min(timeout.total_seconds(), threading.TIMEOUT_MAX), end)
@@ -252,9 +261,10 @@ def _limited(visit: Visit, node: str, timeout: timedelta | None) -> Iterator[Non
     try:
         yield
     except VisitFailed:
-        if is_up.is_set():
-            limit = format_duration(timeout)
-            raise TimeIsUp(f"{node}: stopped after {limit}; allow a longer timeout") from None
-        raise
+        if not is_up.is_set():
+            raise
     finally:
         timer.cancel()
+        has_ended.set()
+    if is_up.is_set() and (visit.code is None or isinstance(request, inside.Run)):
+        raise TimeIsUp(f"{node}: stopped after {format_duration(timeout)}; allow a longer timeout")

@@ -45,14 +45,19 @@ def law_a_visit_runs_as_the_node_does(trial: Trial) -> None:
 
 
 def law_a_visit_ends_with_its_client_or_its_node(trial: Trial) -> None:
-    """A forgotten command would hold the node's GPU, and an open shell must not keep a machine."""
+    """A forgotten command would hold the node's GPU, and an open shell must not keep a machine.
+    What a user has detached on purpose must go on, as with ssh."""
     lease, script = _running(trial), _shell(f"{STAY} & echo $!; wait")
+    detach = _shell(f"trap '' HUP; {STAY} >/dev/null 2>&1 & echo $!")
+    detached = _result(trial, lease, detach)[0].decode().strip()
     with _open(trial, lease, script) as visit:
         pid = _within(trial, lambda: next(visit.output())[1]).decode().strip()
     trial.until(
         lambda: _result(trial, lease, _shell('kill -0 "$0"', pid))[2],
         "the command's child still runs after its client has left",
     )
+    is_gone = _result(trial, lease, _shell('kill -0 "$0"', detached))[2]
+    require(not is_gone, "a detached process has ended with the command that started it")
     require(not trial.nodes[-1].is_lost(), "the node has ended with a visit")
     with _open(trial, lease, script) as visit:
         _within(trial, lambda: next(visit.output()))

@@ -14,7 +14,8 @@ HEADER = struct.Struct("!BI")
 SIZE = struct.Struct("!HH")
 """Of a terminal: rows and columns."""
 DATA_BYTES_MAX = 256 * 1024
-NODE_ENDED = "the node's command has ended or restarts, and this has ended with it; see `status`"
+HOLD = "to look around after a failure, add `|| { sleep 3600; exit 1; }` to its command"
+NODE_ENDED = f"the node's command has ended or restarts, and this with it; see `status`; {HOLD}"
 LOOK_S = 0.2
 """How often somebody who waits for something else looks whether the client is still there."""
 

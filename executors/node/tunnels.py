@@ -25,12 +25,11 @@ from typing import Any, Callable, Dict
 from cluster_reconciler.executors.node.connections import Connection
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.main import close_inherited
+from cluster_reconciler.executors.node.visit_records import END_S, end_commands
 
 Message = Dict[str, Any]
 
 PIECE_BYTES = 48 * 1024
-END_S = 3.0
-"""How long a stop waits for visitors."""
 
 
 def become_visitor() -> None:
@@ -53,8 +52,8 @@ class Tunnels:
         """`start` returns a child's pid and socket."""
         self._loop, self._reconciler, self._start, self._answer = loop, reconciler, start, answer
         self._open: dict[str, _Tunnel] = {}
-        self._visitors: dict[int, Message] = {}
-        """The `open` of each child that has not been collected."""
+        self._visitors: dict[int, str] = {}
+        """The node of each child that has not been collected."""
         loop.ticks.append(self._tick)
 
     def take(self, request: Message) -> None:
@@ -62,7 +61,7 @@ class Tunnels:
         key, tunnel = request["key"], self._open.get(request["key"])
         if request["do"] == "open":
             pid, descriptor = self._start()
-            self._open[key], self._visitors[pid] = _Tunnel(descriptor), request
+            self._open[key], self._visitors[pid] = _Tunnel(descriptor), request["name"]
             self._answer(request, {})
         elif tunnel is None:
             raise OSError("the visit has ended")
@@ -80,18 +79,15 @@ class Tunnels:
         """This child of the agent has ended."""
         self._visitors.pop(pid, None)
 
-    def end(self, name: str, folder: str = "", *, is_removed: bool) -> Callable[[], None]:
-        """End the commands in this node; if it is removed, all its visits.  Returns a wait for
-        that, for a child."""
-        pids = [
-            pid
-            for pid, opened in self._visitors.items()
-            if opened["name"] == name and (is_removed or opened["is_command"])
-        ]
+    def end(self, name: str, folder: str, *, is_removed: bool) -> Callable[[], None]:
+        """End the commands in this node; if it is removed, all its visits.  Returns the part that
+        blocks, for a child."""
+        pids = [pid for pid, its in self._visitors.items() if is_removed and its == name]
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
 
         def wait() -> None:
+            end_commands(folder, is_removed=is_removed)
             deadline = time.monotonic() + END_S
             for pid in pids:
                 with suppress(OSError):

@@ -28,6 +28,8 @@ from cluster_reconciler.executors.node.frames import (
 )
 
 CONNECT_S = 10.0
+FRAME_S = 0.5
+"""After TERM, the client has so long to take the rest of a frame."""
 
 
 class Order(TypedDict, total=False):
@@ -61,7 +63,7 @@ class Client:
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.frames = connection, frames_of(connection)
-        self._is_between_frames = True
+        self._is_between_frames, self._is_ending = True, False
 
     def input(self) -> Iterator[bytes]:
         """Each DATA up to END.  Raises Ended."""
@@ -80,6 +82,19 @@ class Client:
         except OSError:
             raise Ended from None
         self._is_between_frames = True
+        if self._is_ending:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            raise Ended
+
+    def end(self, number: int, _frame: object) -> None:
+        """A visitor's handler of TERM.  Inside `send` nobody knows how much of the frame is out, so
+        it waits for the end of that.  Raises Ended."""
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The clean-up must not be cut short.
+        if self._is_between_frames or number == signal.SIGALRM:
+            raise Ended
+        self._is_ending = True
+        signal.signal(signal.SIGALRM, self.end)
+        signal.setitimer(signal.ITIMER_REAL, FRAME_S)
 
     def wait_for(self, descriptors: list[int]) -> list[int]:
         """Those that can be read, as soon as there is one.  Raises Ended."""
@@ -101,21 +116,17 @@ def main() -> NoReturn:
     for number in (0, 1):
         os.dup2(2, number)
     try:
-        signal.signal(signal.SIGTERM, _end)
+        signal.signal(signal.SIGTERM, client.end)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
-        order: Order = marshal.loads(b"".join(client.input()))  # noqa: S302 - from our provider
-        client.send(Kind.EXIT, bytes([_serve(order, client)]))
+        try:
+            order: Order = marshal.loads(b"".join(client.input()))  # noqa: S302 - from our provider
+            client.send(Kind.EXIT, bytes([_serve(order, client)]))
+        except (OSError, ImportError, RuntimeError, ValueError) as error:
+            client.fail(str(error))
     except Ended:
         client.fail(NODE_ENDED, waits=False)
-    except (OSError, ImportError, RuntimeError, ValueError) as error:
-        client.fail(str(error))
     finally:
         os._exit(0)
-
-
-def _end(_number: int, _frame: object) -> NoReturn:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The clean-up must not be cut short.
-    raise Ended
 
 
 def _serve(order: Order, client: Client) -> int:

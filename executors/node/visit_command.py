@@ -2,10 +2,11 @@
 
     visitor    passes input and output on, and may be blocked by a slow client
     porter     enters the keeper's namespaces, after which a process cannot have threads
-    warden     adopts all that the command starts, and ends it with the command or the visitor
+    warden     adopts all that the command starts, and ends it with the node (`visit_records.py`)
 
 The visitor and the warden share a socket.  It carries signal numbers down and the exit code up, a
-byte each.  Its end hangs the command up, also when the visitor was killed.
+byte each.  Its end hangs the command up, also when the visitor was killed.  The porter and the
+warden stay for as long as any process of the command does.
 """
 
 from __future__ import annotations
@@ -20,18 +21,22 @@ import struct
 import termios
 import threading
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Callable, NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, NODE_ENDED, SIZE, Kind
+from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NODE_ENDED, SIZE, Kind
 from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, OF_THE_LOGIN
+from cluster_reconciler.executors.node.visit_records import VISIT_VARIABLE, Record
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.visit import Client, Order
 
-HANG_UP_S = 1.0
-"""From HUP to KILL."""
+KILL_AFTER_S = 1.0
+"""From TERM to KILL.  The node's stop time is for its own command."""
+REST_BYTES_MAX = 2 * 1024 * 1024
+"""More than can wait in the pipes when a command ends."""
 END_OF_FILE = b"\x04"
 
 
@@ -46,30 +51,30 @@ def run(order: Order, client: Client) -> int:
         outputs, theirs = {out: Kind.DATA, err: Kind.STDERR}, [reads, writes, complains]
     warden, visitor = socket.socketpair()
 
+    pipes = [] if order["terminal"] else list(outputs)  # A terminal must close with the visitor.
+
     def carry() -> None:
-        for descriptor in {stdin, *outputs, warden.detach(), client.connection.detach()}:
+        os.setsid()
+        for descriptor in {stdin, *outputs, warden.detach(), client.connection.detach()} - {*pipes}:
             os.close(descriptor)
         if keeper := order.get("keeper"):
             _enter_namespaces(keeper)
-        os.waitpid(_fork(lambda: _guard(order, theirs, visitor)), 0)
+        guard = _fork(lambda: _Warden(order, theirs, pipes, visitor).guard())
+        for descriptor in {*theirs, *pipes, visitor.detach()}:
+            os.close(descriptor)
+        os.waitpid(guard, 0)  # The namespace cannot end while it has a zombie.
 
     if note := order.get("note"):
         client.send(Kind.STDERR, note.encode())
-    porter = _fork(carry)
-    try:
-        for descriptor in {*theirs, visitor.detach()}:
-            os.close(descriptor)
-        threading.Thread(target=_pass_on_input, args=(client, stdin, warden), daemon=True).start()
-        _pass_on_output(client, outputs, warden)
-        with suppress(ConnectionError):
-            if code := warden.recv(1):
-                return code[0]
-        raise OSError(NODE_ENDED)
-    finally:
-        with suppress(OSError):
-            warden.shutdown(socket.SHUT_RDWR)
-        with suppress(ChildProcessError):
-            os.waitpid(porter, 0)
+    _fork(carry)
+    for descriptor in {*theirs, visitor.detach()}:
+        os.close(descriptor)
+    threading.Thread(target=_pass_on_input, args=(client, stdin, warden), daemon=True).start()
+    _pass_on_output(client, outputs, warden)
+    with suppress(ConnectionError):
+        if code := warden.recv(1):
+            return code[0]
+    raise OSError(NODE_ENDED)
 
 
 def _pass_on_input(client: Client, stdin: int, warden: socket.socket) -> None:
@@ -90,7 +95,7 @@ def _pass_on_input(client: Client, stdin: int, warden: socket.socket) -> None:
             elif kind == Kind.SIGNAL:
                 warden.send(bytes([signal.Signals[f"SIG{data.decode()}"]]))
     with suppress(OSError):
-        warden.shutdown(socket.SHUT_WR)
+        warden.shutdown(socket.SHUT_RDWR)
 
 
 def _new_terminal() -> tuple[int, int]:
@@ -106,9 +111,10 @@ def _resize(terminal: int, size: bytes) -> None:
 
 
 def _pass_on_output(client: Client, outputs: dict[int, Kind], warden: socket.socket) -> None:
-    """Until the warden is done and nothing waits.  The outputs need not end: a program of another
-    user, or a server that was handed them, may keep them open."""
-    while True:
+    """Until the warden is done and nothing waits.  The outputs need not end, nor fall silent: what
+    the command leaves running may have them."""
+    rest = REST_BYTES_MAX
+    while rest > 0:
         client.wait_for([*outputs, warden.fileno()])
         is_done = bool(select.select([warden], [], [], 0)[0])
         ready = select.select(list(outputs), [], [], 0)[0]
@@ -120,6 +126,7 @@ def _pass_on_output(client: Client, outputs: dict[int, Kind], warden: socket.soc
                 data = os.read(descriptor, DATA_BYTES_MAX)
             if data:
                 client.send(outputs[descriptor], data)
+                rest -= len(data) * is_done
             else:
                 del outputs[descriptor]
 
@@ -141,38 +148,62 @@ def _enter_namespaces(keeper: int) -> None:
                     return
 
 
-def _guard(order: Order, streams: list[int], visitor: socket.socket) -> None:
-    loop, processes = Loop(), Processes("")  # No mark, which would name the whole node.
-    codes: list[int] = []
-    has_begun, begins = os.pipe()
-    pid = _fork(lambda: _become(order, streams))
-    os.close(begins)
-    os.read(has_begun, 1)  # Before its exec, a signal would be lost.
-    processes.on_end(pid, codes.append)
-    is_hung_up = False
+class _Warden:
+    def __init__(
+        self, order: Order, streams: list[int], pipes: list[int], visitor: socket.socket
+    ) -> None:
+        """Start the command with these streams.  `pipes` are the other ends of its outputs."""
+        self._loop, self._record = Loop(), Record(order["folder"])
+        self._processes = Processes("")  # No mark, which would name the whole node.
+        self._pipes, self._visitor, self._runs = pipes, visitor, True
+        has_begun, begins = os.pipe()
+        self._pid = _fork(lambda: _become(order, streams, self._record.key))
+        for descriptor in {begins, *streams}:
+            os.close(descriptor)
+        os.read(has_begun, 1)  # Before its exec, a signal would be lost.
 
-    def take_signal() -> None:
-        nonlocal is_hung_up
-        number = b""
+    def guard(self) -> None:
+        """Until no process is left."""
+        loop, processes = self._loop, self._processes
+        processes.on_end(self._pid, self._report)
+        loop.watch(self._visitor.fileno(), self._take_signal)
+        while not loop.run_until(lambda: not processes.collect() or loop.stop_signal, LOOK_S):
+            if self._record.is_over():
+                break
+        processes.on_end(self._pid, int)  # An exit code would pass for the command's own result.
+        for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGCONT):
+            processes.send(number)
+        loop.run_until(processes.have_ended, KILL_AFTER_S)
+        if processes.kill() and processes.adopts:  # Otherwise only the mark finds them all.
+            self._record.remove()
+
+    def _report(self, code: int) -> None:
+        self._runs = False
+        if code >= 0 or not self._loop.stop_signal:  # A node's stop signals all in its namespace.
+            with suppress(OSError):
+                self._visitor.send(bytes([code if code >= 0 else 128 - code]))
+
+    def _take_signal(self) -> None:
+        numbers = b""
         with suppress(OSError):
-            if number := visitor.recv(1):
-                os.killpg(pid, number[0])
-        is_hung_up = not number
+            numbers = self._visitor.recv(1)
+        if not numbers:
+            self._loop.forget(self._visitor.fileno())
+            for pipe in self._pipes:
+                self._loop.watch(pipe, partial(self._discard, pipe))
+        for number in (numbers or (signal.SIGHUP, signal.SIGCONT)) if self._runs else ():
+            with suppress(OSError):
+                os.killpg(self._pid, number)
 
-    loop.watch(visitor.fileno(), take_signal)
-    loop.run_until(lambda: not processes.collect() or codes or is_hung_up or loop.stop_signal)
-    loop.forget(visitor.fileno())
-    # The stop of a node signals all in its namespace.
-    code = codes[0] if codes and (codes[0] >= 0 or not loop.stop_signal) else None
-    processes.send(signal.SIGHUP)
-    processes.send(signal.SIGCONT)
-    loop.run_until(processes.have_ended, HANG_UP_S)
-    processes.kill()
-    if code is not None:
-        visitor.send(bytes([code if code >= 0 else 128 - code]))
+    def _discard(self, pipe: int) -> None:
+        """`nohup` leaves a pipe as it is, and without a reader the next line would be fatal."""
+        with suppress(BlockingIOError):
+            os.set_blocking(pipe, False)
+            if not os.read(pipe, DATA_BYTES_MAX):
+                self._loop.forget(pipe)
 
 
-def _become(order: Order, streams: list[int]) -> NoReturn:
+def _become(order: Order, streams: list[int], key: str) -> NoReturn:
     os.setsid()
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
@@ -187,7 +218,8 @@ def _become(order: Order, streams: list[int]) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         os.chdir(order["work"])  # Again, because entering a namespace leaves it.
         program, *arguments = order["words"]
-        os.execvpe(os.path.expanduser(program), [program, *arguments], _environment(order))  # noqa: S606
+        env = {**_environment(order), VISIT_VARIABLE: key}
+        os.execvpe(os.path.expanduser(program), [program, *arguments], env)  # noqa: S606
     except (OSError, ValueError) as error:
         # No repr: that of an encoding error shows the secret that could not be encoded.
         os.write(2, f"the command cannot be started: {error}\n".encode("utf-8", "replace"))

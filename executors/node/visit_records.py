@@ -53,17 +53,17 @@ class Record:
             os.unlink(self._path)
 
 
-def end_commands(folder: str, *, is_removed: bool) -> None:
-    """The node is stopped; return when their processes have ended.  They outlast the stop that
+def end_commands(*folders: str, is_removed: bool) -> None:
+    """These nodes are stopped; return when the processes have ended.  They outlast the stop that
     follows a crash on a machine that stays, because that is when people want to look."""
-    if not is_removed and _ends_by_itself(_state(folder)):
-        return
-    records, locks = os.path.join(folder, _RECORDS), {}
+    stopped = [one for one in folders if is_removed or not _ends_by_itself(_state(one))]
+    locks = {}
     with ExitStack() as held:
-        for key in _names_in(records):
-            with suppress(OSError):
-                locks[key] = held.enter_context(open(os.path.join(records, key), "r+b"))
-                os.unlink(os.path.join(records, key))
+        for records in (os.path.join(folder, _RECORDS) for folder in stopped):
+            for key in _names_in(records):
+                with suppress(OSError):
+                    locks[key] = held.enter_context(open(os.path.join(records, key), "r+b"))
+                    os.unlink(os.path.join(records, key))
         deadline = time.monotonic() + END_S
         killed = [key for key in locks if _is_free(locks[key].fileno(), 0.0)]
         stuck = [key for key in locks if not _is_free(locks[key].fileno(), deadline)]

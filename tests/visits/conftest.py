@@ -20,7 +20,7 @@ SECRET = "a secret, 'quoted'\nin two lines"
 SLOW, PROOF = pytest.mark.slow, pytest.mark.proof
 KINDS = [
     pytest.param("process", marks=SLOW),
-    pytest.param("ssh", marks=SLOW),
+    pytest.param("ssh", marks=PROOF),
     pytest.param("subreaper", marks=PROOF),
     pytest.param("docker", marks=PROOF),
     pytest.param("docker-without-tar", marks=PROOF),
@@ -28,14 +28,19 @@ KINDS = [
 
 
 class Node:
-    def __init__(self, trial, **boot):
+    def __init__(self, trial, command=STAY, **boot):
         """It has an hour to stop, so a stop that waits for a visit fails the test."""
         boot = trial.boot(
-            f"echo started; {STAY}", lifecycle=Lifecycle(), stop_time=timedelta(hours=1), **boot
+            f"echo started; {command}", lifecycle=Lifecycle(), stop_time=timedelta(hours=1), **boot
         )
         self.trial, self.lease = trial, trial.machine(boot=boot)
         self.session = trial.start(self.lease, {"TOKEN": SECRET}, life=LifeSpec(1))
         line_of(trial, self.session, "started")
+
+    def take_over(self):
+        self.trial.take_over(self.lease)
+        self.trial.entries(self.lease.identity)
+        self.trial.joined(self.trial.start(self.lease, {"TOKEN": SECRET}, life=LifeSpec(1)))
 
     def open(self, request):
         return Visit(self.trial.provider.open_node(self.lease.identity, request))
@@ -107,6 +112,7 @@ def start(kind, make):
     def started(settings=None, **boot):
         with trial_of(partial(make, **settings or {})) as trial:
             node = Node(trial, **boot)
+            node.is_container = kind.startswith("docker")
             node.has_tar = kind != "docker-without-tar"
             if not node.has_tar:
                 node.sh("rm /bin/tar")

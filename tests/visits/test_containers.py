@@ -19,7 +19,7 @@ from tests.docker_engine.engines import IMAGE, root_files, until
 from tests.docker_engine.servers import own_sshd
 from tests.ssh.hosts import free_port
 from tests.visits.conftest import Node, trial_of
-from tests.visits.test_visits import STUBBORN, all_of, is_gone, read_until, send_all
+from tests.visits.test_visits import all_of, is_gone, read_until, send_all
 
 pytestmark = pytest.mark.proof
 
@@ -44,7 +44,7 @@ def does_all(node, folder):
         sender = send_all(visit, data)
         assert all_of(visit) == data
         sender.join()
-    with node.start(f"{STUBBORN}; echo $$; exec sleep 900") as visit:
+    with node.start("echo $$; exec sleep 900") as visit:
         pid = read_until(visit, b"\n")
     until(lambda: is_gone(node, pid))
     (folder / "d").mkdir()

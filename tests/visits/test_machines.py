@@ -1,6 +1,8 @@
 """What depends on the way to a node: its link, its namespaces, the release that started it."""
 
 import os
+import signal
+import socket
 import subprocess
 import sys
 from functools import partial
@@ -9,15 +11,18 @@ import pytest
 
 import cluster_reconciler
 from cluster_reconciler import ProcessProvider, SshProvider
-from cluster_reconciler.executors.conformance.trial import Lease
-from cluster_reconciler.executors.inside import VisitFailed
+from cluster_reconciler.executors.conformance.trial import STAY, Lease
+from cluster_reconciler.executors.inside import Visit, VisitFailed
+from cluster_reconciler.executors.node.frames import Kind
+from cluster_reconciler.executors.node.visit import Client, Ended
 from cluster_reconciler.executors.providers.process import spawning
 from cluster_reconciler.executors.providers.remote import link
+from cluster_reconciler.messages import LifeSpec
 from tests.docker_engine.engines import IMAGE, until
 from tests.proofs.ssh_start import unpacked
 from tests.ssh.hosts import QUICK, Lab, run
-from tests.visits.conftest import Node, trial_of
-from tests.visits.test_visits import STUBBORN, all_of, read_until
+from tests.visits.conftest import PROOF, SLOW, Node, trial_of
+from tests.visits.test_visits import SLEEP, STUBBORN, all_of, read_until, sleepers
 
 
 @pytest.fixture
@@ -33,7 +38,7 @@ def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab
     host = lab.host()
     with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
         node, logins = Node(trial), host.logins()
-        with node.start(f"{STUBBORN}; echo on; exec tail -f /dev/null") as visit:
+        with node.start("echo on; exec tail -f /dev/null") as visit:
             read_until(visit, b"on")
             assert host.logins() == logins and host.processes("tail")
 
@@ -43,6 +48,82 @@ def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab
                 all_of(visit)
         until(lambda: not host.processes("tail"))
         assert host.processes("sleep") and not node.session.ends()
+
+
+DETACH = f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $PPID"
+
+
+@pytest.fixture(params=[pytest.param("ssh", marks=SLOW), pytest.param("subreaper", marks=PROOF)])
+def without_namespace(request, lab):
+    """Makes providers whose commands are not ended by the kernel."""
+    if request.param == "ssh":
+        return partial(SshProvider, [lab.host().name], ssh_config=lab.config)
+    return partial(ProcessProvider, containment="subreaper")
+
+
+def test_a_session_outlasts_a_crash_but_not_the_stop_of_the_next_life(without_namespace):
+    with trial_of(without_namespace) as trial:
+        node = Node(
+            trial, f"[ -e crash ] && {STAY}; until [ -e crash ]; do sleep 0.02; done; false"
+        )
+        with node.start("read word; echo $word; exec sleep 900") as visit:
+            node.sh(": >crash")
+            until(node.session.ends)
+            trial.stop(node.lease, 1)
+            trial.joined(trial.start(node.lease, life=LifeSpec(2)))
+
+            visit.send(b"still\n")
+            read_until(visit, b"still")
+
+            trial.stop(node.lease, 2)
+            with pytest.raises(VisitFailed, match="the node's command has ended"):
+                all_of(visit)
+
+
+@PROOF
+def test_what_is_detached_ends_with_a_node_that_nobody_takes_over(without_namespace):
+    with trial_of(partial(without_namespace, unattended=1)) as trial:
+        Node(trial).sh(DETACH)
+        until(lambda: sleepers())
+
+        trial.use_new_object(close_old=True)
+
+        until(lambda: not sleepers())
+
+
+@SLOW
+def test_a_stop_finds_what_a_killed_warden_has_left(lab):
+    with trial_of(partial(ProcessProvider, containment="subreaper")) as trial:
+        node = Node(trial)
+        os.kill(int(node.sh(DETACH)), signal.SIGKILL)
+        until(lambda: sleepers())
+
+        trial.stop(node.lease, 1)
+
+        assert not sleepers()
+
+
+def test_term_just_after_a_frame_is_out_still_lets_the_visitor_say_why(monkeypatch):
+    class Interrupted(socket.socket):
+        def sendall(self, *given):
+            super().sendall(*given)
+            if b"whole" in given[0]:
+                client.end(signal.SIGTERM, None)
+
+    for name in ("signal", "setitimer"):  # Those of pytest must stay.
+        monkeypatch.setattr(signal, name, lambda *_: None)
+    ours, theirs = socket.socketpair()
+    with Visit(theirs) as visit:
+        with Interrupted(fileno=ours.detach()) as connection:
+            client = Client(connection)
+            with pytest.raises(Ended):
+                client.send(Kind.DATA, b"whole")
+            client.fail("why")
+        monkeypatch.undo()
+
+        assert next(visit.output()) == (False, b"whole")
+        with pytest.raises(VisitFailed, match="why"):
+            all_of(visit)
 
 
 @pytest.mark.proof

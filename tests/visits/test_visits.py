@@ -10,7 +10,7 @@ import pytest
 from cluster_reconciler import ProviderError
 from cluster_reconciler.executors.inside import Connect, Read, Run, Terminal, VisitFailed, Write
 from cluster_reconciler.executors.node.copies import Packed
-from cluster_reconciler.messages import LifeSpec
+from cluster_reconciler.executors.node.machine import read
 from tests.docker_engine.engines import until
 from tests.visits.conftest import SECRET
 
@@ -25,6 +25,8 @@ NAMES = [
     "x" * 255,
 ]
 STUBBORN = "trap '' HUP TERM"
+SLEEP = f"sleep 900.{os.getpid()}"
+"""No test that runs beside this one has the same."""
 
 
 def read_until(visit, wanted):
@@ -47,6 +49,14 @@ def send_all(visit, data):
     sender = threading.Thread(target=send)
     sender.start()
     return sender
+
+
+def sleepers():
+    """On this machine, which also sees those in namespaces and containers."""
+    wanted = f"{SLEEP} ".replace(" ", "\0").encode()
+    return [
+        pid for pid in os.listdir("/proc") if pid.isdecimal() and read(pid, "cmdline") == wanted
+    ]
 
 
 def is_gone(node, pid):
@@ -117,20 +127,52 @@ def test_a_signal_reaches_a_command_that_is_just_starting(node):
     assert visit.code == 143
 
 
-def test_a_command_takes_its_background_jobs_with_it(node):
-    pid = node.sh("setsid sleep 900 & echo $!")
+def test_what_is_detached_outlasts_its_command_and_a_hang_up_and_may_still_print(node):
+    chatty = "while echo out && echo err >&2; do echo >>beats; sleep 0.02; done"
+    apart = node.sh("setsid sleep 900 >/dev/null 2>&1 & echo $!")
+    with node.start(f"{STUBBORN}; sleep 900 & trap - HUP; echo $$ $!; exec sleep 900") as visit:
+        foreground, ignoring = read_until(visit, b"\n").split()
 
-    until(lambda: is_gone(node, pid))
+    until(lambda: is_gone(node, foreground))
+
+    assert not is_gone(node, apart) and not is_gone(node, ignoring)
+    if not node.is_container:  # There the engine closes the outputs, as after `docker exec`.
+        node.sh(f": >beats; ({chatty}) & echo $! >pid")
+        until(lambda: int(node.sh("wc -l <beats")) > 5)
+        node.sh("kill $(cat pid)")
 
 
-def test_a_stubborn_command_is_ended_when_a_client_with_unread_input_leaves(node):
-    with node.start(f"{STUBBORN}; echo $$; exec sleep 900") as visit:
-        pid, sender = read_until(visit, b"\n"), send_all(visit, bytes(20_000_000))
+def test_a_command_ends_although_what_it_leaves_never_falls_silent(start):
+    with start() as node, node.start("yes & exit 3") as visit:
+        for _ in visit.output():
+            pass
+
+    assert visit.code == 3
+
+
+@pytest.mark.parametrize("terminal", [None, Terminal()], ids=["pipes", "terminal"])
+def test_a_client_that_leaves_unread_input_hangs_up(node, terminal):
+    script = "stty raw -echo 2>/dev/null; trap 'echo >hung; exit' HUP; echo on; sleep 900 & wait"
+    with node.start(script, terminal) as visit:
+        read_until(visit, b"on")
+        sender = send_all(visit, bytes(20_000_000))
         node.sh("true")
         assert sender.is_alive()
     sender.join()
 
-    until(lambda: is_gone(node, pid))
+    until(lambda: "hung" in node.sh("ls"))
+
+
+@pytest.mark.parametrize("end", ["stop", "destroy"])
+def test_what_is_detached_outlasts_the_reconciler_and_ends_with_the_node(start, end):
+    with start({"unattended": 60}) as node:
+        pid = node.sh(f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $!")
+        node.take_over()
+        assert not is_gone(node, pid) and sleepers()
+
+        node.trial.stop(node.lease, 1) if end == "stop" else node.trial.destroy(node.lease)
+
+        assert not sleepers()
 
 
 def test_a_client_that_reads_nothing_holds_up_neither_others_nor_a_stop(start):
@@ -170,9 +212,7 @@ def test_a_command_runs_between_two_lives_and_ends_with_the_machine(start):
 
 def test_a_command_has_the_nodes_shell_and_secrets_after_a_takeover(start):
     with start({"unattended": 60}, shell="env FROM_SHELL=1 sh") as node:
-        node.trial.take_over(node.lease)
-        node.trial.entries(node.lease.identity)
-        node.trial.joined(node.trial.start(node.lease, {"TOKEN": SECRET}, life=LifeSpec(1)))
+        node.take_over()
 
         assert node.sh('printf %s "$FROM_SHELL$TOKEN"') == f"1{SECRET}"
 
@@ -236,6 +276,18 @@ def test_a_copy_goes_into_a_folder_and_otherwise_gets_the_name(node, tmp_path):
     found = sorted(node.sh("find . -name .f -o -name '.copying*'").split())
     assert found == ["./inner/.f", "./new/d/inner/.f", "./new/inner/.f", "./other/inner/.f"]
     assert [(tmp_path / name).read_text() for name in ("named", ".f", "twin")] == ["12345"] * 3
+
+
+@pytest.mark.parametrize("path", ["/proc/version", "/sys/devices/system/cpu/possible"])
+def test_a_file_of_the_kernel_arrives_with_its_contents(node, tmp_path, path):
+    if not node.has_tar:  # The engine sees only the container's disk.
+        with pytest.raises(VisitFailed, match="No such file"):
+            node.get(path, tmp_path / "copy")
+        return
+
+    node.get(path, tmp_path / "copy")
+
+    assert (tmp_path / "copy").read_text() == node.sh(f"cat {path}") != ""
 
 
 def test_a_copy_that_cannot_be_made_says_why_and_changes_nothing(node, tmp_path):

@@ -2,7 +2,8 @@
 
 A visit has two execs.  Its warden is a `Shell`, which writes the job into a file in memory, so that
 no secret is on a command line.  The other exec runs that job, and leaves its pid beside it.
-However the warden ends, also by a broken connection or the stop of the node, it ends the job.
+However the warden ends, also by a broken connection, it hangs the job up.  It then stays beside
+what is left, so that this does not use up the node's stop time.
 """
 
 from shlex import quote
@@ -10,6 +11,7 @@ from typing import cast
 
 from cluster_reconciler.executors.inside import Run
 from cluster_reconciler.executors.node.protocol import Spec
+from cluster_reconciler.executors.node.visit_records import VISIT_VARIABLE
 from cluster_reconciler.executors.providers.common.inside import Setting
 from cluster_reconciler.executors.providers.docker import environment
 from cluster_reconciler.executors.providers.docker.first_process import FOLDER, MARK
@@ -23,8 +25,9 @@ HOME = "cr_answer=$HOME"
 HANG_UP = "cr_hang_up"
 UNSTAGE = 'rm -rf "$cr_stage"'
 HAS_ENDED = "cr_started && ! kill -0 $cr_pid && cr_answer=yes"
-_VARIABLE = "CLUSTER_RECONCILER_VISIT"
-"""It marks the job's processes, also those that leave its session."""
+SPARE = "cr_hang=HUP"
+"""The job is the user's, so it may outlast a hang-up."""
+_OF_THE_KERNEL = " is a folder of the kernel; name each file in it"
 
 _WARDEN = """
 cr_started() { read cr_pid <$cr_job.pid; }
@@ -42,23 +45,29 @@ cr_signal() {
 }
 cr_hang_up() {
   true >$cr_job
-  if cr_started && cr_signal HUP; then
-    cr_signal CONT
-    read cr_until cr_x </proc/uptime; cr_until=$((${cr_until%.*} + 1))${cr_until#*.}
-    while cr_signal 0 && read cr_now cr_x </proc/uptime; do
-      [ ${cr_now%.*}${cr_now#*.} -lt $cr_until ] || { cr_signal KILL; cr_signal KILL; break; }
-      cr_nap
-    done
+  if cr_started && { [ $cr_hang = KILL ] || kill -0 $cr_pid; }; then
+    kill -$cr_hang -$cr_pid; kill -CONT -$cr_pid
   fi
-  rm -f $cr_job $cr_job.pid
+  rm -f $cr_job $cr_job.pid $cr_job.copy
+}
+cr_end_with_node() {
+  until [ -s $cr_stopping ]; do cr_signal 0 || return; sleep 1; done
+  cr_signal HUP || return
+  cr_signal CONT
+  read cr_until cr_x </proc/uptime; cr_until=$((${cr_until%.*} + 1))${cr_until#*.}
+  while cr_signal 0 && read cr_now cr_x </proc/uptime; do
+    [ ${cr_now%.*}${cr_now#*.} -lt $cr_until ] || { cr_signal KILL; cr_signal KILL; break; }
+    cr_nap
+  done
 }
 cr_leave() {
-  trap '' TERM PIPE
+  trap '' TERM HUP PIPE
   echo "$cr_leaves"
   cr_hang_up
-  [ -z "$cr_stage" ] || rm -rf "$cr_stage"
+  [ -z "$cr_stage" ] || rm -rf "$cr_stage" || rm -rf "$cr_stage"
+  [ -z "$cr_pid" ] || cr_end_with_node
 }
-cr_stage=
+cr_stage= cr_pid= cr_hang=KILL
 trap cr_leave EXIT
 trap exit TERM HUP PIPE
 """
@@ -107,13 +116,15 @@ def job_file(key: str) -> str:
 def guard(key: str) -> str:
     """Makes a `Shell` the warden."""
     leaves = quote(f"{MARK}answer {LEAVES}")
-    return f"cr_job={job_file(key)} cr_mark={_VARIABLE}={key} cr_leaves={leaves}{_WARDEN}"
+    names = f"cr_mark={VISIT_VARIABLE}={key} cr_leaves={leaves} cr_stopping={FOLDER}/stopping"
+    return f"cr_job={job_file(key)} {names}{_WARDEN}"
 
 
 def give(key: str, code: str) -> str:
     """Writes the job.  A hang-up empties it before it reads the pid, so one sees the other."""
     file = job_file(key)
-    job = f"{{ echo $$ >{file}.pid; [ -s {file} ] || exit; export {_VARIABLE}={key}\n{code}\n}}"
+    begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {VISIT_VARIABLE}={key}"
+    job = f"{{ {begin}; cr_job={file}\n{code}\n}}"
     return f"(umask 77; printf '%s\\n' {quote(job)} >$cr_job)"
 
 
@@ -143,8 +154,13 @@ nc 127.0.0.1 {port} || nc ::1 {port}"""
 
 
 def pack(path: str, shown: str) -> str:
-    """A job that prints the tar stream.  tar gets no name, in which it would read backslashes."""
+    """A job that prints the tar stream.  tar gets no name, in which it would read backslashes.
+    It would also believe the sizes in /proc and /sys, so such a file is copied first."""
     return f"""export LC_ALL=C; cr_path={quote(path)}
+case $(readlink -f "$cr_path" 2>/dev/null)/ in /proc/*|/sys/*)
+  [ -d "$cr_path" ] && {{ printf %s {quote(shown + _OF_THE_KERNEL)} >&2; exit 2; }}
+  [ -f "$cr_path" ] && {{ cat "$cr_path" >$cr_job.copy || exit 2; cr_path=$cr_job.copy; }};;
+esac
 [ -d "$cr_path" ] && {{ cd "$cr_path" && exec tar cf - .; exit 2; }}
 [ -f "$cr_path" ] && exec tar chf - /proc/self/fd/3 3<"$cr_path"
 cr_x=": No such file or directory"; [ ! -e "$cr_path" ] || cr_x=" is neither a file nor a folder"

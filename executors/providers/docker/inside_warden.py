@@ -67,7 +67,7 @@ class Warden:
 
     def run(self, code: str, terminal: Terminal | None) -> int:
         """Returns the exit code.  All streams are the client's."""
-        job = self._start(code, has_terminal=bool(terminal))
+        job = self._start(code, inside_scripts.SPARE, has_terminal=bool(terminal))
         if terminal:
             with suppress(ProviderError):  # It may have ended already.
                 job.resize(terminal.rows, terminal.columns)
@@ -86,9 +86,9 @@ class Warden:
 
         return self._attend(job, feed, said), said.decode("utf-8", "surrogateescape")
 
-    def _start(self, code: str, *, has_terminal: bool) -> Exec:
+    def _start(self, code: str, *settings: str, has_terminal: bool) -> Exec:
         engine = self._disk.engine
-        self.ask(inside_scripts.give(self._key, code))
+        self.ask("\n".join([*settings, inside_scripts.give(self._key, code)]))
         words = ["/bin/sh", "-c", f". {inside_scripts.job_file(self._key)}"]
         made = new_exec(engine, self._disk.container, words, has_terminal=has_terminal)
         connection = self._held.enter_context(engine.connection())

@@ -10,10 +10,10 @@ from time import monotonic
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.inside import Request, Run
+from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.protocol import Spec
-from cluster_reconciler.executors.node.tunnels import END_S
 from cluster_reconciler.executors.node.visit import Order
+from cluster_reconciler.executors.node.visit_records import END_S, end_commands
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.inside import NO_MACHINE, Setting, first_bytes
 from cluster_reconciler.executors.providers.process.leases import LeaseDirectories
@@ -27,7 +27,6 @@ from cluster_reconciler.messages import AttemptIdentity
 
 class _Visitor(Struct, frozen=True):
     identity: AttemptIdentity
-    is_command: bool
     process: subprocess.Popen[bytes]
 
 
@@ -55,9 +54,7 @@ class Visits:
             data = first_bytes(request, setting, where, compiled=self._launcher.is_own_python)
             ours, theirs = socket.socketpair()
             with ours, theirs:
-                visitor = _Visitor(
-                    identity, isinstance(request, Run), self._launcher.start_visitor(theirs)
-                )
+                visitor = _Visitor(identity, self._launcher.start_visitor(theirs))
                 theirs.close()
                 self._visitors.add(visitor)
                 threading.Thread(target=self._collect, args=[visitor], daemon=True).start()
@@ -70,17 +67,21 @@ class Visits:
 
     def end_commands(self, identity: AttemptIdentity) -> None:
         """The node's command is stopped.  Copies and ports go on."""
-        _end([one for one in self._visitors.copy() if one.identity == identity and one.is_command])
+        end_commands(str(self._leases.path(identity)), is_removed=False)
 
     def end(self, identity: AttemptIdentity) -> None:
         """Its folder is about to be removed."""
         self._settings.pop(identity, None)
         _end([one for one in self._visitors.copy() if one.identity == identity])
+        end_commands(str(self._leases.path(identity)), is_removed=True)
 
-    def close(self) -> None:
-        """End all, without waiting."""
+    def close(self, *, ends_nodes: bool) -> None:
+        """Hang all up."""
         for visitor in self._visitors.copy():
             visitor.process.terminate()
+        if ends_nodes:
+            folders = (str(self._leases.path(identity)) for identity in self._settings.copy())
+            end_commands(*folders, is_removed=True)
 
     def _where(self, identity: AttemptIdentity, path: Path, folder: WorkingFolder) -> Order:
         session = self._sessions.get(identity)

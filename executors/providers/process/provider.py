@@ -392,6 +392,8 @@ class ProcessProvider:
         is_new = session.life is not None and session.life.number > last
         if not is_new and self._gpus.site_of(identity) is None:
             return context  # An earlier release has started it, and has ignored `gpu`.
+        if session.life is not None and not is_new:
+            return with_variables(context, self._gpus.resumed(identity))
         wish = wish_in(record.options, session.boot.env) if is_new else None
         return with_variables(context, self._gpus.variables(identity, wish))
 
@@ -492,7 +494,7 @@ class ProcessProvider:
         """Release threads and files.  Nodes that still run are killed, or go on `unattended`."""
         _open_instances.discard(self._instance)
         self._fetches.close()
-        self._visits.close()
+        self._visits.close(ends_nodes=not self._unattended)
         self._sessions.close()
         self._gpus.close()
         OPEN_FILES.release_all(self._instance)

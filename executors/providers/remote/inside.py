@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
-from cluster_reconciler.executors.inside import Request, Run
+from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.frames import LOOK_S, has_left
 from cluster_reconciler.executors.node.tunnels import PIECE_BYTES
 from cluster_reconciler.executors.node.visit import Order
@@ -42,7 +42,7 @@ async def open_visit(node: Node, request: Request) -> socket.socket:
         ours, theirs = socket.socketpair()
     except OSError as error:
         raise ProviderError(f"no connection can be made: {error}; see `ulimit -a`") from error
-    relay = _Relay(link, ours).run(first, name=node.name, is_command=isinstance(request, Run))
+    relay = _Relay(link, ours).run(first, name=node.name)
     _relays.add(task := asyncio.create_task(relay))
     task.add_done_callback(_relays.discard)
     return theirs
