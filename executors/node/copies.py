@@ -7,12 +7,13 @@ link that was named is followed; links in a folder stay links.  Functions raise 
 from __future__ import annotations
 
 import errno
+import io
 import os
 import shutil
 import stat
 import tarfile
 from contextlib import contextmanager, suppress
-from typing import Callable, Iterator
+from typing import IO, Callable, Iterator
 
 from cluster_reconciler.executors.node.files import BLOCK, Entry, content_of, header_of, parts_of
 from cluster_reconciler.executors.node.tar_stream import BadStream, TarStream
@@ -21,6 +22,8 @@ CONTENTS = "."
 """The name of a folder of which only the contents are copied."""
 PARTIAL = ".copying-"
 """A file has such a name until it is whole."""
+PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
+"""The files of /proc and /sys have no blocks, and claim to be empty or a page long."""
 
 
 def name_of(path: str) -> str:
@@ -70,13 +73,29 @@ class Packed:
     def _file(self, full: str, name: str) -> Iterator[bytes]:
         with open(full, "rb", buffering=0) as file:
             about = os.fstat(file.fileno())
-            yield header_of(Entry(name, about.st_mode, about.st_size, about.st_mtime))
-            for piece in content_of(file, 0, about.st_size):
+            is_unsized = not about.st_blocks and about.st_size <= PAGE_BYTES_MAX
+            whole = _to_its_end(file) if is_unsized else None
+            size = about.st_size if whole is None else len(whole)
+            yield header_of(Entry(name, about.st_mode, size, about.st_mtime))
+            for piece in content_of(file if whole is None else io.BytesIO(whole), 0, size):
                 yield piece
                 self.size += len(piece)
                 self._progress(self.size)
-            yield bytes(-about.st_size % BLOCK)
+            yield bytes(-size % BLOCK)
         self.files += 1
+
+
+def _to_its_end(file: IO[bytes]) -> bytes:
+    data = bytearray()
+    try:
+        os.set_blocking(file.fileno(), False)  # Some wait for news instead of ending.
+        while len(data) <= UNSIZED_BYTES_MAX and (piece := file.read(PAGE_BYTES_MAX)):
+            data += piece
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, file.name) from error
+    if len(data) > UNSIZED_BYTES_MAX:
+        raise OSError(f"{file.name} has no size and does not end; read it with `exec`")
+    return bytes(data)
 
 
 def unpack(
