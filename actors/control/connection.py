@@ -147,11 +147,16 @@ class Connection:
         cause = (
             f"{protocol.NOT_UNDERSTOOD}, because run {self.name} was started by an older version"
         )
-        if not self.folder.info().background:
-            return f"{cause}; start the run again with this one"
+        run = self.folder.info()
+        if not (run.background or run.unattended):
+            return (
+                f"{cause}; its nodes cannot outlive that reconciler, "
+                "so let their work finish, and start the next run with this version"
+            )
+        kill = "kill" if run.background else "kill -9"  # In the foreground TERM ends the nodes.
         return (
-            f"{cause}; end its reconciler with `kill {self.folder.pid() or 'PID'}`, which leaves "
-            f"the nodes running, and run {self._start_again()}"
+            f"{cause}; end only its reconciler with `{kill} {self.folder.pid() or 'PID'}`, which "
+            f"leaves the nodes running, and run {self._start_again()}; `down` would end them"
         )
 
     def _start_again(self) -> str:

@@ -33,7 +33,7 @@ Location = str | os.PathLike[str]
 
 class LooksInside:
     """A `timeout` counts for each node.  Groups are worked on `parallel` nodes at a time, without
-    the nodes that are queued, stopped or finished."""
+    the nodes that have no machine."""
 
     _run: Connection
 

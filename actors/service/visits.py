@@ -16,12 +16,11 @@ from cluster_reconciler.actors.driver.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.desired_shape import DesiredShape
 from cluster_reconciler.executors.inside import OpensNodes, Request
+from cluster_reconciler.executors.node.frames import HOLD
 from cluster_reconciler.executors.operations.checked_provider import said, writable
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.wrong_values import kind_of
 from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeStage
-
-_IDLE = {"queued", "stopped", "succeeded", "failed", "skipped"}
 
 
 class Doors:
@@ -65,7 +64,7 @@ class Doors:
         nodes = self._cluster.status(details=False).nodes
         if not (members := [node for node in nodes if node.group == name]):
             raise self._refusal(name)
-        idle = {str(n.node): word for n in members if (word := state_word(n)) in _IDLE}
+        idle = {str(n.node): state_word(n) for n in members if not self._find(n.node)}
         if len(idle) == len(members):
             raise RequestRefused(f"no node of {name} has a machine: {self._why_not(members[0])}")
         return protocol.Members(tuple(n.node for n in members if n.node not in idle), idle)
@@ -102,17 +101,18 @@ class Doors:
             return f"{name} is stopped; {self._hint('start', name)} starts it"
         if word == "skipped":
             return f"{name} was skipped; {self._hint('status', name)} tells why"
+        hold = f"; {HOLD}" if node.exit_code and word in {"failed", "restarting"} else ""
         if node.result:
             outputs = f", and its outputs are in {node.outputs}" if node.outputs else ""
             return (
                 f"{name} has {word}, and its machine is gone; "
-                f"{self._hint('logs', name)} shows what it printed{outputs}"
+                f"{self._hint('logs', name)} shows what it printed{outputs}{hold}"
             )
         waits = f": it waits for {what}" if (what := waits_for(node)) else ""
         error = f" (last error: {cause_of(node.last_error)})" if node.last_error else ""
         return (
             f"{name} is {word} and has no machine{waits}{error}; "
-            f"try again when {self._hint('status', name)} shows it running"
+            f"try again when {self._hint('status', name)} shows it running{hold}"
         )
 
     def _hint(self, verb: str, word: str) -> str:

@@ -1,22 +1,35 @@
 """The daily work in a node, through the real command line, on each kind of provider."""
 
 import os
+import shutil
 import signal
 import socket
 from contextlib import ExitStack
 
 import pytest
 
+from tests.cli.process_kit import until
 from tests.inside.inside_kit import echo_server, rest_of, user_with_run
+from tests.visits.test_visits import SLEEP, sleepers
 
 pytestmark = pytest.mark.slow
 
 ODD = "-a $(touch no) 'b\" *;\n\\é"
+MOSTLY_THE_CLIENT = pytest.mark.parametrize(
+    "kind",
+    ["process", *(pytest.param(kind, marks=pytest.mark.proof) for kind in ("ssh", "docker"))],
+    indirect=True,
+)
 
 
 @pytest.fixture(scope="module", params=["process", "ssh", "docker"])
-def user(request, tmp_path_factory):
-    with user_with_run(tmp_path_factory.mktemp("user"), request.param) as made:
+def kind(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def user(kind, tmp_path_factory):
+    with user_with_run(tmp_path_factory.mktemp("user"), kind) as made:
         yield made
 
 
@@ -57,6 +70,7 @@ def test_a_shell_has_the_terminal_with_its_size_and_keys(user):
         assert terminal.is_as_before
 
 
+@MOSTLY_THE_CLIENT
 def test_ctrl_c_without_a_terminal_reaches_the_command(user):
     script = "trap 'echo saved; exit 9' INT; echo begun; while :; do sleep 0.05; done"
     with user.starts("exec w-0 -- sh -c", script) as process:
@@ -67,6 +81,15 @@ def test_ctrl_c_without_a_terminal_reaches_the_command(user):
         assert (process.stdout.read(), process.wait()) == (b"saved\n", 9)
 
 
+@pytest.mark.proof
+def test_a_timeout_ends_a_command_that_ignores_a_hang_up(user):
+    script = "trap '' HUP; echo $$ >late; exec sleep 300"
+
+    assert "stopped after 1s" in user("exec w-0 --timeout 1s -- sh -c", script, code=125).said
+    user("exec w-0 -- sh -c '! kill -0 $(cat late)'")
+
+
+@MOSTLY_THE_CLIENT
 def test_a_group_gets_the_same_input_and_the_node_that_failed_is_named(user):
     script = b'printf "$(cat mark)"; echo fault >&2; [ $(cat mark) = w-0 ] || exit 4'
 
@@ -81,7 +104,7 @@ def test_a_folder_goes_to_a_group_and_comes_back(user):
     (inner / "run:1").write_bytes(content := os.urandom(300_000))
     (inner / "run:1").chmod(0o755)
 
-    assert "copied 2 files, 600.0 kB, to w-0, w-1" in user("cp data w:").said
+    assert "copied 2 files, 600.0 kB, to w-0, w-1" in user("cp -r data w:").said
     user("cp", f"w-1:data/{ODD}", "renamed")
     user("cp w:mark marks")
 
@@ -90,6 +113,20 @@ def test_a_folder_goes_to_a_group_and_comes_back(user):
     assert [(user.folder / f"marks/w-{n}/mark").read_text() for n in (0, 1)] == ["w-0\n", "w-1\n"]
     assert "absent" in user("cp w-0:absent marks/w-0/mark", code=1).said
     assert (user.folder / "marks/w-0/mark").read_text() == "w-0\n"
+
+
+@pytest.mark.proof
+def test_tmux_goes_on_until_the_node_is_restarted(user, kind):
+    if kind == "docker" or not shutil.which("tmux"):
+        pytest.skip("needs tmux on the node")
+    tmux = "exec w-0 -- tmux -S ./tmux"
+    user(f"{tmux} new -d 'exec {SLEEP}'")
+    until(lambda: sleepers())
+    user(f"{tmux} has-session")
+
+    user("restart w-0")
+
+    assert not sleepers()
 
 
 def test_a_port_carries_connections_side_by_side_and_each_may_close_its_half(user):

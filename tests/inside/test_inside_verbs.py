@@ -54,6 +54,7 @@ def hint_in(text):
         ("exec none -- true", 125, "group none has no nodes; `scale -r lab none=1`"),
         ("exec w", 125, "needs one node; name one, such as w-0"),
         ("exec w-0 cat mark", 125, "put `--` before the command: `exec w-0 -- cat mark`"),
+        ("exec w-0 'ls | wc -l'", 125, "the command: `exec w-0 -- sh -c 'ls | wc -l'`"),
         ("exec w-0 ls -l", 2, "put `--` before the command"),
         ("exec other w-0 -- true", 125, "there is no run other"),
         ("exec w --parallel 0 -- true", 2, "--parallel"),
@@ -63,6 +64,8 @@ def hint_in(text):
         ("cp cluster.toml copy", 2, "must be NODE:PATH"),
         ("cp 12:30.log w-0:", 2, "for a local name with a colon, write ./12:30.log"),
         ("cp absent w:", 2, "absent cannot be copied: No such file or directory"),
+        ("cp -r lab w-0:mark .", 2, "to name a run, write --run=lab"),
+        ("cp --run other w-0:mark .", 2, "there is no run other"),
         ("cp job-0:x .", 2, "its machine is gone"),
         ("cp w-0:*.pt .", 1, "a path in a node is no pattern"),
         ("cp w-0:mark - ", 2, "`exec NODE -- cat FILE`"),
@@ -105,6 +108,36 @@ def test_a_group_leaves_out_nodes_without_a_machine_and_waits_for_no_input(user)
     with user.starts("exec job -- echo here", stdin=subprocess.PIPE) as process:
         assert (process.stdout.read(), process.wait()) == (b"job-1 | here\n", 0)
         assert b"left out 2 nodes without a machine: 1 succeeded, 1 queued" in process.stderr.read()
+
+
+@pytest.mark.proof
+def test_a_group_leaves_out_nodes_that_wait_for_a_place(tmp_path):
+    with user_with_run(tmp_path, "ssh") as user:
+        user("scale w=3 --no-wait")
+        until(lambda: len(connect().status(details=False).nodes) == 3)
+
+        for line in ("exec w -- true", "cp w:mark marks"):
+            assert "left out 1 node without a machine: 1 starting" in user(line).said
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
+def test_the_advice_for_a_failed_job_lets_one_in(tmp_path, kind):
+    command = "echo trace >core; false"
+    with user_with_run(tmp_path, kind) as user:
+        shape = (tmp_path / "cluster.toml").read_text().replace("count = 2", "count = 1")
+
+        def apply(line):
+            job = f"[groups.job]\nprovider = '{kind}'\nrestart = 'never'\ncommand = '{line}'"
+            (tmp_path / "cluster.toml").write_text(f"{shape}\n{job}")
+            user("apply --yes --keep")
+
+        apply(command)
+        user("wait", code=5)
+
+        apply(f"{command} {hint_in(user('exec job-0 -- cat core', code=125).said)}")
+
+        until(lambda: connect().exec("job-0", ["cat", "core"]).stdout == "trace\n")
 
 
 def test_json_has_each_result_and_a_timeout_spares_the_other_nodes(user):

@@ -1,5 +1,6 @@
 """The arguments of the verbs that look into a node."""
 
+from argparse import SUPPRESS, Action
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -10,13 +11,19 @@ MODULES = {"exec": "inside.commands", "cp": "inside.files", "port-forward": "ins
 """Each verb with its module."""
 
 
+class _Ignored(Action):
+    def __call__(self, *_given: object, **_named: object) -> None:
+        pass
+
+
 def add_inside(
     verb: Callable[..., Parser], data: Parser, duration: Callable[[str], timedelta]
 ) -> None:
     """`verb` adds a verb with its help, its example and its common options."""
-    run = Parser(add_help=False)
-    run.add_argument("-r", "--run", help="the name of the run; default: this project's")
-    run.add_argument("-q", "--quiet", action="store_true", help="only faults and failures")
+    run, run_of_cp = Parser(add_help=False), Parser(add_help=False)
+    for parser, names in (run, ["-r", "--run"]), (run_of_cp, ["--run"]):
+        parser.add_argument(*names, help="the name of the run; default: this project's")
+        parser.add_argument("-q", "--quiet", action="store_true", help="only faults and failures")
     work = Parser(add_help=False)
     about = f"in a group, at most so many nodes at a time; default: {PARALLEL}"
     work.add_argument("--parallel", type=positive, metavar="N", help=about)
@@ -35,7 +42,10 @@ def add_inside(
     add("-i", "--stdin", action="store_true", default=True, help="pass input on; the default")
     add("-n", "--no-stdin", action="store_false", dest="stdin", help="read no input")
 
-    new = verb("cp", "copy files to or from a node or group", "worker-0:runs .", data, run, work)
+    does = "copy files to or from a node or group"
+    new = verb("cp", does, "worker-0:runs .", data, run_of_cp, work)
+    about = "changes nothing; for those who are used to scp"
+    new.add_argument("-r", "-R", action=_Ignored, nargs=0, default=SUPPRESS, help=about)
     new.usage = "%(prog)s [OPTIONS] SOURCE ... TARGET"
     about = "local, or NODE:PATH, which begins in the node's folder; folders are copied whole"
     new.add_argument("names", nargs="*", metavar="PATH", help=about)

@@ -64,13 +64,18 @@ def exec(options: Options, output: Output) -> int:  # noqa: A001 - the name of t
     codes = [result.exit_code for result in results]
     code = NOT_RUN if None in codes else max(filter(None, codes), default=0)
     words = options.command
-    if NOT_FOUND in codes and len(words) == 1 and _OF_A_SHELL.search(words[0]):
+    if NOT_FOUND in codes and _is_a_line(words):
         line = _hint(visits, name, ["sh", "-c", *words])
         tell(output, f"no shell reads the command, so it was taken as one name; try {line}")
     if options.json:
         output.data(as_json(ExecReport(tuple(results), code, members.idle)))
     output.passes_code_on = code != 128 + signal.SIGINT or not visits.is_interrupted
     return code
+
+
+def _is_a_line(command: Sequence[str]) -> bool:
+    """Whether it was typed as for ssh, in one word that a shell must read."""
+    return len(command) == 1 and bool(_OF_A_SHELL.search(command[0]))
 
 
 def _run_and_node(options: Options) -> tuple[str | None, str]:
@@ -80,7 +85,8 @@ def _run_and_node(options: Options) -> tuple[str | None, str]:
     if not words:
         raise RequestRefused("a node or group is missing; `exec --help` has an example")
     if words[1:] and not options.command:
-        meant = ["exec", *(["-r", run] if run else ()), words[0], "--", *words[1:]]
+        shell = ["sh", "-c"] * _is_a_line(words[1:])
+        meant = ["exec", *(["-r", run] if run else ()), words[0], "--", *shell, *words[1:]]
         raise RequestRefused(f"put `--` before the command: `{shlex.join(meant)}`")
     if words[2:] or (words[1:] and run):
         raise RequestRefused(f"{words[-1]} is one word too many; name one node or group")

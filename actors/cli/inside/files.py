@@ -17,7 +17,9 @@ from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.folder import run_folders
 from cluster_reconciler.actors.control.reports import CopyReport, CopyResult
+from cluster_reconciler.actors.control.selection import is_called
 from cluster_reconciler.actors.control.visits import (
     Visits,
     folder_for,
@@ -45,7 +47,10 @@ def _place(word: str) -> _Place:
 @reported
 def cp(options: Options, output: Output) -> int:
     """Returns 1 if a copy has failed.  The others are made all the same."""
-    sources, target = _places(options.names)
+    try:
+        sources, target = _places(options.names)
+    except RequestRefused as refused:
+        raise RequestRefused(f"{refused}{_run_advice(options.names)}") from None
     visits = visits_to(options.run, options.timeout)
     try:
         groups = {name: visits.members(name) for name, _ in (*sources, target) if name}
@@ -91,6 +96,13 @@ def _places(words: Sequence[str]) -> tuple[list[_Place], _Place]:
     for source in sources if target.name else ():
         refuse_missing(source.path)
     return sources, target
+
+
+def _run_advice(words: Sequence[str]) -> str:
+    """All other verbs take the run with `-r`."""
+    if words[2:] and any(is_called(folder, words[0]) for folder in run_folders()):
+        return f"; to name a run, write {shlex.quote(f'--run={words[0]}')}"
+    return ""
 
 
 def _colon_advice(words: Sequence[str]) -> str:
