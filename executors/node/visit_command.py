@@ -170,7 +170,7 @@ class _Warden:
         while not loop.run_until(lambda: not processes.collect() or loop.stop_signal, LOOK_S):
             if self._record.is_over():
                 break
-        processes.on_end(self._pid, int)  # An exit code would pass for the command's own result.
+        processes.on_end(self._pid, lambda _code: None)  # It would pass for the command's result.
         for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGCONT):
             processes.send(number)
         loop.run_until(processes.have_ended, KILL_AFTER_S)

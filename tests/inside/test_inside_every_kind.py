@@ -121,7 +121,7 @@ def test_tmux_goes_on_until_the_node_is_restarted(user, kind):
         pytest.skip("needs tmux on the node")
     tmux = "exec w-0 -- tmux -S ./tmux"
     user(f"{tmux} new -d 'exec {SLEEP}'")
-    until(lambda: sleepers())
+    until(sleepers)
     user(f"{tmux} has-session")
 
     user("restart w-0")

@@ -13,7 +13,7 @@ from cluster_reconciler.executors.conformance.node_laws import line_of
 from cluster_reconciler.executors.conformance.trial import STAY, Trial
 from cluster_reconciler.executors.inside import Read, Run, Visit, Write
 from cluster_reconciler.messages import Lifecycle, LifeSpec
-from tests.docker_engine.engines import IMAGE, own_engine
+from tests.docker_engine.engines import IMAGE, own_engine, root_files
 from tests.ssh.hosts import QUICK, Lab
 
 SECRET = "a secret, 'quoted'\nin two lines"
@@ -98,8 +98,10 @@ def make(kind, request, tmp_path_factory):
             lab = held.enter_context(Lab(home / "lab", QUICK))
             yield partial(SshProvider, [lab.host().name], slots=3, ssh_config=lab.config)
         elif kind.startswith("docker"):
-            host = request.getfixturevalue("engine").host
-            yield partial(DockerProvider, host=host, image=IMAGE, network="host")
+            running, image = request.getfixturevalue("engine"), IMAGE
+            if kind == "docker-without-tar":  # Busybox's shell has tar built in.
+                image = running.add_image("localhost/dash:test", root_files("dash"))
+            yield partial(DockerProvider, host=running.host, image=image, network="host")
         else:
             yield partial(ProcessProvider, containment=kind if kind == "subreaper" else None)
 

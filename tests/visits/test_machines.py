@@ -84,7 +84,7 @@ def test_a_session_outlasts_a_crash_but_not_the_stop_of_the_next_life(without_na
 def test_what_is_detached_ends_with_a_node_that_nobody_takes_over(without_namespace):
     with trial_of(partial(without_namespace, unattended=1)) as trial:
         Node(trial).sh(DETACH)
-        until(lambda: sleepers())
+        until(sleepers)
 
         trial.use_new_object(close_old=True)
 
@@ -96,7 +96,7 @@ def test_a_stop_finds_what_a_killed_warden_has_left(lab):
     with trial_of(partial(ProcessProvider, containment="subreaper")) as trial:
         node = Node(trial)
         os.kill(int(node.sh(DETACH)), signal.SIGKILL)
-        until(lambda: sleepers())
+        until(sleepers)
 
         trial.stop(node.lease, 1)
 

@@ -256,6 +256,10 @@ def test_files_with_odd_names_go_there_and_back(node, tmp_path):
         (tmp_path / "sent").write_text(repr(name))
 
         node.put(tmp_path / "sent", name)
+        if not (node.has_tar or name.isascii()):  # dockerd sends only names that are UTF-8.
+            with pytest.raises(VisitFailed, match="rename it"):
+                node.get(name, tmp_path)
+            continue
         node.get(name, tmp_path)
 
         assert (tmp_path / name).read_text() == repr(name)
@@ -281,7 +285,7 @@ def test_a_copy_goes_into_a_folder_and_otherwise_gets_the_name(node, tmp_path):
 @pytest.mark.parametrize("path", ["/proc/version", "/sys/devices/system/cpu/possible"])
 def test_a_file_of_the_kernel_arrives_with_its_contents(node, tmp_path, path):
     if not node.has_tar:  # The engine sees only the container's disk.
-        with pytest.raises(VisitFailed, match="No such file"):
+        with pytest.raises(VisitFailed, match="read it with `exec`"):
             node.get(path, tmp_path / "copy")
         return
 

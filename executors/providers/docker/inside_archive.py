@@ -4,6 +4,7 @@ The engine answers nothing else about a container meanwhile.  So a client that s
 """
 
 import itertools
+import posixpath
 import tarfile
 import threading
 from collections.abc import Iterator
@@ -28,12 +29,17 @@ class ByEngine:
         self._client.connection.settimeout(ANSWER_S)
         if (about := self._disk.stat(path)) and about["mode"] & LINK_MODE:
             path = about["linkTarget"]
+        if posixpath.normpath(path).lstrip("/").partition("/")[0] in {"proc", "sys"}:
+            raise ProviderError(f"the engine cannot copy {shown}; read it with `exec` and `cat`")
         with self._disk.get(path) as response:
             if response is None:
                 raise ProviderError(f"{shown}: No such file or directory")
-            while data := response.read(PIECE_BYTES):
+            if not any(data := response.read(PIECE_BYTES)):  # As for a name that is not UTF-8.
+                raise ProviderError(f"the engine has sent nothing for {shown}; rename it")
+            while data:
                 self._go_on()
                 self._client.send(Kind.DATA, data)
+                data = response.read(PIECE_BYTES)
 
     def write(self, folder: str, pieces: Iterator[bytes], owner: tuple[int, int]) -> None:
         """Unpack the tar stream there, for this user and group."""
