@@ -35,15 +35,18 @@ Only the module of the chosen verb is imported, so that the program starts quick
 
 
 def main(
-    arguments: Sequence[str] | None = None, *, exit_now: Callable[[int], object] | None = None
+    arguments: Sequence[str] | None = None,
+    *,
+    exit_now: Callable[[int], object] | None = None,
+    imported: Callable[[], object] = bool,
 ) -> int:
     """Run the command line and return the exit code.  `exit_now` is called with that code if a kill
-    during Python's slow shutdown would do harm."""
+    during Python's slow shutdown would do harm, and `imported` when the verb's module is loaded."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
     output = Output(colour="--no-color" not in words)
     try:
-        code = _run(words, output)
+        code = _run(words, output, imported)
     except SystemExit:  # argparse has printed the help.
         return DONE
     except WrongUsage as wrong:
@@ -69,7 +72,7 @@ def main(
     return code
 
 
-def _run(words: list[str], output: Output) -> int:
+def _run(words: list[str], output: Output, imported: Callable[[], object]) -> int:
     parser = make_parser()
     for each in (parser, *parser.verbs.values()):
         each.color = "--no-color" not in words
@@ -87,6 +90,7 @@ def _run(words: list[str], output: Output) -> int:
         if options.verb == "up" and options.detach:
             module = "up.detached"
         found = import_module(f"cluster_reconciler.actors.cli.{module}")
+        imported()
         if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:  # See `program`.
             signal.signal(signal.SIGINT, signal.default_int_handler)
         return int(getattr(found, options.verb.replace("-", "_"))(options, output))

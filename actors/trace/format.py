@@ -8,7 +8,6 @@ checksum is no signature: anyone can write a trace with checksums that fit.
 import platform
 from datetime import datetime
 from enum import StrEnum, auto
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Annotated
 from zlib import crc32
@@ -151,6 +150,8 @@ UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 def program_versions() -> dict[str, str]:
     """The versions of this program and of what it runs on.  For people: a replay ignores them."""
+    from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - slow to import
+
     found = {"python": platform.python_version(), "platform": platform.platform(terse=True)}
     for name in ("cluster-reconciler", "pykka", "msgspec"):
         try:

@@ -24,7 +24,6 @@ import fcntl
 import itertools
 import json
 import os
-import shutil
 import signal
 import socket
 import struct
@@ -407,4 +406,6 @@ def _remove_tree(path: str) -> None:
                 with suppress(OSError):
                     if not os.path.islink(inner):
                         os.chmod(inner, 0o700)
+        import shutil  # noqa: PLC0415 - each keeper would carry it, and three libraries
+
         shutil.rmtree(path)

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -15,7 +16,6 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted
 from cluster_reconciler.actors.cli.results import result_text
-from cluster_reconciler.actors.cli.up.live_view import LiveView
 from cluster_reconciler.actors.cli.up.node_output import NodeOutput
 from cluster_reconciler.actors.cli.up.reports import EventLine, UpReport
 from cluster_reconciler.actors.cli.words import counted, event_line, node_lines, one_line
@@ -29,6 +29,9 @@ from cluster_reconciler.actors.runtime.event_log import Echoes
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.system.writer import Writer, missing
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.cli.up.live_view import LiveView
 
 TROUBLE = {EventKind.FAILED, EventKind.RETRY, EventKind.WARNING, EventKind.DROPPED}
 TROUBLE |= {EventKind.GIVEN_UP, EventKind.BUDGET_SPENT}
@@ -82,6 +85,8 @@ class UpScreen:
             # It is the same terminal, so the same thread must write to it.
             before, self._prose = self._prose, self._data
             before.end(1.0)
+        from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415 - slow
+
         self._view = LiveView(output, status)
 
     def event(self, event: ClusterEvent) -> None:

@@ -10,7 +10,10 @@ import marshal
 import sys
 import zlib
 from functools import cache
+from importlib.abc import InspectLoader
 from importlib.resources import files
+from importlib.util import find_spec
+from types import CodeType
 
 PACKAGE = "cluster_reconciler.executors.node"
 MODULES = (
@@ -70,7 +73,7 @@ def agent_program() -> bytes:
     """
     own = "identity", "files", "places", "visit_records", "tunnels", "nvidia_smi", "gpus", "agent"
     forms = {
-        key: zlib.compress(_marshalled((*MODULES, *own), compiled=key is not None))
+        key: zlib.compress(_marshalled((*MODULES, *own), compiled=key is not None), 1)
         for key in (None, (sys.implementation.cache_tag, "final"))
         if key is None or sys.version_info.releaselevel == "final"
     }
@@ -95,9 +98,16 @@ def _marshalled(names: tuple[str, ...], *, compiled: bool) -> bytes:
     for module in names:
         name = f"{PACKAGE}.{module}"
         source = files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8")
-        modules.append((name, compile(source, name, "exec", optimize=2) if compiled else source))
+        modules.append((name, _compiled(name, source) if compiled else source))
     # Every Python since 3.4 reads texts in version 4.  Compiled code may need a later one.
     return marshal.dumps(modules, marshal.version if compiled else 4)
+
+
+def _compiled(name: str, source: str) -> CodeType:
+    """From Python's cache if possible, because compiling all modules takes 0.1 s."""
+    spec = find_spec(name)
+    code = spec.loader.get_code(name) if spec and isinstance(spec.loader, InspectLoader) else None
+    return code or compile(source, name, "exec")
 
 
 def _with_loader(data: bytes) -> bytes:
