@@ -304,9 +304,9 @@ def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, ma
         retries = (event for event in cluster.events() if event.kind == "retry")
         relay.state = "cut"
 
-        cluster.restart("web")
+        cluster.update_desired(shape("exec sleep 999", count=2))  # At once, so nothing stalls.
 
-        assert all("does not answer" in next(retries).text for _ in range(3))
+        assert all("does not answer" in next(retries).text for _ in range(8))
         logger.remove(sink)
         relay.state = "open"
     assert sum("does not answer" in line for line in logged) == 1, logged
