@@ -47,6 +47,13 @@ class CommandAddress(Struct, frozen=True):
     words: tuple[str, ...]
     peer_host: str = "127.0.0.1"
     """Where other nodes reach it."""
+    name: str = ""
+    """What messages and the status call it, such as "pod web-0".  Default: `peer_host`."""
+    login: SshAddress | None = None
+    """The host on which the program runs.  None: this machine."""
+    is_relayed: bool = False
+    """The program goes through a server, so its end does not mean that the reconciler has died.
+    Nodes wait for `lost_after` then."""
 
 
 Address = SshAddress | CommandAddress
@@ -84,6 +91,14 @@ class Machine(Struct, frozen=True):
     is_offline: bool = False
     """It is not alive only because the service has lost contact with it.  Its address is still
     tried, and it gets `lost_after` to answer."""
+    never_starts: bool = False
+    """What it is `waiting` for will not happen until the user changes something."""
+    time_left: float | None = None
+    """The seconds after which the service ends it, as at a wall time.  Its command is stopped and
+    its outputs are fetched before that."""
+    is_over: bool = False
+    """It is not alive and holds nothing any more: the service only remembers it, with its `cause`.
+    It is no leftover."""
 
 
 class Pace(Struct, frozen=True):
@@ -110,6 +125,12 @@ class Traits(Struct, frozen=True):
     self_destruct: str = ""
     """With `sells`: a shell command line with which a machine destroys itself.  It runs as root,
     in the environment of `Order.script`, and is repeated while the machine exists."""
+    lists_ends: bool = False
+    """`destroy` need not look: after a False, the machine is gone once `list` lacks it or has it as
+    `Machine.is_over`.  Many machines then cost one listing."""
+    shared_disk: Address | None = None
+    """Where the state directory of its machines may be reached after their end, as on the login
+    node of a cluster with a shared home.  Outputs and results are read there, then removed."""
 
 
 class Order(Struct, frozen=True):

@@ -40,7 +40,8 @@ def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab
         node, logins = Node(trial), host.logins()
         with node.start("echo on; exec tail -f /dev/null") as visit:
             read_until(visit, b"on")
-            assert host.logins() == logins and host.processes("tail")
+            until(lambda: host.processes("tail"))
+            assert host.logins() == logins
 
             host.hang_up()
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from cluster_reconciler.executors.providers.common.resources import cpus, memory, size
+
 OPTIONS = ("gpus", "memory", "cpus", "network", "shm_size", "user", "ipc")
 """What a group may set for itself in `shape.options`, beside `LISTS`."""
 LISTS = (
@@ -23,36 +25,12 @@ _ULIMITS = (
     "core|cpu|data|fsize|locks|memlock|msgqueue|nice|nofile|nproc|rss|rtprio|rttime|sigpending"
     "|stack"
 )
-_LEAST_MEMORY = 6 * 1024**2
-"""Docker refuses less."""
 
 
 def _match(pattern: str, wanted: str, text: str) -> re.Match[str]:
     if (found := re.fullmatch(pattern, text, re.ASCII)) is None:
         raise ValueError(wanted)
     return found
-
-
-def size(text: str) -> int:
-    """Bytes."""
-    pattern = r"(\d{1,15}(?:\.\d+)?) ?(?:([kmgt])i?)?b?"
-    number, unit = _match(pattern, 'a size such as "512m" or "2g"', text.lower()).groups(" ")
-    return int(float(number) * 1024 ** " kmgt".index(unit))
-
-
-def memory(text: str) -> int:
-    """Bytes."""
-    if size(text) < _LEAST_MEMORY:
-        raise ValueError('a size of at least "6m", such as "512m" or "2g"')
-    return size(text)
-
-
-def cpus(text: str) -> float:
-    """Cores."""
-    with suppress(ValueError):
-        if 0.01 <= float(text) < 1e6:
-            return float(text)
-    raise ValueError("a number of cores of at least 0.01, such as 2 or 0.5")
 
 
 def gpus(text: str) -> int | list[str]:

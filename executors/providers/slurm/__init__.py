@@ -1,0 +1,1 @@
+"""Nodes as jobs of a Slurm cluster."""
