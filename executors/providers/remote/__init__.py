@@ -1,6 +1,7 @@
 """Runs nodes on machines that can be logged in to: SSH hosts, and any kind of `Machines`.
 
-    provider.py   the `Provider`, called by the executors' threads; commands.py is its other half
+    provider.py   the `Provider`, called by the executors' threads.  It is built on leases.py
+                  (order, find, destroy), endpoints.py (reach a machine), commands.py (work on it)
     hosts.py      SSH hosts: host_list.py reads them, host_pool.py lists their places, and
                   placement.py hands those out
     orders.py     renting: turns.py says when, market.py which offer; rental.py is the record

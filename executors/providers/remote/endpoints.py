@@ -1,0 +1,260 @@
+"""The part of `MachinesProvider` that reaches a machine, or says why that is not possible."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from cluster_reconciler.executors.machines import Address, SshAddress
+from cluster_reconciler.executors.provider import (
+    ProviderError,
+    Wait,
+)
+from cluster_reconciler.executors.providers.common.ownership import (
+    DIGEST,
+    Ownership,
+)
+from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.executors.providers.remote.addresses import Addresses, NoAddressYet
+from cluster_reconciler.executors.providers.remote.archive import Archives
+from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
+from cluster_reconciler.executors.providers.remote.commands import Commands
+from cluster_reconciler.executors.providers.remote.last_addresses import LastAddresses
+from cluster_reconciler.executors.providers.remote.link import happens
+from cluster_reconciler.executors.providers.remote.listing import Listed, Listing
+from cluster_reconciler.executors.providers.remote.logins import wait_for_login
+from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_stopped
+from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node
+from cluster_reconciler.executors.providers.remote.rental import Rental
+from cluster_reconciler.executors.providers.remote.resumption import Resumptions
+from cluster_reconciler.messages import (
+    DEFAULT_STOP_TIME,
+    AttemptIdentity,
+    Disposition,
+    EndpointLookup,
+    FetchAnswer,
+    Fetching,
+    HostEndpoint,
+    LeaseAbsent,
+    LeaseFacts,
+    NotFetched,
+    ProviderKind,
+    RunId,
+)
+
+WITNESS_S = 15.0
+"""How long the first login to a machine that no listing has is waited for."""
+LOGIN_PAUSE_MAX_S = 10.0
+"""Between two refused logins to a machine that boots."""
+
+
+class Endpoints(Commands):
+    """See `executors.provider.Provider`.  `MachinesProvider` sets the attributes."""
+
+    kind: ProviderKind
+    settle_time: timedelta
+    _machines: CheckedMachines
+    _ownership: Ownership
+    _archives: Archives
+    _addresses: Addresses
+    _last_addresses: LastAddresses
+    _resumptions: Resumptions
+    _lookout: Lookout
+    _listing: Listing
+    _earlier_orphan_after = 0.0
+
+    def lookup_endpoint(
+        self, identity: AttemptIdentity, lease: LeaseFacts
+    ) -> EndpointLookup | LeaseAbsent:
+        """A machine has an endpoint when it answers.  That counts more than any listing."""
+        rental = self._rentals.get(identity) or Rental(machine=lease.lease_id)
+        is_first, rental.was_looked_up = not rental.was_looked_up, True
+        try:
+            node = self._node(identity, lease.lease_id, is_urgent=False)
+        except NoAddressYet as late:
+            self._links.notices.waits(identity, Wait(f"its address: {late}"))
+            return EndpointLookup()
+        if node is not None:
+            link = node.link
+            self._links.run(happens(link.tried, RECONNECT_S))
+            if link.up.is_set():
+                node.waits(None)
+                self._rentals.setdefault(identity, rental).has_had_login = True
+                self._addresses.forget(lease.lease_id)
+                if self._slots is None:
+                    self._last_addresses.keep(identity, lease.lease_id, link)
+                self._lookout.tell_rate(identity, rental)
+                ports = link.address.ports if isinstance(link.address, SshAddress) else ()
+                return EndpointLookup(HostEndpoint(link.peer_host, link.name, peer_ports=ports))
+        return self._without_login(identity, rental, node, is_first=is_first)
+
+    def _without_login(
+        self, identity: AttemptIdentity, rental: Rental, node: Node | None, *, is_first: bool
+    ) -> EndpointLookup | LeaseAbsent:
+        """Raises ProviderError if waiting does not help."""
+        listed, waits = self._listing.recent(identity.run_id), self._links.notices.waits
+        if listed is None:
+            waits(identity, Wait(f"an answer of {self._machines.name}.list"))
+            return EndpointLookup()
+        found = listed.find(identity, rental.machine)
+        if found is None and rental.is_due(listed.began):
+            # The first answer about an inherited lease only starts the executor's settle time.
+            is_harmless = is_first and not rental.is_new and bool(self.settle_time)
+            is_trusted = identity not in self._rentals or is_harmless
+            if is_trusted or self._lookout.believes(identity, listed):
+                listed = self._fresh(identity.run_id)
+                found = listed.find(identity, rental.machine)
+            if found is None and (is_trusted or self._lookout.believes(identity, listed)):
+                return LeaseAbsent()
+            if found is None:
+                waits(identity, Wait("a listing that has any machine", unreachable=True))
+                return LeaseAbsent(conclusive=False)
+        if found is not None and not found.alive:
+            if found.is_offline and (seconds := self._lookout.patience(identity, rental)):
+                what = f"an answer of its machine, although {found.cause or 'it is offline'}"
+                waits(identity, Wait(what, seconds, unreachable=True))
+                return EndpointLookup(is_queued=True)
+            if found.is_offline and node is not None and node.link.up.is_set():
+                return EndpointLookup()  # It has answered during the listing.
+            self._lookout.give_up(identity, rental, why_stopped(found))
+            raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
+        if node is None or node.session is None:
+            wait = wait_for_login(node.link, rental) if node else None
+            if found is not None and found.waiting:
+                wait = Wait(f"its machine: {found.waiting}", found.waits_at_most)
+            waits(identity, wait)
+        return EndpointLookup(is_queued=found is not None and found.is_queued)
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """See `Commands`.  A machine that was stopped with its disk is first started again."""
+        rental = self._rentals.get(identity) or Rental()
+        if identity not in self._resumptions:
+            answer = super().fetch_outputs(identity, lease, paths, folder)
+            if not (isinstance(answer, NotFetched) and rental.can_resume and rental.listed):
+                return answer
+            with rental.lock:  # It may get another address.
+                self._forget(identity)
+                self._addresses.forget(lease.lease_id)
+            self._resumptions.keep(identity, rental, rental.listed)
+        node = None
+        if rental.listed is not None and rental.listed.alive:
+            with suppress(NoAddressYet):
+                node = self._node(identity, lease.lease_id, is_urgent=False)
+        if node is not None and self._links.run(happens(node.link.up, RECONNECT_S)):
+            self._resumptions.end(identity)
+            self._last_addresses.keep(identity, lease.lease_id, node.link)
+            rental.can_resume = rental.has_died = False
+            self._lookout.tell_rate(identity, rental)
+            return super().fetch_outputs(identity, lease, paths, folder)
+        if (listed := self._listing.recent(identity.run_id)) is not None:
+            found = listed.find(identity, lease.lease_id)
+            if found is not None:
+                self._resumptions.keep(identity, rental, found)
+            elif self._lookout.believes(identity, listed):
+                self._resumptions.end(identity)
+                return NotFetched("its machine was stopped, and is gone now")
+        return Fetching(0, 0)
+
+    def _is_there(self, identity: AttemptIdentity, rental: Rental, listed: Listed) -> bool:
+        """Whether a machine that the listing lacks answers.  Raises ProviderError if it does not,
+        but the listing is certainly wrong."""
+        if self._slots is not None or rental.machine is None or rental.is_ending:
+            return False
+        node = self._nodes.get(identity)
+        if node is None and self._last_address(identity, rental, rental.machine):
+            node = self._node(identity, rental.machine)
+        if node is not None:
+            self._links.run(happens(node.link.tried, WITNESS_S))
+            if node.link.up.is_set():
+                return True
+        if rental.was_seen and self._lookout.is_refuted(listed):
+            cause = f"provider {self.kind} lists no machine, although some answer"
+            raise ProviderError(f"its machine does not answer, and {cause}")
+        return False
+
+    def _last_address(
+        self, identity: AttemptIdentity, rental: Rental, machine: str
+    ) -> Address | None:
+        """For a machine of an earlier process of which the service knows nothing now."""
+        is_unknown = rental.listed is None or rental.listed.is_offline
+        is_inherited = self._slots is None and not rental.is_new and identity in self._rentals
+        return self._last_addresses.of(identity, machine) if is_inherited and is_unknown else None
+
+    def _tags(self, identity: AttemptIdentity) -> dict[str, str]:
+        spec = self._spec(identity)
+        return self._ownership.tags(identity) | ({DIGEST: digest_of(spec)} if spec else {})
+
+    def _fresh(self, run_id: RunId, *, is_patient: bool = False) -> Listed:
+        """A listing that began after this call.  `is_patient`: no destroy waits for the caller."""
+        return self._listing.ask(run_id).result() if is_patient else self._listing.fresh(run_id)
+
+    def _address(
+        self, identity: AttemptIdentity, machine: str, *, is_urgent: bool
+    ) -> Address | None:
+        if not self._machines.traits.lists_addresses:
+            return self._addresses.of(machine, is_urgent=is_urgent)
+        listed = self._listing.recent(identity.run_id)
+        if listed is None:
+            raise NoAddressYet(f"{self._machines.name}.list has not returned yet")
+        found = listed.find(identity, machine)
+        if found is None or found.id != machine or not (found.alive or found.is_offline):
+            return None
+        return self._machines.checked_address("list", found.address)
+
+    def _node(
+        self, identity: AttemptIdentity, machine: str, *, is_urgent: bool = True
+    ) -> Node | None:
+        """None if the machine has no address.  Until the start, the address may change.  Once a
+        rented machine has answered, only another address counts, and no error."""
+        rental, is_rented = self._rentals.get(identity) or Rental(), self._slots is None
+        with rental.lock:
+            node = self._nodes.get(identity)
+            if node and (node.session is not None or (is_rented and node.link.up.is_set())):
+                return node
+            try:
+                address = self._address(identity, machine, is_urgent=is_urgent)
+            except ProviderError:
+                if node is None or not is_rented:
+                    raise
+                return node
+            if node is not None and address is None and is_rented and node.link.machine:
+                return node
+            address = address or self._last_address(identity, rental, machine)
+            if node is None or node.link.address != address:
+                self._forget(identity)
+                if address is not None:
+                    rental.machine, rental.was_seen = rental.machine or machine, True
+                    self._rentals.setdefault(identity, rental)
+                    node = self._links.run(self._new_node(identity, rental, address))
+                    self._nodes[identity] = node
+                    self._timers.keep(node, rental.spec)
+            return self._nodes.get(identity)
+
+    async def _new_node(self, identity: AttemptIdentity, rental: Rental, address: Address) -> Node:
+        stop_time = rental.spec.boot.stop_time if rental.spec else DEFAULT_STOP_TIME
+        earlier = Earlier(stop_time.total_seconds(), self._earlier_orphan_after)
+        link = self._links.take(address)
+        if self._slots is None and rental.is_new:
+            link.lasting_pause_max = LOGIN_PAUSE_MAX_S
+        return Node(
+            self._links, link, identity, name=self._ownership.name(identity),
+            tags=self._tags(identity), slots=self._slots, archives=self._archives,
+            earlier=None if rental.is_new else earlier,
+        )  # fmt: skip
+
+    def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:
+        """A machine that has no address may still run.  Raises ProviderError then."""
+        node = self._node(identity, lease.lease_id)
+        rental = self._rentals.get(identity) or Rental()
+        if node is not None and (self._slots is not None or node.link.machine or rental.listed):
+            return node
+        listed = self._fresh(identity.run_id)
+        if (found := listed.find(identity)) is None:
+            return self._nodes.get(identity) if self._is_there(identity, rental, listed) else None
+        if node is None:
+            # Nothing runs on one that is just being started again.
+            is_up = found.alive and not rental.can_resume
+            if is_up or self._lookout.patience(identity, rental):
+                raise ProviderError("its machine has no address now")
+        return node
