@@ -121,8 +121,9 @@ class Kubernetes(Box):
         self.start_kubelet()
         self.add_namespace(NAMESPACE)
         self.until(lambda: " Ready " in self.admin("get", "nodes", check=False))
-        gpus = json.dumps({"status": {"capacity": {"nvidia.com/gpu": "4"}}})
-        self.admin("patch", "node", "box", "--subresource=status", "-p", gpus)
+        gpus = dict.fromkeys(("capacity", "allocatable"), {"nvidia.com/gpu": "4"})  # noqa: RUF024
+        patch = json.dumps({"status": gpus})
+        self.admin("patch", "node", "box", "--subresource=status", "-p", patch)
         self.until(lambda: not self.admin("get", "node", "box", "-ojsonpath={.spec.taints}"))
 
     def start_kubelet(self):
