@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
+from cluster_reconciler.executors.providers.common.opt_in import OF_DOCKER, ignored
 from cluster_reconciler.executors.providers.docker import (
     devices,
     life_scripts,
@@ -61,7 +62,8 @@ def describe(
     alone_max: float,
 ) -> Json:
     """The request that makes the container.  It has no command and no variable of the node."""
-    options = spec.shape.options
+    unread = ignored(spec.shape.options, OF_DOCKER)
+    options = {key: text for key, text in spec.shape.options.items() if key not in unread}
     values = {key: options.get(key, defaults.get(key, "")) for key in settings.OPTIONS}
     values["image"] = spec.shape.image or defaults["image"]
     if not values["image"]:
@@ -82,7 +84,7 @@ def describe(
     first_process = scripts.FIRST_PROCESS
     if spec.boot.lifecycle is not None:
         first_process, labels[LIVES] = life_scripts.FIRST_PROCESS, "1"
-    elif folder := spec.shape.options.get(COPY):
+    elif folder := options.get(COPY):
         labels[COPY_OF] = os.path.abspath(os.path.expanduser(folder))
         if not os.path.isdir(labels[COPY_OF]):
             raise ProviderError(f"{folder} is no folder; check `copy`")

@@ -22,6 +22,7 @@ from cluster_reconciler.executors.providers.common.gpu_checks import gpu_finding
 from cluster_reconciler.executors.providers.common.gpu_choice import new_holder, variables
 from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, with_variables
 from cluster_reconciler.executors.providers.common.gpu_sites import ThisMachine
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.ownership import Ownership
 from cluster_reconciler.executors.providers.docker import containers, devices, lives
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S
@@ -181,7 +182,7 @@ class DockerGpus(GpuQueue):
     ) -> Iterator[Json]:
         """Around the making and the start of a container.  It gives the request with devices.
         `undo` removes the container again."""
-        if spec.shape.options.get("gpu"):
+        if enabled(spec.shape.options, "gpu"):
             _refuse_both(request)
             self.site.image = request["Image"]
         with self.creating(identity, spec) as uuids:
@@ -224,7 +225,7 @@ class DockerGpus(GpuQueue):
 
     def findings(self, group: RunNodeGroupSpec) -> Iterator[Finding]:
         """For `doctor`, which starts no container."""
-        if not group.shape.options.get("gpu"):
+        if not enabled(group.shape.options, "gpu"):
             return
         if self.site.is_here():
             yield from gpu_findings(group, [self.site])
@@ -236,7 +237,7 @@ class DockerGpus(GpuQueue):
 
 def as_checked(spec: LogicalNodeSpec, request: Json) -> Json:
     """For `doctor`: `gpu` needs the same of an engine as `gpus`."""
-    return devices.with_gpus(request, 1) if spec.shape.options.get("gpu") else request
+    return devices.with_gpus(request, 1) if enabled(spec.shape.options, "gpu") else request
 
 
 def _refuse_both(request: Json) -> None:

@@ -33,6 +33,7 @@ from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
 )
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.outputs import LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -212,7 +213,7 @@ class DockerProvider:
         price_max: float,  # noqa: ARG002 - it costs nothing
     ) -> CreateDeferred | None:
         """Wait for its GPUs; see `Rents.prepare_lease`."""
-        if not spec.shape.options.get("gpu"):
+        if not enabled(spec.shape.options, "gpu"):
             return self._gpus.prepare(identity, spec)
         request = containers.describe(spec, *self._settings, {}, 0)
         return self._gpus.prepare_for(identity, spec, request)

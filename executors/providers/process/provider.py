@@ -36,6 +36,7 @@ from cluster_reconciler.executors.providers.common.gpu_choice import wish_in
 from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, with_variables
 from cluster_reconciler.executors.providers.common.gpu_sites import ThisMachine
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import checks, kept
@@ -383,7 +384,7 @@ class ProcessProvider:
     def _with_gpus(
         self, session: BootstrapSessionSpec, context: BootstrapContext, record: LeaseRecord
     ) -> BootstrapContext:
-        if not record.options.get("gpu"):
+        if not enabled(record.options, "gpu"):
             return context
         identity, folder = context.identity, str(self._leases.path(context.identity))
         self._gpus.note(identity, self._machine, uuids_in(folder))

@@ -13,6 +13,7 @@ from pathlib import Path
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.outputs import EARLIER, STAGED, Transfer
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle
 
@@ -29,8 +30,8 @@ class WorkingFolder:
     """Of one lease.  Methods raise OSError or ProviderError."""
 
     def __init__(self, lease: Path, options: Mapping[str, str]) -> None:
-        self._lease, self._copy = str(lease), options.get("copy", "")
-        self.workdir = os.path.expanduser(options.get("workdir", ""))
+        self._lease, self._copy = str(lease), enabled(options, "copy")
+        self.workdir = os.path.expanduser(enabled(options, "workdir"))
         """The user's own folder, or empty."""
         self._path = self.workdir or str(lease / "work")
 
