@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -132,14 +132,17 @@ def edits(
 
 
 def _edited(
-    shape: ClusterShape, state: ClusterState, nodes: Iterable[NodeStatus]
+    shape: ClusterShape, state: ClusterState, nodes: Sequence[NodeStatus]
 ) -> dict[NodeGroupId, list[LogicalNodeId]]:
     """The groups whose `copy` was edited, each with the nodes that have other code."""
+    # Without a lifecycle, the provider may ignore the option, and then it need not be a folder.
+    copied = {status.group for status in nodes if status.details.get("code")}
     try:
         latest = {
             group.group_id: code.fingerprint(folder, _left_out(group, shape))
             for group in shape.groups
-            if group.count and (folder := group.shape.options.get(COPY))
+            if group.count and (group.boot.lifecycle or group.group_id in copied)
+            if (folder := group.shape.options.get(COPY))
         }
     except ProviderError as error:
         raise ShapeError(str(error)) from error

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.shapes.document import Document
 from cluster_reconciler.actors.shapes.faults import described
 from cluster_reconciler.actors.shapes.group_keys import GROUP_KEYS
+from cluster_reconciler.actors.shapes.group_spec import set_ignored_aside
 from cluster_reconciler.actors.shapes.keys import KIND_KEY, OWN_KEY, ShapeFile, keys_of, required_of
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.durations import parse_duration
@@ -69,6 +70,8 @@ class Checked:
         used = {each.provider: ProviderEntry(each.provider) for each in self.groups.values()}
         self.providers = used | self.file.providers
         """Also those that have no table."""
+        for path, group in self.groups.items():
+            self.groups[path] = set_ignored_aside(group, self.providers[group.provider])
 
     def _value(self, key: Key, value: object, path: Path) -> Any:  # noqa: ANN401
         """Convert a value to its type.  Returns None if it is null or has a fault."""

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration, parse_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.providers.common.opt_in import ENABLE
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import (
@@ -43,6 +44,8 @@ _NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
 """What a group without one does, in the words of one."""
 _OF_THE_START = ("swarm", "providers", "unattended")
 _MAX_PRICE = f"shape.options.{MAX_PRICE}"
+_ENABLE = f"shape.options.{ENABLE}"
+"""Short keys fill it in, so it is news only where nothing else has changed."""
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 
 
@@ -162,6 +165,7 @@ def _groups(
         becomes = after.get(name) or replace(was, count=0)
         stay = min(was.count, becomes.count)
         changes = _changes(_spelt_out(was), _spelt_out(becomes), short) if stay else ()
+        changes = tuple(one for one in changes if one.path != _ENABLE) or changes
         effect = _effect(was, becomes) if stay else SpecChange.NONE
         both: plans.NodeChange = "replaced" if effect is SpecChange.NEW_MACHINE else "kept"
         restarted = stay if effect is SpecChange.NEW_LIFE else 0

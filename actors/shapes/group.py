@@ -19,6 +19,7 @@ from cluster_reconciler.actors.shapes.group_keys import GroupKeys
 from cluster_reconciler.actors.shapes.group_spec import spec_of
 from cluster_reconciler.actors.shapes.job_rules import judge_jobs, judge_output_folders
 from cluster_reconciler.actors.shapes.rules import judge_groups
+from cluster_reconciler.executors.kinds import BUILT_IN
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import line_without_secrets
 from cluster_reconciler.executors.text import quoted
@@ -71,7 +72,8 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     for each in cautions:
         warnings.warn(f"{each.file}: {each.path}: {each.text}", stacklevel=3)
     [group] = checked.groups.values()
-    return spec_of(document.file, group, checked.providers[group.provider])
+    provider = checked.providers[group.provider]
+    return spec_of(document.file, group, provider, knows_kind=provider.kind in BUILT_IN)
 
 
 def _as_written(value: object, path: Path, places: dict[Path, int]) -> object:

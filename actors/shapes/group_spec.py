@@ -20,8 +20,10 @@ from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, Keys, as_text
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_mount, full_path, full_reference
+from cluster_reconciler.executors.providers.common import opt_in
 from cluster_reconciler.messages import Lifecycle, ProviderMount, RunNodeGroupSpec
 from cluster_reconciler.messages.boot import signal_name
+from cluster_reconciler.messages.spec_changes import COPY
 
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
@@ -34,8 +36,26 @@ _READ_ALIKE = (
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
-def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGroupSpec:
+def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
+    """Fill in `GroupTable.ignored`.  A long form counts beside a short form or a default, which no
+    released file has."""
+    if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
+        return group
+    kind = kinds.kind_of(provider.kind)
+    names = opt_in.ignored(options, kind.opt_in) - group.short.keys()
+    names -= provider.settings.keys() - kind.settings.keys()
+    if COPY in names and lifecycle_of("", group):
+        names.remove(COPY)
+    read = {name: text for name, text in options.items() if name not in names}
+    ignored = {name: text for name, text in options.items() if name in names}
+    return replace(group, shape=replace(group.shape, options=read), ignored=ignored)
+
+
+def spec_of(
+    file: str, group: GroupTable, provider: ProviderEntry, *, knows_kind: bool = True
+) -> RunNodeGroupSpec:
     """The group as the cluster gets it.  Digests of running nodes depend on every detail."""
+    group = replace(group, shape=replace(group.shape, options=group.shape.options | group.ignored))
     spec = RunNodeGroupSpec(*(getattr(group, name) for name in RunNodeGroupSpec.__struct_fields__))
     own_settings = kinds.kind_of(provider.kind).settings  # Such as `hosts`: they are no defaults.
     for name, key in {**_OUTSIDE_LIFECYCLE, **_kind_keys(group, provider)}.items():
@@ -44,6 +64,12 @@ def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGro
         value = _merged(file, key, group.short.get(name), long, default)
         if value is not long:
             spec = _with(spec, key.destination, value)
+    lifecycle = lifecycle_of(file, group)
+    names = _to_enable(group, provider, knows_kind=knows_kind) & spec.shape.options.keys()
+    # A life brings its own code on every kind, and its machine outlasts a change of `copy`.
+    if names := names - {COPY} if lifecycle else names:
+        names.update(spec.shape.options.get(opt_in.ENABLE, "").split())
+        spec = _with(spec, ("shape", "options", opt_in.ENABLE), " ".join(sorted(names)))
     boot, join = spec.boot, spec.swarm_join
     # Without verify lines the limit means nothing, so writing it must replace no node.
     verify_time = (boot.verify_time or VERIFY_TIME) if boot.verify_commands else None
@@ -52,17 +78,24 @@ def spec_of(file: str, group: GroupTable, provider: ProviderEntry) -> RunNodeGro
     return replace(
         spec,
         role=spec.role or spec.group_id,
-        boot=replace(boot, verify_time=verify_time, env=env, lifecycle=lifecycle_of(file, group)),
+        boot=replace(boot, verify_time=verify_time, env=env, lifecycle=lifecycle),
         after=tuple(dict.fromkeys(spec.after)),
         swarm_join=replace(join, join_token_ref=full_reference(file, join.join_token_ref)),
     )
+
+
+def _to_enable(group: GroupTable, provider: ProviderEntry, *, knows_kind: bool) -> set[str]:
+    """The options that short forms and defaults ask for, and that its provider might ignore."""
+    kind = kinds.kind_of(provider.kind)
+    asked = {*group.short, *provider.settings.keys() - kind.settings.keys()}
+    return asked & ({*kind.opt_in} if knows_kind else {*kind.opt_in, COPY})
 
 
 def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
     """The keys whose destinations are filled in or tidied.  Further long forms are a plug-in's
     own, and stay as they are written."""
     kind = kinds.kind_of(provider.kind)
-    own = {*group.short, *kind.provider_keys()}
+    own = {*group.short, *kind.provider_keys()} - group.ignored.keys()
     keys = {name: key for name, key in kind.group_keys.items() if name in own}
     if not provider.local_address() and (group.shape.options or group.boot.mounts):
         of_docker = kinds.kind_of("docker").group_keys
@@ -105,6 +138,7 @@ def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:
     if key.to.startswith(OPTIONS):  # Here an empty value undoes the default.
         given = next((each for each in (short, long, default) if each is not None), "")
         value = None if as_text(given) in {"", key.default} else as_text(given)
+        value = key.reads(file, value) if key.reads and value else value
     elif short not in EMPTY:
         value = short
     else:

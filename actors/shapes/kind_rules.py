@@ -14,6 +14,7 @@ from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Key, Path
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Usage
+from cluster_reconciler.executors.providers.common.opt_in import ENABLE
 from cluster_reconciler.executors.text import nearest, quoted
 
 _OWN_KIND = 'a kind of your own is written "module:Class"'
@@ -124,6 +125,11 @@ def _judge_unread(document: Document, path: Path, group: GroupTable, kind: Kind)
     given += [OPTIONS + name for name in shape.options]
     keys = (*SHORT_FORMS.values(), *kind.group_keys.values())
     read = [f"{OPTIONS}join_after", *kind.also_reads, *(key.to for key in keys)]
+    if kind.opt_in:
+        read.append(OPTIONS + ENABLE)
+    for name in group.ignored:
+        text = f"this kind of provider ignores this; to use it, write {name} in the group itself"
+        document.caution((*path, "shape", "options", name), text)
     for part in given:
         if part not in read and (text := kind.unread(part)):
             options = [each.removeprefix(OPTIONS) for each in read if each.startswith(OPTIONS)]

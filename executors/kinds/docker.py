@@ -25,6 +25,7 @@ from cluster_reconciler.executors.kinds.kind import (
 )
 from cluster_reconciler.executors.kinds.paths import full_mount
 from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.common import opt_in
 from cluster_reconciler.executors.text import quoted
 
 
@@ -157,6 +158,7 @@ class _Settings:
 class _Docker(Kind):
     settings = declared(_Settings)
     group_keys = declared(GroupKeys)
+    opt_in = opt_in.OF_DOCKER
     extras = {"docker": "docker"}
     sets_any_variable = True
     variables = (

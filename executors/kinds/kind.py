@@ -27,6 +27,9 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
     short: dict[str, Any] = {}
     kind_restarts_on: RestartPlace = "new-machine"
     """`Kind.restart_on` of its provider."""
+    ignored: dict[str, str] = {}
+    """The options that its kind ignores (`Kind.opt_in`).  They are left out of `shape.options`, so
+    that no rule judges them."""
 
     @property
     def at_once(self) -> int:
@@ -94,6 +97,8 @@ class Kind(ABC):
     """The keys that it adds to groups.  In the provider's table they are defaults."""
     also_reads: tuple[str, ...] = ()
     """Parts of a group's spec that it reads and has no key for, such as "shape.disk_gb"."""
+    opt_in: tuple[str, ...] = ()
+    """The group keys whose long forms count only if the option `enable` names them."""
     extras: Mapping[str, str] = {}
     """The extras that it needs, each with the library that it installs."""
     variables: tuple[str, ...] = ()

@@ -12,6 +12,7 @@ from cluster_reconciler.executors.kinds.key import Findings, Key, Keys
 from cluster_reconciler.executors.kinds.kind import Request, Usage
 from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.providers.common.opt_in import OF_DOCKER, OF_SSH
 
 ENTRY_POINTS = "cluster_reconciler.providers"
 IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
@@ -37,6 +38,8 @@ class _PlugIn(login.MachinesKind):
         **{name: _for_any_cloud(key) for name, key in remote_group_keys().items()},
         **cloud.CloudKind.group_keys,
     }
+    # It may make a built-in provider.  `copy` is a released key here, whose digests must stay.
+    opt_in = tuple(sorted({*OF_SSH, *OF_DOCKER} - {"copy"}))
 
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.kinds.plug_in_loader import load_plug_in

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from cluster_reconciler.executors.kinds import folders, gpu
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Values, check_address
+from cluster_reconciler.executors.providers.common import opt_in
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
@@ -47,6 +48,7 @@ class _Settings:
 class _Process(Kind):
     settings = declared(_Settings)
     group_keys = declared(GroupKeys)
+    opt_in = opt_in.OF_PROCESS
 
     def make(self, request: Request) -> "Provider":
         from cluster_reconciler.executors.providers.process import Containment, ProcessProvider

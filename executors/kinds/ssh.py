@@ -18,6 +18,7 @@ from cluster_reconciler.executors.kinds.key import (
 )
 from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Usage, Values
 from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.common import opt_in
 from cluster_reconciler.executors.text import nearest, quoted
 
 _MORE_ROOM = "add hosts, or raise slots"
@@ -77,6 +78,7 @@ class GroupKeys(gpu.GroupKeys, total=False):
 class _Ssh(Kind):
     settings = declared(_Settings) | login.SETTINGS
     group_keys = declared(GroupKeys)
+    opt_in = opt_in.OF_SSH
     extras = {"ssh": "asyncssh"}
 
     def make(self, request: Request) -> Provider:

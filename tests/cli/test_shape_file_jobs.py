@@ -71,7 +71,7 @@ def test_an_option_called_workdir_stays_as_it_is_for_other_kinds():
     options = {"workdir": "inside"}
 
     assert Group("w", provider="a:B", shape={"options": options}).shape.options == options
-    assert Group("w", workdir=".").shape.options == {"workdir": str(Path.cwd())}
+    assert Group("w", workdir=".").shape.options["workdir"] == str(Path.cwd())
 
 
 @pytest.mark.parametrize(

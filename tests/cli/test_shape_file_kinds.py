@@ -43,7 +43,11 @@ def test_a_container_takes_what_docker_run_takes():
     keys = 'ulimits = ["memlock=-1", "stack=8"]\nmounts = ["/a:/b:z,ro"]\n'
     loading = docker('image = "a"\nipc = "host"', keys + 'env = { a.b = "x", c-d = 1 }')
     [group] = loading.loaded.shape.groups
-    assert group.shape.options == {"ipc": "host", "ulimits": "memlock=-1 stack=8"}
+    assert group.shape.options == {
+        "ipc": "host",
+        "ulimits": "memlock=-1 stack=8",
+        "enable": "ipc ulimits",
+    }
     assert group.boot.mounts == (ProviderMount("/a", "/b", True, ("z",)),)
     assert group.boot.env == {"a.b": "x", "c-d": "1"}
 

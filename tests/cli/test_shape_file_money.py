@@ -119,6 +119,8 @@ def test_only_a_cloud_without_a_budget_gets_a_notice():
 def test_the_keys_of_clouds_become_options(kind):
     keys = 'gpu = "RTX 4090:2"\nmax_price = 0.60\nspot = true'
     options = {"gpu": "RTX 4090:2", "max_price": "0.6", "spot": "true"}
+    if kind not in kinds.BUILT_IN:  # A plug-in may make a provider that needs this.
+        options["enable"] = "gpu"
 
     assert spec(keys, kind=kind).shape.options == options
     assert spec("spot = false", kind=kind) == spec(kind=kind)

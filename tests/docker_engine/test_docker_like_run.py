@@ -29,7 +29,7 @@ def test_devices_limits_and_rights_are_passed_on(make, engine, tmp_path):
         f"$(touch /a/x 2>&- || echo read-only) $(touch /b/x && echo written) "
         f"$(readlink /proc/self/ns/ipc); {IDLE}"
     )
-    options = {"cap_add": "KILL CHOWN", "ipc": "host"}
+    options = {"cap_add": "KILL CHOWN", "ipc": "host", "enable": "cap_add ipc"}
     own = ProviderMount(str(tmp_path), "/b", options=("z",))
     ipc = os.readlink("/proc/self/ns/ipc")
 

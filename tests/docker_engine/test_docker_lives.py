@@ -180,7 +180,8 @@ def test_a_copy_never_overwrites_a_mounted_working_folder(make, tmp_path):
 def test_without_a_lifecycle_the_next_process_learns_the_code_and_the_end(make, engine, tmp_path):
     app = write(tmp_path / "app", {"a": "hello\n"})
     command = "cat a >~/log; until [ -e /t/go ]; do sleep 0.02; done"
-    more = {"options": {"copy": str(app)}, "stdout_sources": ("~/log",), "env": {"HOME": "/t"}}
+    options = {"copy": str(app), "enable": "copy"}
+    more = {"options": options, "stdout_sources": ("~/log",), "env": {"HOME": "/t"}}
     given = code.fingerprint(app)
     first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
     Node(first, command, **more).start().prints("hello").provider.close()

@@ -98,7 +98,7 @@ def test_every_kind_takes_it_in_a_group_and_as_a_default(loaded, kind):
 
 
 def test_python_takes_it_without_a_provider():
-    assert Group("w", command="true", gpu=2).shape.options == {"gpu": "2"}
+    assert Group("w", command="true", gpu=2).shape.options == {"gpu": "2", "enable": "gpu"}
 
 
 @pytest.mark.parametrize(

@@ -239,7 +239,7 @@ def test_code_and_inputs_arrive_and_new_code_spares_what_the_command_made(new, t
     for path in (app / "old.py", inputs / "data"):
         path.parent.mkdir(parents=True)
         path.write_text("1")
-    plain = ground.bootstrap(ground.create("plain-0", copy=str(app)), "ls; " + SLEEP)
+    plain = ground.bootstrap(ground.create("plain-0", copy=str(app), enable="copy"), "ls; " + SLEEP)
     first = LifeSpec(1, copy=str(app), inputs=(str(inputs), str(tmp_path / "absent")))
     assert live(ground, first, "cat old.py outputs/prepare-0/data > made").wait_end().is_success
     plain.wait_said("old.py")
@@ -293,7 +293,8 @@ def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path):
     (data := own / "outputs" / "prepare-0" / "data").parent.mkdir(parents=True)
     data.write_bytes(bytes(2_000_000))
     before, life = data.stat().st_ctime_ns, LifeSpec(1, inputs=(str(data.parent),))
-    node = live(ground, life, f"cp {data} model.pt; ./absent", options={"workdir": str(own)})
+    options = {"workdir": str(own), "enable": "workdir"}
+    node = live(ground, life, f"cp {data} model.pt; ./absent", options=options)
     assert "empty folder" not in node.wait_end().reason
 
     assert fetch(ground, node, ("model.pt",), own / "outputs" / "n-0").files == 1
@@ -301,4 +302,4 @@ def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path):
 
     assert ((own / "model.pt").stat().st_nlink, data.stat().st_ctime_ns) == (1, before)
     with pytest.raises(ProviderError, match="is no folder; create it"):
-        ground.create(workdir=str(own / "absent"))
+        ground.create(workdir=str(own / "absent"), enable="workdir")

@@ -152,9 +152,10 @@ def test_hosts_are_chosen_by_label_pattern_range_or_name(words, chosen):
 def test_only_a_group_that_chooses_hosts_has_them_in_its_spec(read):
     loading = read(LAB, group("any", 1) + group("some", 1, "hosts = 'a100'"))
 
-    assert [one.shape.options for one in loading.loaded.shape.groups] == [{}, {"hosts": "a100"}]
+    chosen = {"hosts": "a100", "enable": "hosts"}
+    assert [one.shape.options for one in loading.loaded.shape.groups] == [{}, chosen]
     in_python = Group("some", provider="ssh", command="x", hosts=["a100"])
-    assert in_python.shape.options == {"hosts": "a100"}
+    assert in_python.shape.options == chosen
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,8 @@ def test_room_for_a_move_counts_slots_and_devices_once(monkeypatch, tmp_path, gp
     monkeypatch.setattr(gpus, "ask_here", lambda query: "" if "apps" in query else "\n".join(rows))
     monkeypatch.setenv("HOME", str(tmp_path))
     site = SimpleNamespace(name="h1", survey=gpus.Ledger().survey)
-    specs = shape(replace(group("g", 3), shape=DesiredNodeShape(options={"gpu": gpu}))).expand()
+    wanted = DesiredNodeShape(options={"gpu": gpu, "enable": "gpu"})
+    specs = shape(replace(group("g", 3), shape=wanted)).expand()
     nodes = {AttemptIdentity(1, name, 1): spec for name, spec in specs.items()}
 
     found = those_with_room(nodes, lambda *_: [(site, slots)], Surveys())

@@ -9,6 +9,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.gpus import VISIBLE, Device, Holder, Survey
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.gpu import EXPECTED, is_model, parse_gpu
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.redaction.secret_references import ReferenceUnresolved, resolve
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
@@ -45,11 +46,11 @@ def wish_of(spec: LogicalNodeSpec | RunNodeGroupSpec) -> Wish | None:
 
 def wish_in(options: Mapping[str, str], env: Mapping[str, str]) -> Wish | None:
     """The same from these parts of a spec."""
-    if not (text := options.get("gpu")):
+    if not (text := enabled(options, "gpu")):
         return None
     if (parsed := parse_gpu(text)) is None:
         raise ProviderError(f"gpu: expected {EXPECTED}, found {text!r}", needs_user=True)
-    return Wish(text, *parsed, _limit_in(env), options.get(IGNORE_USE) == "true")
+    return Wish(text, *parsed, _limit_in(env), enabled(options, IGNORE_USE) == "true")
 
 
 def _limit_in(env: Mapping[str, str]) -> str | None:

@@ -25,6 +25,7 @@ from cluster_reconciler.executors.providers.common.gpu_grants import Grant, Gran
 from cluster_reconciler.executors.providers.common.gpu_line import Line
 from cluster_reconciler.executors.providers.common.gpu_plan import Rooms
 from cluster_reconciler.executors.providers.common.gpu_sites import Site
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.redaction.secret_references import HiddenValues
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -149,7 +150,7 @@ class GpuQueue:
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
         """See `KeepsNodes`."""
-        if spec is not None and lease_id is not None and spec.shape.options.get("gpu"):
+        if spec is not None and lease_id is not None and enabled(spec.shape.options, "gpu"):
             with self._grants.lock:
                 self._grants.leased[self._grants.key(identity)] = identity
 

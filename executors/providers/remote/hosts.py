@@ -18,6 +18,7 @@ from cluster_reconciler.executors.providers.common.gpu_checks import gpu_finding
 from cluster_reconciler.executors.providers.common.gpu_choice import Wish, fitting, wish_of
 from cluster_reconciler.executors.providers.common.gpu_plan import Rooms
 from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.extras import require
@@ -156,7 +157,7 @@ class SshProvider(Outages):
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """The login and the Python of each host, and whether the places and GPUs suffice."""
         chosen = [
-            (one, self._placement.chosen(one.shape.options.get("hosts", ""))) for one in groups
+            (one, self._placement.chosen(enabled(one.shape.options, "hosts"))) for one in groups
         ]
         findings = self._links.run(findings_of_hosts(self._pool, chosen))
         for group, names in chosen:
@@ -306,7 +307,7 @@ class SshProvider(Outages):
         wish = wish_of(rental.spec) if rental.spec else None
         node.gpus = NodeGpus(self._gpus, identity, HostSite(self._links, node.link), wish)
         node.note_unfit = lambda: self._placement.note_unfit(
-            identity.node, host, self._fitting(options.get("hosts", ""), wish)
+            identity.node, host, self._fitting(enabled(options, "hosts"), wish)
         )
         if self._pool.mark_of(host) == "gone":
             await node.host_is_gone()

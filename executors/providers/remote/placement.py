@@ -18,6 +18,7 @@ from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node.places import NEXT, next_of
 from cluster_reconciler.executors.node.protocol import Place
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
 from cluster_reconciler.executors.providers.remote.host_list import HostsError, chosen_by
 from cluster_reconciler.executors.providers.remote.host_pool import (
@@ -53,7 +54,7 @@ class Applicant(Struct, frozen=True):
     @property
     def choice(self) -> str:
         """Its group's `hosts`."""
-        return self.options.get("hosts", "")
+        return enabled(self.options, "hosts")
 
 
 class Placement:
@@ -89,7 +90,9 @@ class Placement:
 
     def limit(self, host: str, options: Mapping[str, str]) -> int | None:
         """The `slots` for a node with these options.  None: only its GPUs limit it."""
-        return self._pool.written_slots(host) if options.get("gpu") else self._pool.slots_of(host)
+        return (
+            self._pool.written_slots(host) if enabled(options, "gpu") else self._pool.slots_of(host)
+        )
 
     async def rooms(self, who: Applicant) -> list[tuple[Host, int | None]]:
         """The hosts that it may choose, the best first, with the slots that it could have."""
@@ -233,7 +236,7 @@ class Placement:
             (group, {*self.chosen(choice)})
             for group in groups
             if group.provider == self._kind and group.group_id != own
-            if (choice := group.shape.options.get("hosts"))
+            if (choice := enabled(group.shape.options, "hosts"))
         ]
         if not choosy:
             return set()
