@@ -84,8 +84,8 @@ class Fake:
     def drain(self, timeout=None):
         if behaviour.get("dies") or behaviour.get("dies_later"):
             raise DriverDied("a bug", LEFT)
-        if behaviour.get("drain") == "hangs":
-            time.sleep(3600)
+        while behaviour.get("drain") == "hangs":
+            time.sleep(0.1)  # As the real one: a signal at the start of a wait is handled after it.
         if behaviour.get("drain") == "fails":
             raise DrainIncomplete(LEFT)
         self.left = ()
