@@ -96,7 +96,7 @@ class Kubernetes(Box):
         self.start("containerd", f"containerd --config {INSIDE}/containerd.toml")
         self.start("api", _API)
         self.add_image(BARE_IMAGE, root_files(), _temporary_folder())
-        self.add_image(IMAGE, root_files(), _temporary_folder(), _python_files())
+        self.add_image(IMAGE, python_files())
         self.until(self.is_up)
         self.start("scheduler", f"{BIN}/kube-scheduler {_CONTROL}")
         own = f"--flex-volume-plugin-dir=/run/flex --controllers={_CONTROLLERS}"
@@ -190,8 +190,8 @@ def _temporary_folder():
     return data.getvalue()
 
 
-def _python_files():
-    """A tar of the system's Python, with the libraries that it loads."""
+def python_files():
+    """A tar of busybox, /tmp and the system's Python with the libraries that it loads."""
     library = Path("/usr/lib", Path("/usr/bin/python3").resolve().name)
     programs = ["/usr/bin/python3", *library.glob("lib-dynload/*.so")]
     needed = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
@@ -200,7 +200,13 @@ def _python_files():
     above = sorted({str(one) for path in paths for one in Path(path).parents[:-1]})
     left_out = ["--exclude=config-3*", "--exclude=test"]
     tar = ["tar", "-ch", *left_out, "--no-recursion", *above, "--recursion", *paths]
-    return subprocess.run(tar, capture_output=True, check=True).stdout
+    python, data = subprocess.run(tar, capture_output=True, check=True).stdout, io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as whole:
+        for layer in (root_files(), _temporary_folder(), python):
+            with tarfile.open(fileobj=io.BytesIO(layer)) as part:
+                for entry in part:
+                    whole.addfile(entry, part.extractfile(entry) if entry.isreg() else None)
+    return data.getvalue()
 
 
 if __name__ == "__main__":
