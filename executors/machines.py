@@ -54,6 +54,8 @@ class CommandAddress(Struct, frozen=True):
     is_relayed: bool = False
     """The program goes through a server, so its end does not mean that the reconciler has died.
     Nodes wait for `lost_after` then."""
+    unset: str = ""
+    """A regular expression for the whole names of variables that the program must not inherit."""
 
 
 Address = SshAddress | CommandAddress
@@ -99,6 +101,9 @@ class Machine(Struct, frozen=True):
     is_over: bool = False
     """It is not alive and holds nothing any more: the service only remembers it, with its `cause`.
     It is no leftover."""
+    is_placed: bool = False
+    """With `is_queued`: it has its resources and is being prepared, as while its image is pulled.
+    Its gang does not lack it."""
 
 
 class Pace(Struct, frozen=True):
