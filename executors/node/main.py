@@ -23,6 +23,7 @@ from cluster_reconciler.executors.node.life import LIFE_FILE, begin
 from cluster_reconciler.executors.node.logs import KEEPER_LOG, encoded
 from cluster_reconciler.executors.node.loop import STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import exit_code
+from cluster_reconciler.executors.node.presence import OF_KEEPER
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Spec
@@ -90,6 +91,7 @@ def _claim(folder: str) -> None:
 
 def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> None:
     loop = Loop()
+    OF_KEEPER.keeper_runs(loop)
     is_first = not os.path.exists(LIFE_FILE)
     if "life" in spec and (end := begin(spec["folder"], spec["life"])):
         os.write(1, b"\n" + encoded({"t": "ended", "end": end}))

@@ -19,9 +19,13 @@ PACKAGE = "cluster_reconciler.executors.node"
 MODULES = (
     "loop", "machine", "containment", "streams", "recent_output", "logs", "connections",
     "command", "http_check", "readiness", "main_process",
-    "swarm_client", "life", "network", "timer", "keeper", "main",
+    "swarm_client", "life", "network", "timer", "wall_time", "presence", "keeper", "main",
 )  # fmt: skip
 """Each imports only those before it."""
+_AGENTS = (
+    "identity", "files", "places", "shared_places", "visit_records", "tunnels", "nvidia_smi",
+    "gpus", "agent",
+)  # fmt: skip
 _COPYING = (*MODULES[: MODULES.index("logs") + 1], "life", "files"), ("tar_stream", "copies")
 _VISITOR_NEEDS = {
     "run": (("loop", "machine", "containment", "visit_records"), ("visit_command",)),
@@ -71,9 +75,8 @@ def agent_program() -> bytes:
     It has the source, and compiled code for a machine with this release of Python.  Compressed,
     both together are about as large as the source.
     """
-    own = "identity", "files", "places", "visit_records", "tunnels", "nvidia_smi", "gpus", "agent"
     forms = {
-        key: zlib.compress(_marshalled((*MODULES, *own), compiled=key is not None), 1)
+        key: zlib.compress(_marshalled((*MODULES, *_AGENTS), compiled=key is not None), 1)
         for key in (None, (sys.implementation.cache_tag, "final"))
         if key is None or sys.version_info.releaselevel == "final"
     }

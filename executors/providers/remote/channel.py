@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -56,6 +57,24 @@ class Channel(Struct, frozen=True):
     """Waits until most of what was written has left."""
 
 
+class Running(Protocol):
+    """A program of this machine, or of a login host."""
+
+    def channel(self) -> Channel:
+        """Its streams."""
+
+    def close_input(self) -> None:
+        """After what was written."""
+
+    async def exit_code(self) -> int:
+        """Wait for its end.  Raises Fault if that cannot be known any more."""
+
+
+def environment_without(unset: str) -> dict[str, str]:
+    """That of this process.  See `CommandAddress.unset`."""
+    return {name: value for name, value in os.environ.items() if not re.fullmatch(unset, name)}
+
+
 def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
     """The end of what a program has printed, for a message."""
     return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
@@ -97,7 +116,16 @@ class Program(asyncio.SubprocessProtocol):
         """Its streams."""
         return Channel(self._write, self.stdout, self.stderr, self._has_room.wait)
 
-    async def until(self, holds: Callable[[], object], seconds: float) -> bool:
+    def close_input(self) -> None:
+        """See `Running`."""
+        self._stdin.close()
+
+    async def exit_code(self) -> int:
+        """See `Running`."""
+        await self.until(lambda: self.has_exited, None)
+        return self.process.get_returncode() or 0
+
+    async def until(self, holds: Callable[[], object], seconds: float | None) -> bool:
         """Whether its output or its end makes this hold in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):

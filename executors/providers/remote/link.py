@@ -59,6 +59,8 @@ class Settings(Struct, frozen=True):
     unattended: float
     secrets: tuple[str, ...]
     """Masked in what the program of a `CommandAddress` prints."""
+    shares_disk: bool = False
+    """See `Traits.shared_disk`."""
 
     @property
     def orphan_after(self) -> float:
@@ -219,6 +221,7 @@ class Link:
             "after_hang_up": max(HANG_UP_S, self.settings.unattended),
             "root": self.machine.get("root"), "alias": self.name,
             "known": sorted(self.known | self.abandoned)[:20],
+            "shares_disk": self.settings.shares_disk, "patience": self.settings.orphan_after,
         })  # fmt: skip
         work = self._read(channel), self._ping(), self._read_errors(channel)
         tasks = reading, pinging, errors = [asyncio.create_task(one) for one in work]

@@ -1,0 +1,155 @@
+"""The process that holds a scheduler's machine: process 1 of a pod, or the batch script of a job.
+
+It starts the commands that `handover.py` brings, because Slurm kills whatever a step has started
+when that step ends.  It stays while a keeper runs or a reconciler is there, also after TERM, so
+that commands stop in order and outputs can be fetched.  Left alone, it ends after a while.
+
+Its socket is abstract, so it needs no folder, and both sides check the other's user.  The name has
+a random end, so nobody can take it first.  Each packet begins with a letter:
+
+    to it     c WORDS      with three descriptors: run this command; a 0 byte ends each word
+              r SECONDS    a reconciler is there; wait so long for the next after this connection
+              k            a keeper runs until this connection ends
+    from it   the command's exit code, in digits; after r and k, `e`: the machine ends
+
+It outlives upgrades, so all this must stay.  Other letters are ignored.  The text stands in each
+pod spec and batch script, and imports only what loads at once.
+"""
+
+import _signal  # type: ignore[import-not-found]
+import _socket
+import os
+import select
+import sys
+import time
+
+PREFIX, VARIABLE = "cluster-reconciler", "CLUSTER_RECONCILER_FIRST_PROCESS"
+UNATTENDED, TERMINATED = 75, 143
+"""Its exit codes."""
+
+
+class FirstProcess:
+    """Its connections are known by their descriptors."""
+
+    def __init__(self, name: str, patience: float) -> None:
+        self.address = "/".join([PREFIX, os.getenv("SLURM_JOB_ID", ""), name, os.urandom(6).hex()])
+        self.listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        self.listener.bind("\0" + self.address)
+        self.listener.listen(64)
+        self.peers: dict[int, _socket.socket] = {}
+        self.roles: dict[int, bytes] = {}
+        self.commands: dict[int, int] = {}
+        self.patience, self.left_at = patience, time.monotonic()
+        self.told: set[int] = set()
+        self.is_ending = False
+
+    def serve(self) -> int:
+        """Returns the exit code."""
+        woken, wake = os.pipe()
+        os.set_blocking(wake, False)
+        _signal.set_wakeup_fd(wake)
+        for number in (_signal.SIGCHLD, _signal.SIGUSR1, _signal.SIGUSR2):
+            _signal.signal(number, lambda *_: None)  # `scancel --signal` may send the last two.
+        for number in (_signal.SIGTERM, _signal.SIGINT, _signal.SIGHUP):
+            _signal.signal(number, self.end)
+        while (seconds := self.time_left()) > 0:
+            watched = [*self.peers, woken, self.listener.fileno()]
+            for ready in select.select(watched, [], [], min(seconds, 60))[0]:
+                try:
+                    if ready in self.peers:
+                        self.read(ready)
+                    elif ready == woken:
+                        os.read(woken, 4096)
+                        self.reap()
+                    else:
+                        self.accept()
+                except (OSError, ValueError):
+                    self.drop(ready)
+        if self.is_ending:
+            return TERMINATED
+        print(f"no reconciler was there for {self.patience:g} s", file=sys.stderr)  # noqa: T201
+        return UNATTENDED
+
+    def end(self, *_: object) -> None:
+        """Handles a signal."""
+        self.is_ending = True
+
+    def time_left(self) -> float:
+        """Also tells keepers and agents when the machine ends."""
+        for peer in self.roles.keys() - self.told if self.is_ending else ():
+            self.told.add(peer)
+            self.send(peer, b"e")
+        if self.roles:
+            return 60
+        return 0 if self.is_ending else self.left_at + self.patience - time.monotonic()
+
+    def accept(self) -> None:
+        """Only from this user."""
+        peer = _socket.socket(fileno=self.listener._accept()[0])  # type: ignore[attr-defined]  # noqa: SLF001
+        facts = peer.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
+        if memoryview(facts).cast("I")[1] == os.geteuid():
+            self.peers[peer.fileno()] = peer
+        else:
+            peer.close()
+
+    def read(self, peer: int) -> None:
+        """One packet."""
+        data, extra, _, _ = self.peers[peer].recvmsg(1 << 18, 64, _socket.MSG_CMSG_CLOEXEC)
+        streams = [one for _, _, packed in extra for one in memoryview(packed).cast("i")]
+        try:
+            if not data:
+                self.drop(peer)
+            elif data[:1] == b"c":
+                self.commands[peer] = self.start(data[1:].split(b"\0")[:-1], streams)
+            elif data[:1] == b"r":
+                self.patience, self.roles[peer] = float(data[1:]), b"r"
+            elif data[:1] == b"k":
+                self.roles[peer] = b"k"
+        finally:
+            for stream in streams:
+                os.close(stream)
+
+    def start(self, words: "list[bytes]", streams: "list[int]") -> int:
+        """Returns the pid."""
+        if pid := os.fork():
+            return pid
+        try:
+            for number, stream in enumerate(streams):
+                os.dup2(stream, number)
+            for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them.
+                _signal.signal(number, _signal.SIG_DFL)
+            os.environ[VARIABLE] = self.address
+            os.execvp(words[0], words)  # noqa: S606
+        except OSError as error:
+            os.write(2, words[0] + f": {error.strerror}\n".encode())
+        finally:
+            os._exit(127)
+
+    def reap(self) -> None:
+        """As process 1 it also gets all orphans."""
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            pid, status = ended
+            for peer in [one for one in self.commands if self.commands[one] == pid]:
+                del self.commands[peer]
+                self.send(peer, b"%d" % (128 + status % 128 if status % 128 else status >> 8))
+
+    def send(self, peer: int, data: bytes) -> None:
+        """A peer that has gone is noticed by `read`."""
+        try:  # noqa: SIM105 - contextlib loads slowly
+            self.peers[peer].send(data, _socket.MSG_DONTWAIT)
+        except OSError:
+            pass
+
+    def drop(self, peer: int) -> None:
+        """A command ends with the step that has brought it."""
+        self.told.discard(peer)
+        if self.roles.pop(peer, None) == b"r":
+            self.left_at = time.monotonic()
+        if peer in self.commands:
+            os.kill(self.commands.pop(peer), _signal.SIGHUP)
+        if peer in self.peers:
+            self.peers.pop(peer).close()
+
+
+if __name__ == "__main__":
+    sys.exit(FirstProcess(sys.argv[1], float(sys.argv[2])).serve())

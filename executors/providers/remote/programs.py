@@ -1,0 +1,100 @@
+"""Runs a scheduler's client programs, such as `sbatch` and `kubectl`, here or on a login host."""
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.machines import SshAddress
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.channel import (
+    Fault,
+    Running,
+    environment_without,
+    started,
+)
+from cluster_reconciler.messages import Disposition
+
+AT_ONCE = 4
+OUTPUT_S = 0.5
+"""After a program's end, for the rest of its output.  A child of it may hold the pipes open."""
+
+
+class Finished(Struct, frozen=True):
+    """What a program has left."""
+
+    code: int
+    """Negative: the signal that ended it."""
+    stdout: str
+    stderr: str
+
+
+class NotRun(ProviderError):
+    """The program has certainly not been started."""
+
+
+class NoAnswer(ProviderError):
+    """The program may have done its work: it took too long, or the connection broke."""
+
+
+class Programs:
+    """For any thread that has no running event loop."""
+
+    def __init__(
+        self,
+        login: SshAddress | None = None,
+        *,
+        python: str = "python3",
+        ssh_config: str | None = None,
+        unset: str = "",
+    ) -> None:
+        """For `login` and `unset` see `CommandAddress`.  With the same `python` and `ssh_config` as
+        the provider, the links use the same connection.  It is made by the first call."""
+        self._unset, self._turns = unset, threading.Semaphore(AT_ONCE)
+
+    def run(self, words: Sequence[str], *, input: str = "", seconds: float = 60.0) -> Finished:  # noqa: A002
+        """Any exit code is returned.  Raises NotRun or NoAnswer."""
+        if any("\0" in word for word in words):
+            raise NotRun(f"an argument of `{words[0]}` has a 0 byte; remove it", needs_user=True)
+        with self._turns:
+            return asyncio.run(self._run(words, input.encode("utf-8", "surrogateescape"), seconds))
+
+    def close(self) -> None:
+        """Give the connection up."""
+
+    def _start(self, words: Sequence[str]) -> AbstractAsyncContextManager[Running]:
+        return started(words, environment_without(self._unset))
+
+    async def _run(self, words: Sequence[str], data: bytes, seconds: float) -> Finished:
+        try:
+            async with self._start(words) as program:
+                return await _finish(program, words[0], data, seconds)
+        except Fault as fault:
+            raise NotRun(fault.text, needs_user=fault.lasts) from fault
+
+
+async def _finish(program: Running, name: str, data: bytes, seconds: float) -> Finished:
+    channel, outputs = program.channel(), (bytearray(), bytearray())
+
+    async def collect(number: int) -> None:
+        while piece := await (channel.stdout, channel.stderr)[number].read(1 << 20):
+            outputs[number].extend(piece)
+
+    readers = [asyncio.create_task(collect(number)) for number in (0, 1)]
+    channel.write(data)
+    program.close_input()
+    try:
+        async with asyncio.timeout(seconds):
+            code = await program.exit_code()
+        await asyncio.wait(readers, timeout=OUTPUT_S)
+    except TimeoutError:
+        text = f"`{name}` has not answered within {seconds:g} s"
+        raise NoAnswer(text, Disposition.AMBIGUOUS) from None
+    except Fault as fault:
+        raise NoAnswer(f"`{name}` has not answered: {fault.text}", Disposition.AMBIGUOUS) from fault
+    finally:
+        for reader in readers:
+            reader.cancel()
+    return Finished(code, *(one.decode("utf-8", "replace") for one in outputs))
