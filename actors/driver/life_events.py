@@ -10,6 +10,7 @@ from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.node.wall_time import REASON
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched
 
 News = tuple[EventKind, str]
@@ -60,6 +61,8 @@ def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator
     if end.result is JobResult.SUCCEEDED:
         if life.is_setup:
             yield EventKind.PROGRESS, f"its setup is done{_after(end.ran)}"
+    elif end.reason.removeprefix("`setup` ").startswith(REASON) and not end.is_last:
+        yield EventKind.PROGRESS, "stopping its command: its machine's wall time is near"
     elif life.next_at is not None or end.exit_code is not None:
         goes_on = is_live(node) and not is_exhausted(node, life)
         yield (

@@ -8,7 +8,7 @@ from cluster_reconciler.actors.system.describe import OPERATIONS, STAGES
 
 DETAILS_FOLLOW = "; its command: "
 """In the reason for the end of a command: behind it stand the command and its last output."""
-_ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "`setup` ")
+_ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` ")
 _SHOWN = {
     # Who has noticed the end; the cause follows.
     "the node is lost: ": "",

@@ -24,6 +24,7 @@ from cluster_reconciler.executors.node.files import (
     note_fetched,
     note_start,
     note_unfetched,
+    owes_outputs,
     strays,
     tar_of,
     unpack,
@@ -38,8 +39,16 @@ from cluster_reconciler.executors.node.machine import OF_THE_LOGIN
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
 from cluster_reconciler.executors.node.places import START_FILE, Places
+from cluster_reconciler.executors.node.presence import Presence
+from cluster_reconciler.executors.node.shared_places import (
+    SharedPlaces,
+    last_output,
+    outcome,
+    survey,
+)
 from cluster_reconciler.executors.node.timer import find_timer, renew
 from cluster_reconciler.executors.node.tunnels import Tunnels, become_visitor
+from cluster_reconciler.executors.node.wall_time import plan_stop, stop_in
 
 Message = Dict[str, Any]
 
@@ -67,7 +76,7 @@ class Agent:
         self._reconciler = Connection(self._loop, os.dup(0), os.dup(1), self._carry_out)
         self._reconciler.line_max = LINE_BYTES_MAX
         self._places = Places(None)
-        self._gpus = Ledger()
+        self._gpus, self._presence = Ledger(), Presence()
         self._keepers: dict[str, Connection] = {}
         self._awaited: dict[Connection, Message] = {}
         """Requests that are answered when a keeper or child says something."""
@@ -97,10 +106,17 @@ class Agent:
         """Take the settings, and say what this machine is."""
         known = request.get("alias", ""), request.get("known", ())
         self._places = Places(request["state_dir"], *known)
+        if request.get("shares_disk"):
+            self._places = shared = SharedPlaces(request["state_dir"])
+            self._loop.ticks.append(shared.tick)
         found = self._places.root  # The search also brings the host's record up to date.
         self._places.root = request["root"] or found
         self._reconciler.silence = request["silence"]
         self._after_hang_up = self._places_stay = request["after_hang_up"]
+        if "patience" in request:
+            self._presence.reconciler_has_come(
+                self._loop, request["patience"], lambda: self._answer({}, {"t": "ending"})
+            )
         address = "".join(os.environ.get("SSH_CONNECTION", "").split()[2:3])
         facts = {"boot": _boot_id(), "address": address, "aliases": self._places.aliases()}
         return {"root": self._places.root, **facts}
@@ -122,6 +138,10 @@ class Agent:
         if self._after_hang_up is not None:
             self._places_stay = self._after_hang_up
         self._reconciler.close()
+        if "patience" in request:  # It is shorter, and outputs would end with the machine.
+            folders = map(self._places.folder, self._places.listing())
+            if not any(map(owes_outputs, folders)):
+                self._presence.wait_for_next(request["patience"])
 
     def on_list(self, _request: Message) -> Message:
         """Say which places there are, and how the nodes of the dead ones have ended."""
@@ -199,7 +219,7 @@ class Agent:
             "runs": keeper is not None, "fits": fits, "start": start, "verdict": verdict,
             "state": places.read(name, STATE_FILE), "has_lived": places.has_lived(name),
             "code": unpacked(folder), "inputs": unpacked(folder, "inputs"),
-            "gpus": uuids_in(folder),
+            "gpus": uuids_in(folder), "age": places.age(name), "stop_in": stop_in(folder),
         }  # fmt: skip
 
     def on_start(self, request: Message) -> None:
@@ -213,6 +233,22 @@ class Agent:
         keeper = self._relay(name, _fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
+
+    def on_stop_in(self, request: Message) -> Message:
+        """See `wall_time.plan_stop`."""
+        return {"is_planned": plan_stop(self._places.folder(request["name"]), request["seconds"])}
+
+    def on_outcome(self, request: Message) -> None:
+        """See `shared_places.outcome`."""
+        self._in_child(request, lambda: outcome(self._places, request["name"], request["outputs"]))
+
+    def on_last_output(self, request: Message) -> None:
+        """See `shared_places.last_output`."""
+        self._in_child(request, lambda: {"reports": last_output(self._places, request["name"])})
+
+    def on_survey(self, request: Message) -> None:
+        """See `shared_places.survey`."""
+        self._in_child(request, lambda: {"places": survey(self._places)})
 
     def on_upload(self, request: Message) -> Message:
         """Add to an archive.  It has no name on the disk, so it ends with this process."""
@@ -260,20 +296,18 @@ class Agent:
 
     def on_remove(self, request: Message) -> None:
         """Stop the node, then see `Places.remove`.  `left` says why its folder has stayed."""
-        name, stop = request["name"], self._begin_stop(request)
+        stop = self._begin_stop(request)
 
         def remove() -> Message:
             stop()
-            try:
-                if request.get("fetched"):
-                    note_fetched(self._places.folder(name), request["fetched"])
-                return self._places.remove(name, keep=request.get("is_shared", True))
-            except OSError as error:
-                cause = error.strerror or error
-                return {"left": f"{self._places.folder(name)} cannot be removed: {cause}"}
+            return self._remove(request)
 
-        self._places.release(name)
+        self._places.release(request["name"])
         self._in_child(request, remove)
+
+    def on_clear(self, request: Message) -> None:
+        """The same for the place of a machine that has ended.  It signals no process."""
+        self._in_child(request, lambda: self._remove(request))
 
     def on_fetched(self, request: Message) -> Message:
         """Note that the outputs are safe, for whoever removes the place."""
@@ -317,6 +351,16 @@ class Agent:
                 report.update(node=request["name"], key=request["key"], text="\n".join(lines))
                 report.update(position=report["position"] + known, number=report["number"] + known)
                 self._reconciler.send(encoded(report))
+
+    def _remove(self, request: Message) -> Message:
+        name, places = request["name"], self._places
+        stays = request.get("is_shared", True) or isinstance(places, SharedPlaces)
+        try:
+            if request.get("fetched"):
+                note_fetched(places.folder(name), request["fetched"])
+            return places.remove(name, keep=stays)
+        except OSError as error:
+            return {"left": f"{places.folder(name)} cannot be removed: {error.strerror or error}"}
 
     def _begin_stop(self, request: Message) -> Callable[[], None]:
         """Returns the part that blocks.  An attached keeper is reached also without its folder."""

@@ -211,6 +211,12 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
             os.unlink(path)
 
 
+def owes_outputs(folder: str) -> bool:
+    """Whether outputs are declared and not fetched, also if none is written yet."""
+    record = _declared(folder)
+    return bool(record["paths"]) and not record["fetched"]
+
+
 def has_unfetched(folder: str, work: str) -> bool:
     """Whether removing `work` would lose declared outputs, or a result that they were meant to
     name.  True also if nobody can tell."""
@@ -224,6 +230,14 @@ def has_unfetched(folder: str, work: str) -> bool:
     except OSError:
         return is_owed
     return is_suspect and bool(left_behind(folder, work))
+
+
+def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
+    """Whether a command has written one of these outputs, which may also have been brought."""
+    with suppress(OSError):
+        begun, found = os.stat(os.path.join(folder, BEGUN)).st_mtime, match_outputs(work, paths)
+        return any(one.mtime >= begun and stat.S_ISREG(one.mode) for one in found.entries)
+    return False
 
 
 def strays(folder: str, work: str) -> list[tuple[str, int]]:

@@ -60,9 +60,7 @@ class Places:
 
     def __init__(self, state_dir: str | None, alias: str = "", known: Collection[str] = ()) -> None:
         """For the last two see `host_folder`."""
-        base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
-        base = os.path.expanduser(state_dir or os.path.join(base, "cluster-reconciler"))
-        self._find_root = partial(host_folder, base, alias, known)
+        self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
         self._held: dict[str, int] = {}
         self._lock_s = LOCK_S
 
@@ -86,6 +84,13 @@ class Places:
     def has_lived(self, name: str) -> bool:
         """Whether a life has begun there."""
         return os.path.lexists(os.path.join(self.root, name, LIFE_FILE))
+
+    def age(self, name: str) -> float:
+        """The seconds since it was made; 0 if it does not exist."""
+        with suppress(OSError):
+            made = os.stat(os.path.join(self.root, name, PLACE_FILE)).st_mtime
+            return max(0.0, time.time() - made)
+        return 0.0
 
     def has_keeper(self, name: str) -> bool:
         """Whether a keeper has the folder's lock.  It has before it listens, and until its end."""
@@ -223,14 +228,10 @@ class Places:
         `keep`: also a working folder with outputs that were not fetched.  The answer has its new
         path as `kept`, or else, as `lost`, some of the files that the command has made.
         """
-        folder, ended = self.folder(name), os.path.join(self.root, ENDED, name)
-        state = self.read(name, STATE_FILE)
+        folder = self.folder(name)
         answer: dict[str, Any] = {}
-        if state.get("reason") and state.get("end", {}).get("code") != 0:
-            with suppress(OSError):
-                os.makedirs(ended, 0o700, exist_ok=True)
-                for log in (one for one in os.listdir(folder) if one.endswith(".log")):
-                    os.replace(os.path.join(folder, log), os.path.join(ended, log))
+        with suppress(OSError):
+            self._keep_logs(name)
         with suppress(FileNotFoundError), self.in_use(name):
             if keep and has_unfetched(folder, self.work(name)):
                 answer["kept"] = self._keep(name)
@@ -241,6 +242,14 @@ class Places:
         with suppress(OSError):
             self._sweep()
         return answer
+
+    def _keep_logs(self, name: str) -> None:
+        folder, ended = self.folder(name), os.path.join(self.root, ENDED, name)
+        state = self.read(name, STATE_FILE)
+        if state.get("reason") and state.get("end", {}).get("code") != 0:
+            os.makedirs(ended, 0o700, exist_ok=True)
+            for log in (one for one in os.listdir(folder) if one.endswith(".log")):
+                os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
     def _keep(self, name: str) -> str:
         """It is moved, because a later run may give a place the same name."""
@@ -330,6 +339,12 @@ class Places:
         if keeper is not None:
             keeper.close()
         return keeper is not None
+
+
+def state_folder(state_dir: str | None) -> str:
+    """The path of the state directory on this machine."""
+    base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
+    return os.path.expanduser(state_dir or os.path.join(base, "cluster-reconciler"))
 
 
 def next_of(place: str) -> str:

@@ -1,7 +1,7 @@
 """Stops a command before a scheduler ends its machine, also while no reconciler is attached.
 
-    FOLDER/stop_at   when to stop, by the machine's clock; the agent writes it
-    FOLDER/beat      touched while the node is in use: other hosts of a shared disk see no process
+FOLDER/stop_at   when to stop, by the machine's clock; the agent writes it
+FOLDER/beat      touched while the node is in use: other hosts of a shared disk see no process
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.logs import replace_file, write_file
 
 STOP_FILE, BEAT_FILE = "stop_at", "beat"
-REASON = "it was stopped before the wall time of its machine"
+REASON = "was stopped before its machine's wall time"
 LOOK_S, BEAT_S = 1.0, 10.0
 
 

@@ -303,8 +303,8 @@ class Carrier:
             return self._stopped[1]  # As in `_once`.
         try:
             end = _as_meant(lambda: self._provider.stop_command(command.lease, command.life))
-        except CallFailed:
-            if not self._lease_is_gone():
+        except CallFailed as failed:
+            if not self._is_hopeless(failed):
                 raise
             self.session = self.session.ended()
             return LeaseAbsent()
@@ -318,13 +318,17 @@ class Carrier:
         lease, paths, folder = command.lease, command.paths, command.folder
         try:
             answer = _as_meant(lambda: self._provider.fetch_outputs(lease, paths, folder))
-        except CallFailed:
-            if not self._lease_is_gone():
+        except CallFailed as failed:
+            if not self._is_hopeless(failed):
                 raise
             return NotFetched("its machine is gone")
         if type(answer) is Fetched:
             self._fetched = command, answer
         return answer
+
+    def _is_hopeless(self, failed: CallFailed) -> bool:
+        """With `retry_after` a provider asks for another call: files may outlast their machine."""
+        return failed.error.retry_after is None and self._lease_is_gone()
 
 
 def _as_meant(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:

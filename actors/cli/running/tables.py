@@ -32,7 +32,7 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.money import dollars
 
 _PROGRAM = "(Python program)"
-_PLACES = ("gpus", "directory", "container")
+_PLACES = ("gpus", "time_left", "directory", "container")
 """The details that say where to look.  The others are a provider's internals."""
 
 
@@ -151,15 +151,16 @@ def status_lines(status: RunStatus) -> Iterator[str]:
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
     """A table.  Failing nodes come first, each with the cause below it."""
     nodes = sorted(nodes, key=lambda node: node.error is None)
-    gpus = ["gpus"] * any("gpus" in node.details for node in nodes)
+    more = [key for key in ("gpus", "time_left") if any(key in node.details for node in nodes)]
     cells = [
         (
             n.node, n.state, n.restarts, _age(n.started_at, now), n.host,
-            *map(n.details.get, gpus), _wait(n, now),
+            *map(n.details.get, more), _wait(n, now),
         )
         for n in nodes
     ]  # fmt: skip
-    columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", *map(str.upper, gpus), "WAITS FOR"
+    titles = (key.replace("_", " ").upper() for key in more)
+    columns = "NODE", "STATE", "RESTARTS", "AGE", "HOST", *titles, "WAITS FOR"
     heading, *rows = table(columns, cells).split("\n")
     yield heading
     for node, row in zip(nodes, rows, strict=True):

@@ -41,7 +41,7 @@ from cluster_reconciler.messages import (
 class Commands(ABC):
     """See `executors.provider.Provider`.  The other half has the machines, and makes the nodes."""
 
-    boot_options = ("ready.http", "stop_signal")
+    boot_options = ("ready.http", "stop_signal", "before_stop")
     _slots: int | None = None
     """How many nodes share a host.  None: a node has its machine alone, and ends with it."""
 
@@ -145,7 +145,8 @@ class Commands(ABC):
         )
         if isinstance(answer, Fetched):
             self._links.run(node.note_fetched(paths))
-            if self._slots is None and (rescue := rescue_after(answer, folder, self._links, node)):
+            is_kept = self._slots is not None or node.link.settings.shares_disk
+            if not is_kept and (rescue := rescue_after(answer, folder, self._links, node)):
                 return self._rescue(identity, node, rescue)
         return answer
 

@@ -9,6 +9,7 @@ other node, but no stop is confirmed, so the reconciler destroys the machine bef
 """
 
 import asyncio
+import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -116,6 +117,20 @@ class Node:
         """What the claim of its place has beside name, tags and slots, or in their place."""
         self.note_unfit: Callable[[], bool] = bool
         """Called if its machine cannot take it.  Returns whether another may."""
+        self.began: float | None = None
+        """When its place was made, by the monotonic clock.  Known after the first attach."""
+        self.stops_at = math.inf
+        """When its keeper stops the command, because its machine's wall time is near."""
+        self.attached: Callable[[], None] = lambda: None
+        """Called when a session has reached its machine, before any start."""
+        self.heard: dict[str, int] = {}
+        """The number of the last line of each stream that has arrived."""
+        self.is_removed = False
+        """Its machine has confirmed that its place is gone."""
+        self._pause, self._paused_until = "", 0.0
+        self._planned: float | None = math.inf
+        """The `stops_at` that its folder has.  None: an unknown one."""
+        self._planning: asyncio.Task[None] | None = None
         self._is_unused = earlier is None
         """Whether no command or setup has ever begun in its folder."""
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
@@ -141,6 +156,21 @@ class Node:
         self._hold = hold
         if hold or self._is_inherited:
             self._job_time = max(self._job_time, job_time)
+
+    def stop_at(self, at: float) -> None:
+        """Set `stops_at`, and tell its machine soon."""
+        self.stops_at = at
+        if at != self._planned and (self._planning is None or self._planning.done()):
+            self._planning = asyncio.create_task(self._plan_stop())
+
+    async def _plan_stop(self) -> None:
+        with suppress(ProviderError):  # The next attach or listing repeats it.
+            while (at := self.stops_at) != self._planned:
+                seconds = None if at == math.inf else at - monotonic()
+                answer = await self.link.ask("stop_in", name=self.name, seconds=seconds)
+                if not answer["is_planned"]:  # It has no folder yet.
+                    return
+                self._planned = at
 
     async def start(self, session: Session) -> None:
         """Returns at once.  All that follows is reported."""
@@ -180,7 +210,8 @@ class Node:
         if (done := await self._end("remove", fetched=self._fetched)) is None:
             self._links.abandon(self.link, self.name, self._tags)
             return []
-        if "left" in done:
+        self.is_removed = "left" not in done
+        if not (self.is_removed or self.link.settings.shares_disk):  # That gets a second try.
             logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
         self.link.warn_of_kept(done)
         return list(done.get("lost", ()))
@@ -266,6 +297,14 @@ class Node:
             if self.session is not None:
                 self.session.fail("its machine has stopped")
 
+    def note_pause(self, why: str) -> None:
+        """A listing says why its scheduler has suspended its machine; empty if it has not.  The
+        silence of such a machine does not count, because its keeper is frozen too."""
+        was, self._pause = self._pause, why
+        if was != why:
+            self._paused_until = monotonic()
+            self._given_up.set()  # It only wakes the wait.
+
     async def host_is_gone(self) -> None:
         """Wait no longer for its machine, although it may still run there."""
         if not self.link.up.is_set():
@@ -294,7 +333,8 @@ class Node:
         if self._given_up_outage == self.link.down_since:
             # The host may have returned, and a new process may just be logging in.
             return self.link.down_since + RECONNECT_S * (self.link.fault is None)
-        orphaned_at = self.link.down_since + 2 * self.link.silence + self._orphan_after
+        since = monotonic() if self._pause else max(self.link.down_since, self._paused_until)
+        orphaned_at = since + 2 * self.link.silence + self._orphan_after
         return orphaned_at + self._stop_time + KILL_TIME.total_seconds()
 
     def _hold_of(self, session: Session) -> float:
@@ -314,6 +354,8 @@ class Node:
             self._has_lived |= self.session.life is not None and report["t"] == "state"
             self._orphan_after = self.link.settings.orphan_after
             self.session.take(report)
+            if report["t"] == "output":
+                self.heard[report["stream"]] = report["number"] + report["text"].count("\n")
 
     async def _follow(self, session: Session) -> None:
         try:
@@ -359,7 +401,8 @@ class Node:
             if self._given_up_outage == link.down_since:
                 silent = f"{link.name} does not answer, and is given up"
             raise ProviderError(f"{silent}: {link.fault or 'no login'}", Disposition.ATTEMPT_ENDING)
-        self.waits(Wait(f"an answer of {link.name}", seconds, unreachable=True))
+        silence = Wait(f"an answer of {link.name}", seconds, unreachable=True)
+        self.waits(Wait(f"its machine: {self._pause}") if self._pause else silence)
         return seconds
 
     async def _attach_or_begin(self, session: Session) -> None:
@@ -370,6 +413,9 @@ class Node:
             life=session.spec.get("life"), fence=self._fence, hold=self._hold_of(session),
         )  # fmt: skip
         self.code = fingerprint_in(found["code"])
+        self.began = monotonic() - found["age"] if self.began is None else self.began
+        self._planned = math.inf if found["stop_in"] is None else None
+        self.attached()
         if self.gpus is not None:
             session.spec["env"].update(self.gpus.found(found["gpus"]))
         self._may_run |= found["runs"]
@@ -434,7 +480,8 @@ class Node:
             await archive.unpack(link, self.name, lambda what: self.waits(Wait(what)))
         own = {"CLUSTER_RECONCILER_SLOT": str(slot), **variables_of(link)}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
-        spec["hold"] = self._hold_of(session)
+        spec["hold"], spec["may_expire"] = self._hold_of(session), self._slots is None
+        await self._plan_stop()
         start = {
             "key": session.key, "digest": session.digest, "boot": link.machine["boot"],
             "stop_time": spec["stop_time"], "protocol": VERSION,
