@@ -344,7 +344,7 @@ class HasBootOptions(Protocol):
 
     @property
     def boot_options(self) -> Collection[str]:
-        """Any of "ready.http" and "stop_signal"."""
+        """Any of "ready.http", "stop_signal" and "before_stop"."""
 
 
 def has_boot_option(provider: object, name: str) -> bool:

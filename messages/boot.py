@@ -13,6 +13,8 @@ DEFAULT_STOP_TIME = timedelta(seconds=10)
 KILL_TIME = timedelta(seconds=4)
 """What a provider may need after `stop_time`, to kill a node and to see that it is gone."""
 NO_TIME = timedelta(0)
+LEFT_TO_COMMAND = timedelta(seconds=2)
+"""The end of `stop_time`, which `before_stop` cannot use up."""
 TIME_MAX = timedelta(days=7)
 """A longer time is probably a mistake in the unit."""
 TIMES = frozenset({
@@ -100,7 +102,7 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     mounts: tuple[ProviderMount, ...] = ()
     ready: ReadyCheck | None = None
     stop_time: timedelta = DEFAULT_STOP_TIME
-    """The time between TERM and KILL."""
+    """The time between TERM, or the start of `before_stop`, and KILL."""
     verify_time: timedelta | None = None
     """The limit of each verify command.  None: the provider's own, 60 s for `ProcessProvider`."""
     shell: str = ""
@@ -110,6 +112,9 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     stop_signal: str = ""
     """Such as "SIGQUIT" or "INT".  The command's main process gets it, and the other processes get
     TERM when that has ended.  Default: all get TERM at once."""
+    before_stop: str = ""
+    """A shell command line that runs once before a running command gets its signal, for at most
+    `time_before_stop`.  The stop goes on whatever its result.  A setup has none."""
 
     def __eq__(self, other: object) -> bool:
         """Compare the values as they are, so that what is stored and summed keeps its order."""
@@ -132,6 +137,11 @@ def time_to_verify(boot: BootSpec) -> timedelta:
 def time_to_get_ready(boot: BootSpec) -> timedelta:
     """What the spec grants its command to become ready."""
     return NO_TIME if boot.ready is None else boot.ready.timeout
+
+
+def time_before_stop(boot: BootSpec) -> timedelta:
+    """What the spec grants `before_stop`.  It is a part of `stop_time`, so no deadline moves."""
+    return boot.stop_time - min(LEFT_TO_COMMAND, boot.stop_time / 2)
 
 
 def signs_of(ready: ReadyCheck) -> list[str]:
@@ -199,6 +209,10 @@ def faults_of(boot: BootSpec) -> Iterator[str]:
                 yield f"{prefix}{field} must be {expected}, found {value.total_seconds():g} s"
     if expected := expected_signal(boot.stop_signal):
         yield f"stop_signal must be {expected}, found {boot.stop_signal!r}"
+    if boot.before_stop and not boot.stop_time:
+        yield "before_stop runs within stop_time, which is 0; raise stop_time"
+    if "\0" in boot.before_stop:
+        yield "before_stop has a NUL character; remove it"
     if lifecycle is not None:
         yield from faults_of_lifecycle(lifecycle)
     if ready is not None:

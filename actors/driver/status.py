@@ -358,6 +358,11 @@ def _node_status(
     )
 
 
+def _stop_of(node: ManagedNode) -> str:
+    has_hook = node.record.desired.boot.before_stop and not (node.life and node.life.is_setup)
+    return "its before_stop and " * bool(has_hook) + _OPERATIONS[OperationKind.CANCEL_BOOTSTRAP]
+
+
 def _wait(
     node: ManagedNode,
     spec: LogicalNodeSpec | None,
@@ -378,7 +383,7 @@ def _wait(
             if node.missing is not None and node.pending.kind is OperationKind.LOOKUP_ENDPOINT:
                 what = _LOOK_FOR_MISSING
             if killed_at := end_of_stop_time(node, now, retry):
-                what, until = _OPERATIONS[OperationKind.CANCEL_BOOTSTRAP], killed_at
+                what, until = _stop_of(node), killed_at
             return f"{what}, {node.pending.id}" + (" (adopt only)" * node.pending.adopt_only), until
         case "restart" if exhausted:
             return _NO_ATTEMPT_ID

@@ -107,7 +107,11 @@ def _has(part: object, member: str, protocol: type) -> bool:
 
 def boot_options_of(boot: BootSpec) -> list[str]:
     """Those that it sets.  See `HasBootOptions`."""
-    options = {"ready.http": boot.ready and boot.ready.http, "stop_signal": boot.stop_signal}
+    options = {
+        "ready.http": boot.ready and boot.ready.http,
+        "stop_signal": boot.stop_signal,
+        "before_stop": boot.before_stop,
+    }
     return [name for name, value in options.items() if value]
 
 

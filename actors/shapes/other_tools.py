@@ -29,6 +29,7 @@ NAMES = TABLES | _by_word({
     "stop_time": "stop_grace_period terminationGracePeriodSeconds stopwaitsecs kill_timeout "
                  "TimeoutStopSec stop_duration stop_timeout",
     "stop_signal": "stopsignal stopSignal StopSignal STOPSIGNAL KillSignal kill_signal",
+    "before_stop": "preStop pre_stop prestop ExecStop on_stop stop_command",
     "image": "image_id container_image",
     "mounts": "volumes volume volumeMounts",
     "memory": "mem_limit mem ram",

@@ -53,6 +53,8 @@ def _command_lines(path: Path, group: GroupTable) -> Iterator[tuple[Path, str]]:
     yield (*path, "setup"), group.of_lifecycle("setup")
     yield (*path, "command"), short.get("command", "")
     yield (*path, "boot", "start_swactor_command"), boot.start_swactor_command
+    yield (*path, "before_stop"), short.get("before_stop", "")
+    yield (*path, "boot", "before_stop"), boot.before_stop
     for place, lines, ready in (
         (("verify",), short.get("verify", ()), short.get("ready")),
         (("boot", "verify_commands"), boot.verify_commands, boot.ready),

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.account import HOUR, Bill
 from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.state import Gathering
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -33,7 +34,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import Addresses
 
-VERSION = 3
+VERSION = 4
 """The latest.  A file gets the lowest version that can express it: see `_version_of`."""
 
 
@@ -96,6 +97,7 @@ class Stored(Struct, frozen=True):
     """US dollars, for the machines that are gone."""
     used_up: float = 0.0
     """See `Account.used_up`."""
+    gatherings: dict[NodeGroupId, Gathering] = {}
 
     def lasts(self, lasts: timedelta | None) -> timedelta | None:
         """How long machines whose timers run for so long last without a reconciler: the timers also
@@ -149,6 +151,8 @@ def encoded(stored: Stored) -> bytes:
 def _version_of(stored: Stored) -> int:
     """An older release ignores the fields that it does not know, so it must refuse such a file."""
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
+    if any(boot.before_stop for boot in boots):
+        return 4
     has_options = any(mount.options for boot in boots for mount in boot.mounts)
     has_new_check = any(boot.ready and (boot.ready.http or boot.ready.port_step) for boot in boots)
     if has_options or has_new_check or any(boot.stop_signal for boot in boots):

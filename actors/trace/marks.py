@@ -98,7 +98,10 @@ def _unless_set(value: Struct, field: str) -> Struct:
 
 def _summed_boot(boot: BootSpec) -> Struct:
     summed = replace(
-        _SummedBoot(*astuple(boot)), shell=boot.shell or None, stop_signal=boot.stop_signal or None
+        _SummedBoot(*astuple(boot)),
+        shell=boot.shell or None,
+        stop_signal=boot.stop_signal or None,
+        before_stop=boot.before_stop or None,
     )
     if boot.ready or boot.mounts:
         mounts = [_unless_set(mount, "options") for mount in boot.mounts]

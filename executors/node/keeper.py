@@ -27,10 +27,12 @@ from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, how_it_ended
 from cluster_reconciler.executors.node.main_process import stop_main_first
 from cluster_reconciler.executors.node.network import interface_of
+from cluster_reconciler.executors.node.presence import OF_KEEPER
 from cluster_reconciler.executors.node.readiness import Readiness
 from cluster_reconciler.executors.node.streams import Lines, Mask, Tail
 from cluster_reconciler.executors.node.swarm_client import SwarmClient
 from cluster_reconciler.executors.node.timer import extend
+from cluster_reconciler.executors.node.wall_time import REASON, WallTime
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Cause, End, Spec, Stage, State
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
 STATE_FILE = "state.json"
 SAVE_AGAIN_S = 5.0
 HOLD_AGAIN_S = 1.0
+RAISE_STOP_TIME = "if it needs longer, raise stop_time"
 
 
 class Over(Exception):
@@ -63,6 +66,9 @@ class Keeper:
         if self._life is not None:
             self._logs.continue_numbers()
         loop.ticks.append(self._tick)
+        self._wall_time = WallTime(folder)
+        if spec.get("may_expire"):
+            loop.ticks.append(self._wall_time.tick)
         self.attachment = Attachment(loop, self._logs.recent, self._state, spec["orphan_after"])
         self.attachment.hold = spec.get("hold", 0.0)
         ready = spec["ready"]
@@ -74,6 +80,7 @@ class Keeper:
         self._clean = False
         self._save_at = self._hold_at = 0.0
         self._command: Command | None = None
+        self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
 
@@ -157,8 +164,8 @@ class Keeper:
         self._wait(lambda: False, NEVER)
 
     def _stop(self, over: Over) -> None:
-        """TERM to every process, and KILL after the stop time.  The reason is reported first, so
-        that a node that has failed does not show as running meanwhile."""
+        """`before_stop`, TERM to every process, and KILL after the stop time.  The reason is
+        reported first, so that a node that has failed does not show as running meanwhile."""
         processes, seconds = self._processes, self._spec["stop_time"]
         self._reason = over.reason and self._shell.mask.text(over.reason)
         if self._life is not None:
@@ -167,14 +174,18 @@ class Keeper:
         if self._swarm is not None:
             self._swarm.leave(self._reason or "the node was asked to end")
         if self._life is None:
+            self._begin_stop()
+        left, first = seconds, self._spec.get("stop_signal", "TERM")
+        if (before_stop := self._before_stop) is not None:
+            self._await_before_stop(before_stop)
             self._terminate()
+            # Also a keeper that was held up leaves the command the rest of the time.
+            used = min(time.monotonic() - before_stop.begun, self._spec["before_stop"]["seconds"])
+            left, first = seconds - used, "before_stop began"
         if not processes.adopts:
             self._loop.ticks.append(lambda _now: 0.1)  # No signal tells of the end of an orphan.
-        if not self._loop.run_until(lambda: processes.have_ended() or self._must_hurry(), seconds):
-            first = self._spec.get("stop_signal", "TERM")
-            killed = f"killed {seconds:g} s after {first}; if it needs longer, raise stop_time"
-            self._logs.note(killed)
-            self._warn(killed)
+        if not self._loop.run_until(lambda: processes.have_ended() or self._must_hurry(), left):
+            self._complain(f"killed {seconds:g} s after {first}; {RAISE_STOP_TIME}")
         self._clean = processes.kill()
         for output in self._outputs:
             output.drain()
@@ -189,12 +200,12 @@ class Keeper:
             replace_file(UNREAD_FILE, unread)
 
     def _end_life(self, number: int, over: Over) -> None:
-        """Send TERM and record the end.  An exit counts if it comes before TERM, so nothing slow
-        stands between the last look at the command and the signal."""
+        """Begin the stop and record the end.  An exit counts if it comes before TERM or
+        `before_stop`, so nothing slow stands between the last look at the command and those."""
         self._processes.collect()
         command = self._command
         code = command.code if command else None
-        self._terminate()
+        self._begin_stop()
         cause: Cause
         # Whoever signals the keeper, as at a shutdown, may have signalled the command too.
         if command is None or code is None or self._loop.stop_signal is not None:
@@ -211,6 +222,35 @@ class Keeper:
         if command.code == 0 and self._life is not None and self._life["may_end"]:
             return how_it_ended(0)
         return command.with_details(command.cause())
+
+    def _begin_stop(self) -> None:
+        """Start `before_stop` if it is due, or else send the signal."""
+        before_stop, command = self._spec.get("before_stop"), self._command
+        if before_stop and command and not command.has_ended() and not self._must_hurry():
+            self._logs.note("running before_stop")
+            try:
+                sources = map(self._logs.source, STREAMS)
+                self._before_stop = Command(self._shell, before_stop["command"], *sources)
+            except OSError as error:
+                self._complain(f"`before_stop` cannot be started: {error.strerror}")
+        if self._before_stop is None:
+            self._terminate()
+
+    def _await_before_stop(self, before_stop: Command) -> None:
+        """Whatever it leaves running is stopped with the node's other processes."""
+        self._outputs.append(before_stop)
+        limit = self._spec["before_stop"]["seconds"]
+        left = before_stop.begun + limit - time.monotonic()
+        is_late = not self._loop.run_until(
+            lambda: before_stop.has_ended() or self._must_hurry(), left
+        )
+        before_stop.drain()
+        if before_stop.code is None:
+            before_stop.discard()
+        if is_late:
+            self._complain(f"`before_stop` was killed after {limit:g} s; {RAISE_STOP_TIME}")
+        elif before_stop.code:
+            self._complain(f"`before_stop` {before_stop.cause()}")
 
     def _terminate(self) -> None:
         name, command = self._spec.get("stop_signal"), self._command
@@ -248,6 +288,10 @@ class Keeper:
     def _warn(self, text: str) -> None:
         self.attachment.warn(text)
 
+    def _complain(self, text: str) -> None:
+        self._logs.note(text)
+        self._warn(text)
+
     def _fail(self, why: str, cause: Cause = "check") -> NoReturn:
         for output in self._outputs:
             output.drain()
@@ -266,7 +310,7 @@ class Keeper:
         if self.attachment.asked_to_stop:
             raise Over("stopped", None)
         if self._loop.stop_signal is not None:
-            raise Over("lost", f"its keeper {how_it_ended(-self._loop.stop_signal)}")
+            raise Over("lost", OF_KEEPER.why_stopped(self._loop.stop_signal))
         if time.monotonic() >= self._orphaned_at():
             seconds = self.attachment.orphan_after
             raise Over("orphaned", f"no reconciler was attached for {seconds:g} s")
@@ -279,6 +323,8 @@ class Keeper:
         if time.monotonic() >= self._overdue_at:
             late = f"did not end within its time_limit of {self._spec['time_limit']:g} s"
             self._fail(late, "time_limit")
+        if self._wall_time.is_near:
+            raise Over("stopped", REASON)
 
     def _orphaned_at(self) -> float:
         if self._holds_machine():

@@ -52,6 +52,14 @@ class Ready(_ReadyOptions):
     check_time: float
 
 
+class BeforeStop(TypedDict):
+    """What runs before the command gets its signal; see `messages.BootSpec`."""
+
+    command: str
+    seconds: float
+    """Its limit, which is a part of the stop time."""
+
+
 class Life(TypedDict):
     """One numbered start of a command on its machine; see `life.py`."""
 
@@ -99,8 +107,11 @@ class _SpecOptions(TypedDict, total=False):
     """The program that gets `-c` and a command line, with its own arguments."""
     stop_signal: str
     """Such as "QUIT"; see `main_process.py`."""
+    before_stop: BeforeStop
     workdir: str
     """Commands start here instead of in `work`."""
+    may_expire: bool
+    """Its machine may have a wall time; see `wall_time.py`."""
 
 
 class Spec(_SpecOptions):

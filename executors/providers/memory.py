@@ -78,7 +78,7 @@ class MemoryProvider:
     """See the module's text.  The attributes may be changed at any time."""
 
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal")
+    boot_options = ("ready.http", "stop_signal", "before_stop")
 
     def __init__(
         self,

@@ -89,7 +89,7 @@ def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
     """What looks like a secret in the commands and arguments."""
     check = (boot.ready.command or boot.ready.http) if boot.ready is not None else ""
     setup = boot.lifecycle.setup if boot.lifecycle is not None else ""
-    commands = (*boot.verify_commands, boot.start_swactor_command, check, setup)
+    commands = (*boot.verify_commands, boot.start_swactor_command, check, setup, boot.before_stop)
     told = [
         *((command, without_secrets(command)) for command in commands),
         *zip(boot.args, words_without_secrets(boot.args), strict=True),

@@ -1,4 +1,4 @@
-"""A provider that does not know `ready.http` or `stop_signal` is not asked for them."""
+"""A provider that does not know an option such as `stop_signal` is not asked for it."""
 
 from unittest import SkipTest
 
@@ -14,6 +14,7 @@ from cluster_reconciler.messages import ShapeError
 OPTIONS = {
     "ready.http": {"ready": ReadyCheck(http="http://localhost:8000/")},
     "stop_signal": {"stop_signal": "INT"},
+    "before_stop": {"before_stop": "./drain"},
 }
 
 

@@ -1,10 +1,11 @@
-"""`ready.http`, `stop_signal` and the order of stops, on SSH hosts and on a cloud."""
+"""`ready.http`, `stop_signal`, `before_stop` and the order of stops, on SSH hosts and on a cloud."""
 
 import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import MachinesProvider, ReadyCheck
 from tests.docker_engine.docker_kit import free_port
+from tests.log_kit import logged
 from tests.process.test_process_ready_http import serve
 from tests.process.test_process_stop_signal import IN_ORDER, master_in, record_in
 from tests.ssh.ssh_kit import workers
@@ -30,3 +31,26 @@ def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_
     cluster.drain()
 
     assert record_in(tmp_path) == [*(line.format("QUIT") for line in IN_ORDER), "server"]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [pytest.param("hosts", marks=pytest.mark.slow), pytest.param("cloud", marks=pytest.mark.proof)],
+)
+def test_before_stop_runs_first_and_its_failure_is_reported(lab, start, tmp_path, kind):
+    command = "trap 'echo TERM >>$RECORD; exit' TERM; echo up; sleep 1000 & wait"
+    line, ready = "echo before >>$RECORD; echo no luck; exit 3", ReadyCheck(output="up")
+    shape = workers(
+        1, command, env=master_in(tmp_path), ready=ready, before_stop=line, stop_time=60
+    )
+    if kind == "cloud":
+        cluster = start(shape, provider=MachinesProvider(Cloud(lab)))
+    else:
+        cluster = start(shape, hosts=[lab.host().name])
+    cluster.wait_converged(60)
+
+    with logged("WARNING", "{message}") as warnings:
+        cluster.drain()
+
+    assert record_in(tmp_path) == ["before", "TERM"]
+    assert "w-0: `before_stop` exited with code 3: no luck" in warnings

@@ -23,7 +23,13 @@ from cluster_reconciler.messages import (
     LifeSpec,
     ReadyCheck,
 )
-from cluster_reconciler.messages.boot import PORT_MAX, port_of, ready_of, signal_name
+from cluster_reconciler.messages.boot import (
+    PORT_MAX,
+    port_of,
+    ready_of,
+    signal_name,
+    time_before_stop,
+)
 
 JOIN_AFTER = timedelta(seconds=1)
 VERIFY_TIMEOUT = timedelta(seconds=60)
@@ -53,6 +59,7 @@ def node_spec(
     env = {"PYTHONUNBUFFERED": "1", **variables, **context.env}
     for text in (
         boot.start_swactor_command,
+        boot.before_stop,
         *boot.args,
         *boot.verify_commands,
         *env,
@@ -84,8 +91,8 @@ def node_spec(
     }
     if shell:
         spec["shell"] = shell
-    if boot.stop_signal and not (life and life.is_setup):
-        spec["stop_signal"] = signal_name(boot.stop_signal)
+    if not (life and life.is_setup):
+        _add_way_to_stop(spec, boot)
     if life is not None:
         lifecycle = boot.lifecycle or Lifecycle()
         spec["life"] = _life(life, lifecycle, life_digest(session))
@@ -102,6 +109,14 @@ def shell_of(boot: BootSpec) -> list[str]:
         raise ProviderError(
             f'shell has an open quote: {boot.shell!r}; give a program, such as "bash -l"'
         ) from None
+
+
+def _add_way_to_stop(spec: Spec, boot: BootSpec) -> None:
+    if boot.stop_signal:
+        spec["stop_signal"] = signal_name(boot.stop_signal)
+    if boot.before_stop:
+        seconds = time_before_stop(boot).total_seconds()
+        spec["before_stop"] = {"command": boot.before_stop, "seconds": seconds}
 
 
 def _life(life: LifeSpec, lifecycle: Lifecycle, digest: str) -> Life:

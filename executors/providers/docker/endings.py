@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from shlex import join
 
 from cluster_reconciler.executors.node.command import SOON_S
+from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.readiness import NOT_RUN
 from cluster_reconciler.executors.providers.docker.engine import Json
 
@@ -37,3 +38,15 @@ def image_advice(replaced: Iterable[str], code: int, ran: float, lines: Iterable
             f"begin command with `{entrypoint}`"
         )
     return ""
+
+
+def before_stop_fault(word: str, limit: float) -> str:
+    """For what the container has said of it: "unknown", "late" or an exit code."""
+    if word == "unknown":
+        return (
+            "`before_stop` will not run, because an earlier release has made its container; "
+            "get a new one with `down` and `up`"
+        )
+    if not word.isdigit():
+        return f"`before_stop` was killed after {limit:g} s; if it needs longer, raise stop_time"
+    return f"`before_stop` {how_it_ended(int(word))}; see the node's logs"

@@ -24,6 +24,16 @@ cr_lacked_memory() {{
 }}
 """
 
+KILL_TREE = """
+cr_kill_tree() {
+  kill -STOP $1
+  for cr_file in /proc/[0-9]*/stat; do
+    read -r cr_x <$cr_file && case ${cr_x##*) } in ?" $1 "*) cr_kill_tree ${cr_x%% *};; esac
+  done
+  kill -KILL $1
+}
+"""
+
 # Behind `&` a job would ignore INT and QUIT, which some shells cannot undo.  So it starts in the
 # foreground, and kills the subshell that waits for it.
 _START = """
@@ -79,11 +89,41 @@ cr_find_main() {
 }
 """
 
+# It starts as a job does.  The first line of its file is a comment with its limit.
+_BEFORE_STOP = """
+cr_start_before_stop() {
+  cr_read before_stop cr_x cr_before || return
+  cr_before=$((cr_now + cr_before))
+  ( ( ( read cr_hook cr_x cr_x cr_y cr_x </proc/self/stat
+        echo $cr_hook >$cr_dir/before_pid; kill -KILL $cr_y
+        (. $cr_dir/before_stop); echo $? >$cr_dir/before_code
+      ); : ); : ) 2>/dev/null
+}
+cr_await_before_stop() {
+  cr_read before_pid cr_hook || cr_hook=none
+  while [ ! -s $cr_dir/before_code ] && [ -e /proc/$cr_hook ]; do
+    cr_clock
+    if [ $cr_now -gt $cr_before ]; then
+      (cr_kill_tree $cr_hook) 2>/dev/null
+      cr_say before-stop late
+      return
+    fi
+    (sleep $cr_short; :) 2>/dev/null
+  done
+  cr_read before_code cr_x || cr_x=137
+  [ $cr_x = 0 ] || cr_say before-stop $cr_x
+}
+"""
+
 # `cr_stop_first` begins a stop, and `cr_stop_rest` goes on with it.  It has time until `cr_until`.
 _STOP = """
 cr_term_all() { (kill -TERM -1; kill -CONT -1) 2>/dev/null; }
 cr_stop_first() {
-  cr_clock; cr_until=$((cr_now + cr_grace))
+  cr_clock; cr_until=$((cr_now + cr_grace)) cr_before=
+  [ "$cr_exited" ] || cr_start_before_stop
+  [ "$cr_before" ] || cr_signal
+}
+cr_signal() {
   if [ -z "$cr_exited" ] && cr_read main cr_main cr_number cr_name; then
     cr_main=$(exec 2>/dev/null; cr_find_main)
   else
@@ -93,6 +133,7 @@ cr_stop_first() {
   [ "$cr_main" ] || cr_term_all
 }
 cr_stop_rest() {
+  if [ "$cr_before" ]; then cr_await_before_stop; cr_signal; fi
   [ "$cr_main" ] || return 0
   ( while cr_clock && [ $cr_now -le $cr_until ] && read -r cr_x </proc/$cr_main/stat; do
       case ${cr_x##*) } in Z*) break;; esac
@@ -127,7 +168,7 @@ cr_say_ended() {{
   if cr_lacked_memory; then cr_say out-of-memory; fi
   cr_say ended $cr_end $cr_code
 }}
-{MEMORY}{_START}{_FIND_MAIN}{_STOP}
+{MEMORY}{KILL_TREE}{_START}{_FIND_MAIN}{_BEFORE_STOP}{_STOP}
 cr_short=0.02
 (sleep 0.001) 2>/dev/null || {{ cr_short=1; (sleep 0) 2>/dev/null || cr_short=; }}
 """

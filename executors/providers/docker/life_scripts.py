@@ -49,6 +49,7 @@ cr_record() {{
   (sync $cr_kept/life; :) 2>/dev/null
 }}
 cr_clear() {{
+  for cr_x in stop pid code; do [ ! -s $cr_dir/before_$cr_x ] || : >$cr_dir/before_$cr_x; done
   for cr_x in job code main pid ready since stage stop stopping; do : >$cr_dir/$cr_x; done
   cr_job= cr_end= cr_why= cr_since=
 }}

@@ -16,6 +16,7 @@ from functools import partial
 from http.client import HTTPException
 from time import monotonic
 
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.command import LAST_LINES
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.recent_output import (
@@ -26,6 +27,7 @@ from cluster_reconciler.executors.node.recent_output import (
 from cluster_reconciler.executors.node.streams import ESCAPE, READ_BYTES, Lines, Mask
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Stream
 from cluster_reconciler.executors.providers.docker.connection import ANSWER_S, Connection
+from cluster_reconciler.executors.providers.docker.endings import before_stop_fault
 from cluster_reconciler.executors.providers.docker.engine import Engine, Frames, Json, Refused, send
 from cluster_reconciler.executors.providers.docker.first_process import MARK
 from cluster_reconciler.executors.providers.docker.record import CAUSES
@@ -44,7 +46,7 @@ FIRST_LINE_S = 0.25
 _TURN = threading.Lock()
 """Nodes take turns by the piece.  Threads that compete for each line are several times slower."""
 _STREAMS = {1: Stream.STDOUT, 2: Stream.STDERR}
-_WORDS = rb"(verifying|running|killed|out-of-memory|ended (\S+) (\d+))\n"
+_WORDS = rb"(verifying|running|killed|out-of-memory|before-stop \w+|ended (\S+) (\d+))\n"
 _TOLD = re.compile(re.escape(MARK.encode()) + _WORDS)
 
 
@@ -58,6 +60,7 @@ class Output:
         self._since = _start_of(container["State"])
         """What is older is from an earlier session, or was skipped."""
         self._awaited = spec["ready"]["output"].encode() if spec["ready"] else b""
+        self._before_stop_s = spec["before_stop"]["seconds"] if "before_stop" in spec else 0.0
         self.has_printed = not self._awaited
         """Whether the text of `ready.output` was seen."""
         self.end: tuple[str, int] | None = None
@@ -226,9 +229,15 @@ class Output:
         self._lines[stream].feed(data)
         if told:
             self._lines[stream].end()
-            self._note(stream, told[1].split()[0])
+            self._note(stream, *told[1].split())
 
-    def _note(self, stream: Stream, word: bytes) -> None:
+    def _note(self, stream: Stream, word: bytes, *details: bytes) -> None:
+        if word == b"before-stop":
+            if stream is Stream.STDERR:
+                fault = before_stop_fault(details[0].decode(), self._before_stop_s)
+                self._recent.add(stream, MARK + fault)
+                logger.warning("{}: {}", self._context.identity.node, fault)
+            return
         if word in {b"killed", b"out-of-memory"}:
             self.was_killed |= word == b"killed"
             self.lacked_memory |= word == b"out-of-memory"

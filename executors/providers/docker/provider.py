@@ -80,7 +80,7 @@ class DockerProvider:
     """See `executors.provider.Provider`, and docs/docker.md.  Safe for threads."""
 
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal")
+    boot_options = ("ready.http", "stop_signal", "before_stop")
 
     def __init__(  # noqa: PLR0913 - the keys of a shape file
         self,

@@ -10,6 +10,8 @@ shell, which lives as long as its connection.  They share these files, which are
 - `boot`: the digest of what the job was made from.
 - `pid`, `code`: the job's process, and its exit code.
 - `main`: if the command has a stop signal, its process, and the signal's number and name.
+- `before_stop`: that command with its environment, once the node's command has started.
+- `before_pid`, `before_code`: its process, and its exit code.
 - `kills`: how many processes had been killed for memory before the job.
 - `ready`, `stopping`: they are empty or not.  A shell alone cannot remove a file.
 
@@ -26,7 +28,13 @@ from cluster_reconciler.executors.node.machine import LINUX_SIGRTMIN, how_it_end
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker import environment
-from cluster_reconciler.executors.providers.docker.first_process import COMMON, FOLDER, MARK, MEMORY
+from cluster_reconciler.executors.providers.docker.first_process import (
+    COMMON,
+    FOLDER,
+    KILL_TREE,
+    MARK,
+    MEMORY,
+)
 
 KEPT = "/.cluster-reconciler-kept"
 """Its files are on the container's disk, so they outlast a stop.  None has a secret."""
@@ -80,14 +88,7 @@ exit $cr_code
 SECOND_SHELL = f"""
 exec 2>/dev/null
 [ -s {FOLDER}/stopping ] && exit
-{_LISTENS}{MEMORY}
-cr_kill() {{
-  kill -STOP $1
-  for cr_file in /proc/[0-9]*/stat; do
-    read -r cr_x <$cr_file && case ${{cr_x##*) }} in ?" $1 "*) cr_kill ${{cr_x%% *}};; esac
-  done
-  kill -KILL $1
-}}
+{_LISTENS}{MEMORY}{KILL_TREE}
 """
 
 STAGE = f"""read cr_answer <{FOLDER}/stage || cr_answer=idle
@@ -108,7 +109,7 @@ cr_remove() {
 LACKED_MEMORY = "cr_lacked_memory && cr_answer=yes"
 NOTE_READY = f"echo >{FOLDER}/ready"
 GIVE = f"echo given >{FOLDER}/stage; kill -USR1 1"
-END_CHECK = "cr_kill $!; wait"
+END_CHECK = "cr_kill_tree $!; wait"
 
 
 def question(code: str) -> str:
@@ -143,8 +144,8 @@ read cr_x <{FOLDER}/boot && [ "$cr_x" != {digest} ] && cr_answer=other"""
 def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -> str:
     """`first` runs before the node's variables are set, and `last` just before its command.
     Raises ProviderError."""
-    lines = [f": >{FOLDER}/job", "trap - INT QUIT", "exec 2>&3", "cr_apart=", *first]
-    lines += [environment.prepare(spec)]
+    opening = ["trap - INT QUIT", "exec 2>&3", "cr_apart=", *first, environment.prepare(spec)]
+    lines = [f": >{FOLDER}/job", *opening]
     if shell := spec.get("shell"):
         lines += [f"echo shell >{FOLDER}/stage", f"command -v {quote(shell[0])} >/dev/null || exit"]
     for number, line in enumerate(spec["verify"]):
@@ -152,6 +153,8 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
         lines += [f"{environment.run(spec, line)} 3>&- || exit"]
     if spec["ready"] and (port := spec["ready"]["port"]):
         lines += [_LISTENS, f"echo port >{FOLDER}/stage", f"cr_listens {port:04X} && exit 1"]
+    if "before_stop" in spec:
+        lines += _write_before_stop(spec, opening)
     lines += ["cr_say running", *last, f"echo running >{FOLDER}/stage", "exec 3>&-"]
     for descriptor, stream in enumerate(("stdout", "stderr"), 1):
         for path in spec["sources"][stream]:
@@ -172,6 +175,17 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
     if "\0" in job:
         raise ProviderError("a command or variable of the node has a NUL character; remove it")
     return f"printf '%s\\n' {quote(job)} >{FOLDER}/job"
+
+
+def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
+    """The first process of an earlier release, whose functions the job has, would ignore it."""
+    line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
+    run = f"exec $cr_apart {environment.run(spec, line)} 3>&-"
+    script = "\n".join([f"# {round(seconds * 100)}", *opening, run])
+    return [
+        "command -v cr_start_before_stop >/dev/null || cr_say before-stop unknown",
+        f"(umask 77; printf '%s\\n' {quote(script)} >{FOLDER}/before_stop)",
+    ]
 
 
 def linux_signal(text: str) -> tuple[int, str]:

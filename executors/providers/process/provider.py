@@ -97,7 +97,7 @@ class ProcessProvider:
     threads."""
 
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal")
+    boot_options = ("ready.http", "stop_signal", "before_stop")
 
     def __init__(
         self,
