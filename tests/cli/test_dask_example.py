@@ -6,12 +6,13 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.cli.process_kit import until, up
+from tests.cli.process_kit import MODULE, Command, until, up
 from tests.ssh.hosts import Lab
 
 __all__ = ["up"]
@@ -31,6 +32,41 @@ with Client(sys.argv[1]) as client:
     client.wait_for_workers(2)
 """
 """The worker that is the first to get 50 is killed, with the results that it holds."""
+COUNTED_JOB = """
+import sys, time
+from pathlib import Path
+from distributed import Client, wait
+
+def square(n, folder=Path.cwd(), gate=""):
+    with open(folder / "executions", "a") as file:
+        print(n, file=file)
+    while not (folder / gate).exists():
+        time.sleep(0.02)
+    return n * n
+
+with Client(sys.argv[1]) as client:
+    workers = list(client.nthreads())
+    def spread(numbers, **keys):
+        return [
+            client.submit(square, n, **keys, workers=workers[n % 3], allow_other_workers=True)
+            for n in numbers
+        ]
+    wait(held := spread(range(60)))
+    running = spread(range(60, 63), gate="finish")
+    while len(Path("executions").read_text().split()) < 63:
+        time.sleep(0.02)
+    print("busy", flush=True)
+    is_leaving = lambda dask_scheduler: len(dask_scheduler.running) == 1
+    while not client.run_on_scheduler(is_leaving):
+        time.sleep(0.02)
+    Path("finish").touch()
+    while len(client.nthreads()) > 1:
+        time.sleep(0.02)
+    print("sum", client.submit(sum, held + running).result(), flush=True)
+    endless = client.submit(square, -1, gate="never")
+    time.sleep(1000)
+"""
+"""Each of three workers holds results, and has a task that runs until two of them are leaving."""
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 
@@ -77,6 +113,7 @@ def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
         ours = f'hosts = {[host.name for host in hosts]}\nssh_config = "{lab.config}"'
         text = re.sub(r"(?m)^hosts = .*", ours, text)
         text = text.replace("exec dask", f"TMPDIR={tmp_path} exec {sys.executable} -m dask")
+        text = text.replace("exec python3", f"exec {sys.executable}")
         (tmp_path / "dask.toml").write_text(text)
 
         running = up("dask.toml", "--logs")
@@ -86,3 +123,43 @@ def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
         assert scheduler in {f"{host.address}:{port}" for host in hosts}
         assert_a_job_survives(running, scheduler, tmp_path)
         assert not any(host.places() for host in hosts)
+
+
+@pytest.mark.parametrize(
+    "retires",
+    [pytest.param(True, marks=pytest.mark.slow), pytest.param(False, marks=pytest.mark.proof)],
+)
+def test_scaling_down_computes_nothing_twice(example, port, tmp_path, up, retires):
+    # Given three busy workers
+    file, executions = tmp_path / "dask.toml", tmp_path / "job" / "executions"
+    example = example if retires else example.partition("\nbefore_stop =")[0]
+    file.write_text(example.replace("count = 2", "count = 3"))
+    running = up("dask.toml", PATH=PATH, TMPDIR=str(tmp_path))
+    running.wait_for("4 nodes are running")
+    executions.parent.mkdir()
+    job = Command(executions.parent, f"127.0.0.1:{port}", program=("-c", COUNTED_JOB))
+    try:
+        job.wait_for("busy")
+
+        # When two of them are removed at once
+        file.write_text(file.read_text().replace("count = 3", "count = 1"))
+        env = {**os.environ, "XDG_STATE_HOME": str(running.state)}
+        apply = [sys.executable, *MODULE, "apply", file, "--yes"]
+        subprocess.run(apply, env=env, check=True, timeout=90)
+
+        # Then the result is right, and only without before_stop is anything computed again
+        job.wait_for(f"sum {sum(n * n for n in range(63))}\n")
+        twice = {n for n, times in Counter(executions.read_text().split()).items() if times > 1}
+        if retires:
+            assert not twice
+        else:
+            assert len(twice) == 42
+
+        # And the end of the cluster waits for no task
+        until(lambda: "-1" in executions.read_text().split())
+        running.send(signal.SIGINT)
+        assert running.wait() in (0, 130)
+    finally:
+        job.kill()
+    assert "before_stop`" not in running.errors
+    running.await_nothing_left()
