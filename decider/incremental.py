@@ -13,6 +13,7 @@ again when
 - its stop begins or ceases to wait for the nodes that name it,
 - it is replaced a few at a time, and the shape is new or its trial has ended,
 - its gang takes another step, or the jobs in its `after` have succeeded,
+- it must give its machine back, or may ask again (reported by `touch` too),
 - the budget has changed,
 - its action was in the last plan: the action may have been refused as stale,
 - it waits because of a limit, and a place is free.  These nodes are in one queue per gate.
@@ -190,6 +191,13 @@ class IncrementalReconciler:
         if self._stopping and (moment := self._stops.first()) is not None:
             requeue_at = min(moment, requeue_at or moment)
         return ReconcilePlan(tuple(numbered), generation, requeue_at, (), exhausted)
+
+    def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
+        """The standings for the next plan.  Their `changed` is since the latest one."""
+        if observed.nodes is not self._nodes or desired is not self._desired:
+            self._open_what_is_new(observed, desired)
+        self._groups.update(self._open, observed, desired, now)
+        return self._groups
 
     def held_back(self) -> tuple[LogicalNodeId, ...]:
         """Sorted: the nodes whose effect waits because of a limit, as of the latest plan."""

@@ -33,6 +33,8 @@ class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
     """None: it was interrupted, which says nothing about the command.  A service never succeeds."""
     is_unfit: bool = False
     """See `LifeEnd`."""
+    is_last: bool = False
+    """See `LifeEnd`."""
 
 
 class Life(Struct, frozen=True, gc=False, omit_defaults=True):

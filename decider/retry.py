@@ -41,7 +41,7 @@ def backoff(
     cap = policy.max_delay // _MICROSECOND
     whole = min(cap, initial << min(max(failures - 1, 0), _DOUBLINGS_MAX))
     shortened = whole - int(
-        whole * policy.jitter * _sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
+        whole * policy.jitter * sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
     )
     return max(policy.least_delay, timedelta(microseconds=shortened))
 
@@ -55,11 +55,11 @@ def spread(
     span: timedelta,
 ) -> timedelta:
     """A random part of the span, below span * jitter."""
-    sample = _sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
-    return timedelta(microseconds=int((span // _MICROSECOND) * policy.jitter * sample))
+    share = sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
+    return timedelta(microseconds=int((span // _MICROSECOND) * policy.jitter * share))
 
 
-def _sample(key: str) -> float:
+def sample(key: str) -> float:
     """A number from 0 to below 1 that depends only on the key."""
     digest = blake2b(key.encode("utf-8", "surrogatepass"), digest_size=7).digest()
     return int.from_bytes(digest, "big") / 2**56

@@ -6,8 +6,9 @@ and others get copies.
 
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
+from typing import Annotated
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.account import Account, Bill, Quote
@@ -20,6 +21,7 @@ from cluster_reconciler.messages import (
     Lifecycle,
     LogicalNodeId,
     NodeAttemptId,
+    NodeGroupId,
     NodeIntent,
     NodeRecord,
     NodeStage,
@@ -96,6 +98,13 @@ class ProgressDeadline(Struct, frozen=True, gc=False):
     deadline: datetime
 
 
+class InQueue(StrEnum):
+    """How far a machine has come in its provider's queue."""
+
+    WAITING = auto()
+    PLACED = auto()
+
+
 class Missing(Struct, frozen=True, gc=False):
     """A listing lacks the node's machine, or the swarm hears nothing of the node.  That is one
     witness: the machine counts as gone only when a direct look does not find it either."""
@@ -156,6 +165,23 @@ class ManagedNode(Struct, frozen=True, gc=False):
     """How many rented machines in a row have failed before their first login."""
     stopped_by: datetime | None = None
     """Only of a node that names others, once its stop has begun: when they cease to wait for it."""
+    in_queue: InQueue | None = None
+    """Only of a gang's member: what its provider has last said of a machine without an endpoint."""
+
+
+class Gathering(Struct, frozen=True, gc=False, omit_defaults=True):
+    """How a gang that lacks machines is getting on.  `lives/gathering.py` has the rule."""
+
+    since: Annotated[datetime, Meta(tz=True)] | None = None
+    """Since when it has only a part of its machines.  With `released`: since these are gone."""
+    is_overlong: bool = False
+    """That wait is longer than a normal start."""
+    rounds: int = 0
+    """How often it has given its machines back since it last ran, or was changed."""
+    released: frozenset[LogicalNodeId] = frozenset()
+    """These members give their machines back, and ask for none."""
+    pause: timedelta | None = None
+    """For how long.  None: until another member gets its machine."""
 
 
 class ClusterState(Struct, frozen=True, gc=False):
@@ -169,6 +195,8 @@ class ClusterState(Struct, frozen=True, gc=False):
     account: Account = Account()
     ordered_until: datetime = END_OF_TIME
     """From then on no stop waits for another: a drain must end within its limit."""
+    gatherings: dict[NodeGroupId, Gathering] | None = None
+    """The driver's own dict, like `nodes`.  None: gangs wait without a limit, as in old traces."""
 
 
 def has_ambiguous_create(node: ManagedNode) -> bool:
@@ -222,6 +250,12 @@ def is_evicted(node: ManagedNode, shape: ClusterShape) -> bool:
     """Whether the attempt must give up its machine now."""
     node_id = node.record.logical_node_id
     return shape.restart_lives.get(node_id) == EVICTED and shape.restarts[node_id] == node.attempt
+
+
+def is_released(node: ManagedNode, state: ClusterState) -> bool:
+    """Whether the node must do without a machine for now, because its gang has lacked others."""
+    gathering = state.gatherings.get(node.record.group_id) if state.gatherings else None
+    return gathering is not None and node.record.logical_node_id in gathering.released
 
 
 def owes_outputs(node: ManagedNode) -> bool:

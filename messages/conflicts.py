@@ -1,6 +1,7 @@
 """Combinations of a group's keys that cannot work, each with its remedy."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
 from graphlib import CycleError, TopologicalSorter
 from typing import Protocol
 
@@ -29,6 +30,8 @@ class _Group(Protocol):
     def parallel(self) -> int | None: ...
     @property
     def after(self) -> tuple[NodeGroupId, ...]: ...
+    @property
+    def gather_timeout(self) -> timedelta | None: ...
 
 
 class Conflict(Struct, frozen=True, gc=False):
@@ -42,7 +45,9 @@ class Conflict(Struct, frozen=True, gc=False):
 
 def conflicts_in(groups: Sequence[_Group]) -> Iterator[Conflict]:
     """All of them, within groups and between groups."""
-    if not any(g.boot.lifecycle or g.after or g.parallel is not None for g in groups):
+    if not any(
+        g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout for g in groups
+    ):
         return
     named = {group.group_id: group for group in groups}
     for group in groups:
@@ -71,6 +76,9 @@ def _within(group: _Group) -> Iterator[tuple[str, str, str]]:
     if group.max_unavailable is not None and (lifecycle.together or lifecycle.is_job):
         what = "gang" if lifecycle.together else "job"
         yield "max_unavailable", f"a {what} has no rolling update", "remove max_unavailable"
+    if group.gather_timeout is not None and not lifecycle.together:
+        remedy = "add together = true, or remove gather_timeout"
+        yield "gather_timeout", "only a gang waits for all its machines", remedy
     if lifecycle.together and group.count > GANG_MAX:
         yield "count", f"a gang has at most {GANG_MAX} nodes", "lower count, or remove together"
 

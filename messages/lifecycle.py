@@ -14,6 +14,7 @@ from msgspec.structs import replace
 SETUP_TIME = timedelta(hours=1)
 """The time limit of `setup`."""
 FETCH_TIMEOUT = timedelta(hours=1)
+GATHER_TIMEOUT = timedelta(minutes=15)
 RETRIES = 3
 GANG_MAX = 2_000
 """Each member gets the addresses of all in one variable, and Linux limits that to 128 KiB."""

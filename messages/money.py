@@ -14,6 +14,8 @@ PRICE = "price_per_hour"
 """The key of `LeaseFacts.provider_metadata` that has the machine's full price."""
 RENTED_AT = "rented_at"
 """The key that has the time of its create, in ISO 8601 with an offset.  It marks a rented lease."""
+IS_FREE = "is_free"
+"""The key that a rented lease has if it costs nothing, as on a shared cluster."""
 MAX_PRICE = "max_price"
 """The key of `DesiredNodeShape.options` that has the highest price of one machine."""
 

@@ -33,6 +33,8 @@ class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
     endpoint: Endpoint | None = None
     is_queued: bool = False
     """The machine waits in a queue of its provider, so `endpoint_timeout` begins anew."""
+    is_placed: bool = False
+    """With `is_queued`: it has its resources already, and is being prepared."""
 
 
 @final

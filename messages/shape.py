@@ -47,6 +47,8 @@ _COUNT_MISSING = -(2**64)  # No written shape can have it: that is beyond 64 bit
 
 _SECONDS_MAX = -timedelta.min.total_seconds()
 
+_DURATIONS = TIMES | {"gather_timeout"}
+
 ALL_LIVES = -1
 """In `restart_lives`: the node must give up its machine."""
 EVICTED = -2
@@ -140,6 +142,9 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     """On SSH hosts: start a node elsewhere once its host has been silent for so long, although it
     may still run there.  Default: only when it has certainly stopped.  A change of this replaces
     nothing."""
+    gather_timeout: timedelta | None = None
+    """How long a gang may hold machines while it lacks others.  Default: 15 minutes.  A change of
+    this replaces nothing."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -158,6 +163,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             parallel: int | None = ...,
             after: Sequence[str] = ...,
             replace_after: timedelta | None = ...,
+            gather_timeout: timedelta | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -333,7 +339,7 @@ def _plain(value: object) -> object:
 
 def _field(name: str, value: object) -> object:
     """`_plain`, with seconds as a duration.  Raises TypeError."""
-    if name not in TIMES or value is None or isinstance(value, timedelta):
+    if name not in _DURATIONS or value is None or isinstance(value, timedelta):
         return _plain(value)
     if isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < _SECONDS_MAX:
         return timedelta(seconds=value)
@@ -415,9 +421,10 @@ def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:
         raise ShapeError(f"{named}: repair_share must be from 0 to 1, found {group.repair_share}")
     if (most := group.max_unavailable) is not None and most < 1:
         raise ShapeError(f"{named}: max_unavailable must be at least 1, found {most}")
-    if (silence := group.replace_after) and (expected := expected_time("replace_after", silence)):
-        found = f"{silence.total_seconds():g} s"
-        raise ShapeError(f"{named}: replace_after must be {expected}, found {found}")
+    for key in ("replace_after", "gather_timeout"):
+        time: timedelta | None = getattr(group, key)
+        if time is not None and (expected := expected_time(key, time)):
+            raise ShapeError(f"{named}: {key} must be {expected}, found {time.total_seconds():g} s")
     if fault := next(faults_of(group.boot), None):
         raise ShapeError(f"{named}: {fault}")
     for rate in ("min_down_mbps", "min_up_mbps", "min_reliability"):

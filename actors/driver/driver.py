@@ -26,6 +26,7 @@ from cluster_reconciler.actors.driver.events import (
     late_report,
     wanted_nodes,
 )
+from cluster_reconciler.actors.driver.gangs import Gangs, gang_warnings
 from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.machines import Machines
@@ -94,16 +95,20 @@ class Driver:
         check_plans: bool = False,
         check_machines: bool = True,
         orders_stops: bool = True,
+        limits_gangs: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
         """`check_plans`: compare each plan with the full plan; `check_invariants` does this too.
-        `check_machines`, `orders_stops`: False only to replay a trace that was written without.
+        `check_machines`, `orders_stops`, `limits_gangs`: False only to replay an older trace.
         `providers`: the kinds that a shape may ask for; None: any.  Raises ShapeError."""
         self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
         self.state = ClusterState(next_attempt_id=NodeAttemptId(first_attempt), nodes={})
         if not orders_stops:
             self.state = replace(self.state, ordered_until=NO_ORDER)
+        if limits_gangs:
+            self.state = replace(self.state, gatherings={})
+        self.gangs = Gangs(self.desired)
         self.planning = Planning(self._differs, always=check_invariants or check_plans)
         self.queued = False
         """A RunPass is in the mailbox."""
@@ -210,6 +215,7 @@ class Driver:
 
     def _accept(self, desired: ExpandedShape, text: str) -> None:
         self.desired = desired
+        self.gangs.accept(self.state, desired)
         if desired.shape.groups:
             self.last_seen.clear()
         self._tell(EventKind.GENERATION, text)
@@ -243,7 +249,7 @@ class Driver:
             restarts=self._history.restarts,
             exit_codes=self._history.exit_codes,
             requeue_at=self._wake,
-            warnings=warnings + self.planning.warnings,
+            warnings=warnings + self.planning.warnings + gang_warnings(self.state, self.desired),
             retry=self._retry,
         )
 
@@ -339,10 +345,12 @@ class Driver:
         now = self._now
         if self.desired.shape.budget is not None:
             self._keep_total()
+        for kind, text in self.gangs.advance(self.state, self.planning, now):
+            self._tell(kind, text)
         plan = self.planning.decide(self.state, self.desired, now)
         if self._guard:
             self._guard.plan(self.state, self.desired, now, plan)
-        wake = plan.requeue_at
+        wake = self.gangs.wake_at(plan.requeue_at)
         allocating = True
         for action in plan.actions:
             if not allocating and type(action) in ALLOCATED:

@@ -21,8 +21,14 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.account import Account, Bill
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.rules import LifeRules
-from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, RetryState
-from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, OperationId
+from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, Gathering, RetryState
+from cluster_reconciler.messages import (
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeAttemptId,
+    NodeGroupId,
+    OperationId,
+)
 from cluster_reconciler.messages.addresses import Addresses
 
 
@@ -58,6 +64,7 @@ class Inherited(Struct, frozen=True, omit_defaults=True):
     restarts: dict[LogicalNodeId, int] = {}
     account: Account | None = None
     """Only `closed` and `used_up`."""
+    gatherings: dict[NodeGroupId, Gathering] = {}
 
 
 def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPolicy) -> None:
@@ -85,6 +92,10 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
             life = replace(node.life, inputs=rules.inputs(node.record.group_id))
             driver.state.nodes[node_id] = replace(node, life=life)
     driver.restarts.update(inherited.restarts)
+    if driver.state.gatherings is not None:
+        for name, gathering in inherited.gatherings.items():
+            since = gathering.since and min(gathering.since, now)
+            driver.state.gatherings[name] = replace(gathering, since=since)
 
 
 def _first_node(

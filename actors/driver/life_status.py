@@ -3,6 +3,7 @@
 from datetime import datetime
 from typing import Any
 
+from cluster_reconciler.actors.driver.gangs import wait_of_released
 from cluster_reconciler.actors.driver.life_events import (
     lost_outputs,
     progress_text,
@@ -10,12 +11,14 @@ from cluster_reconciler.actors.driver.life_events import (
 from cluster_reconciler.actors.driver.reasons import cause_of
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, Life, ManagedNode
+from cluster_reconciler.decider.lives.gathering import ASKS, ends_at, members_with
 from cluster_reconciler.decider.lives.groups import GangStep, Groups, Standing
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
     is_live,
+    is_released,
     lifecycle_of,
     owes_outputs,
 )
@@ -33,7 +36,9 @@ class Lives:
         self._state, self._desired, self._now = state, desired, now
         self.groups = Groups.of(state, desired, now)
         self._skipped = self.groups.skipped(desired)
+        self._gatherings = state.gatherings or {}
         self._late: dict[NodeGroupId, str] = {}
+        self._named: dict[tuple[NodeGroupId, Standing], str] = {}
 
     def fields(self, node_id: LogicalNodeId, group: NodeGroupId) -> dict[str, Any]:
         """The fields of `NodeStatus` that only these nodes have."""
@@ -92,6 +97,10 @@ class Lives:
         if node.record.stage is DESTROYED:
             if life.result is not None or node_id not in self._desired.nodes:
                 return None, None
+            if is_released(node, self._state):
+                gathering = self._gatherings[group]
+                asking = self._members(group, Standing.WANTED, without=gathering.released)
+                return wait_of_released(gathering, self._desired.lives[group], asking)
             return self._between_lives(node, life)
         if node.intent is DELETING:
             return self._fetch(node, life)
@@ -118,12 +127,32 @@ class Lives:
         step = self.groups.step(group, self._desired)
         if not lifecycle_of(node).together or step not in _GANG_WAITS:
             return None, None
+        if step is GangStep.GATHER and self.groups.count(group, Standing.LACKS):
+            return self._partial(node)
         if group not in self._late:
             standing, lacks, words = _GANG_WAITS[step]
             members = self.groups.members[group].items()
             late = sorted(n for n, has in members if (standing not in has) == lacks)
             self._late[group] = f"its gang: {listed(late)} must {words}"
         return self._late[group], None
+
+    def _partial(self, node: ManagedNode) -> Wait:
+        group = node.record.group_id
+        has = self.groups.members[group][node.record.logical_node_id]
+        what = f"its gang: {self._members(group, Standing.LACKS)} must get a machine"
+        if Standing.KEEPS in has:
+            return f"{what}; it keeps its own, with its files, until `stop {group}`", None
+        if until := ends_at(self._gatherings.get(group, ASKS), self._desired.lives[group]):
+            return f"{what}, or it gives its own back (gather_timeout)", until
+        return what, None
+
+    def _members(
+        self, group: NodeGroupId, standing: Standing, without: frozenset[str] = frozenset()
+    ) -> str:
+        if (group, standing) not in self._named:
+            found = members_with(standing, group, self.groups) - without
+            self._named[group, standing] = listed(sorted(found))
+        return self._named[group, standing]
 
     def _fetch(self, node: ManagedNode, life: Life) -> Wait | None:
         if node.record.lease is None or life.may_run or not owes_outputs(node):

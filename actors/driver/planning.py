@@ -85,6 +85,10 @@ class Planning(IncrementalReconciler):
         self.latest = plan
         return plan
 
+    def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
+        """See `IncrementalReconciler.groups`."""
+        return (super().groups if self._trusted else Groups.of)(observed, desired, now)
+
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """See `IncrementalReconciler.overdue`."""
         found = super().overdue(observed, now) if self._trusted else None

@@ -6,7 +6,7 @@ from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.life import JobResult
 from cluster_reconciler.decider.plan import ExpandedShape
-from cluster_reconciler.decider.state import DESTROYED
+from cluster_reconciler.decider.state import DESTROYED, is_released
 from cluster_reconciler.executors.fleet import KeepsPlaces
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import LogicalNodeId, RunNodeGroupSpec
@@ -44,6 +44,8 @@ class RunDemand:
         if (group := desired.lives.get(spec.group_id)) is None:
             return True
         if managed is not None and managed.life is not None and managed.life.result is not None:
+            return False
+        if managed is not None and is_released(managed, self._state()):
             return False
         jobs = (job for name in group.after for job in self._members(desired.lives[name]))
         return all(map(_has_succeeded, jobs)) and not self._is_queued(managed, group)

@@ -1,22 +1,18 @@
 """Decides what follows when nodes get no machine until somebody acts."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from time import monotonic
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.control.costs import about
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.system.text import listed, one_line
-from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, ShapeRefused
+from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage
 
 GRACE_S = 2.0
 """The other nodes get so long to show that they have a machine."""
-GANG_PATIENCE_S = 900.0
-"""For so long the members of a gang are paid for while another one is blocked."""
 LOOK_S = 0.5
 
 
@@ -52,10 +48,8 @@ class Blocks:
         """For those who wait for a run that goes on."""
         return _why(blocked) if self.goes_on and (blocked := self._blocked(status)) else None
 
-    def look(
-        self, cluster: Cluster, warn: Callable[[str], None], hint: Callable[[str], str]
-    ) -> None:
-        """Call it often.  It sets `refusal`, warns, or stops a gang."""
+    def look(self, cluster: Cluster, warn: Callable[[str], None], *_hint: object) -> None:
+        """Call it often.  It sets `refusal`, or warns."""
         if not self._blocks or monotonic() < self._next_look or cluster.is_draining:
             return
         self._next_look, before = monotonic() + LOOK_S, self._blocks.copy()
@@ -78,16 +72,6 @@ class Blocks:
         if news := {n: block for n, block in blocked.items() if block.cause not in self._told}:
             self._told |= {block.cause for block in news.values()}
             warn(f"{_why(news)}; the run goes on, and keeps asking")
-        for gang in groups & gangs:
-            members = [node for node in status.nodes if node.group == gang]
-            since = min(blocked[node.node].since for node in members if node.node in blocked)
-            if monotonic() - since >= GANG_PATIENCE_S and any(map(_has_machine, members)):
-                with suppress(ShapeRefused):  # A drain has just begun.
-                    cluster.stop_nodes(gang)
-                    warn(
-                        f"the gang {gang} has lacked a machine for {about(GANG_PATIENCE_S)}, so it "
-                        f"is stopped and its others bill no more; {hint(f'start {gang}')} starts it"
-                    )
 
     def _blocked(self, status: ClusterStatus) -> dict[str, _Block]:
         blocks = self._blocks.copy()
@@ -112,6 +96,7 @@ def _why(blocked: dict[str, _Block]) -> str:
 
 
 def _has_machine(node: NodeStatus) -> bool:
+    """A place in a provider's queue counts, so a node that is only queued never ends a run."""
     is_kept = node.intent is NodeIntent.ACTIVE and node.stage is not NodeStage.FAILED
     return is_kept and node.lease_id is not None
 

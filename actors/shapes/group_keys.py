@@ -86,6 +86,14 @@ class GroupKeys(TypedDict, total=False):
             replaces=False,
         ),
     ]
+    gather_timeout: Annotated[
+        Duration | None,
+        Key(
+            "How long a gang may hold machines while it lacks others.  Default: 15m.",
+            expected=partial(expected_time, "gather_timeout"),
+            replaces=False,
+        ),
+    ]
     command: Annotated[
         PathText,
         Key("The shell command line that each node runs.", to="boot.start_swactor_command"),
@@ -124,6 +132,14 @@ class GroupKeys(TypedDict, total=False):
             to="boot.stop_signal",
             expected=expected_signal,
             hint='such as stop_signal = "SIGINT"',
+        ),
+    ]
+    before_stop: Annotated[
+        str,
+        Key(
+            "A shell command line that runs before the command gets its stop signal, within "
+            "stop_time.",
+            to="boot.before_stop",
         ),
     ]
     verify_time: Annotated[

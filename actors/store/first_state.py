@@ -15,6 +15,7 @@ from cluster_reconciler.actors.system.describe import counted
 from cluster_reconciler.decider import ExpandedShape, Life, expand_shape
 from cluster_reconciler.decider.account import Account
 from cluster_reconciler.decider.folding.bills import bill_in
+from cluster_reconciler.decider.lives.gathering import after_change
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
 from cluster_reconciler.executors.provider import LeaseState, ListedLease
 from cluster_reconciler.executors.providers.digest import OF_THE_MACHINE, VERSION, digest_of
@@ -149,10 +150,11 @@ def first_state(
     if refused or (every and (stored is None or stored.next_attempt < first)):
         first += RESERVED_IDS
     restarts = {n: count for n, count in stored.restarts.items() if n in wanted} if stored else {}
+    gatherings = after_change(stored.gatherings, stored.shape, shape) if stored else {}
     return FirstState(
         shape,
         NodeAttemptId(min(max(first, stored.next_attempt if stored else 1), ATTEMPT_ID_MAX)),
-        Inherited(tuple(slots.values()), restarts, _account(stored, shape)),
+        Inherited(tuple(slots.values()), restarts, _account(stored, shape), gatherings),
         tuple(taken.values()),
         tuple(one for one in every if not (one.node.spec.provider in listings or one.node.is_gone)),
         Found(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),

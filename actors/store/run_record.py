@@ -36,6 +36,8 @@ class RunRecord:
         self._resting: dict[LogicalNodeId, StoredAttempt] = {}
         self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._restarts = dict(driver.restarts)
+        self._gangs_version = driver.gangs.version
+        self._gatherings = dict(driver.state.gatherings or {})
         self._run = driver.desired.shape, driver.draining
         self._without_provider = tuple(
             StoredAttempt(
@@ -62,6 +64,10 @@ class RunRecord:
         is_due = account.prices and billed_at is not None and driver.now - billed_at >= BILLED_EVERY
         if account is not self._account or is_due:
             self._account, self._billed_at = account, max(driver.now, account.at or driver.now)
+            self.version += 1
+        if self._gangs_version != driver.gangs.version:
+            self._gangs_version = driver.gangs.version
+            self._gatherings = dict(driver.state.gatherings or {})
             self.version += 1
         for slot in touched:
             node = driver.state.nodes.get(slot)
@@ -101,10 +107,14 @@ class RunRecord:
         shape, draining = self._run
         restarts = {} if draining else dict(self._restarts)
         self._peers = {group: hosts for group, hosts in self._peers.items() if group in self._specs}
+        gatherings = {
+            group: replace(one, since=one.since and self._on_the_wall(one.since))
+            for group, one in self._gatherings.items()
+        }
         return Stored(
             shape, min(following, ATTEMPT_ID_MAX), draining, attempts, specs, restarts,
             resting=resting, peers=dict(self._peers), spent=self._account.closed,
-            used_up=self._account.used_up,
+            used_up=self._account.used_up, gatherings=gatherings,
         )  # fmt: skip
 
     def _billed(self, entry: StoredAttempt) -> StoredAttempt:

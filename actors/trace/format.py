@@ -77,6 +77,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """What the driver took over from an earlier process."""
     orders_stops: bool = False
     """Whether nodes stopped after those that name them; in earlier releases all stopped at once."""
+    limits_gangs: bool = False
+    """Whether `gather_timeout` applied; in earlier releases a gang held its machines for ever."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

@@ -110,6 +110,7 @@ class Replay:
             check_plans=not quick,
             check_machines=header.check_machines,
             orders_stops=header.orders_stops,
+            limits_gangs=header.limits_gangs,
         )
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)

@@ -162,6 +162,7 @@ class TraceWriter:
             check_invariants=check_invariants,
             check_machines=True,
             orders_stops=True,
+            limits_gangs=True,
             inherited=inherited,
         )
         _encode_into(header, self._line)

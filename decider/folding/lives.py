@@ -41,6 +41,8 @@ FETCH_POLL = timedelta(milliseconds=200)
 
 _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
 _FAILURES = _OWN_ENDS | {EndCause.START, EndCause.LOST}
+_GUESSES = frozenset({EndCause.STOPPED, EndCause.START, EndCause.LOST})
+"""The reconciler may set these without a word of the machine."""
 _NO_TIME = timedelta(0)
 
 
@@ -99,7 +101,9 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     ago = max(_NO_TIME, min(end.ago, now - (life.began_at or now)))
     return replace(
         _caught_up(life, end),
-        end=Ending(end.cause, now - ago, reason, end.exit_code, end.ran, result, end.is_unfit),
+        end=Ending(
+            end.cause, now - ago, reason, end.exit_code, end.ran, result, end.is_unfit, end.is_last
+        ),
         tries=life.tries + (result is JobResult.FAILED),
         set_up=set_up,
     )
@@ -122,6 +126,8 @@ def _caught_up(life: Life, end: LifeEnd | None) -> Life:
 
 
 def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
+    if end.is_last and not known.is_last and known.cause in _GUESSES:
+        return True
     if not lifecycle_of(node).is_job:
         return False
     if known.cause is EndCause.STOPPED:

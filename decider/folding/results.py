@@ -32,10 +32,12 @@ from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     BOOTSTRAP_RUNNING,
     ENDPOINT_KNOWN,
+    InQueue,
     ManagedNode,
     PendingOperation,
     RetryState,
     is_live,
+    lifecycle_of,
 )
 from cluster_reconciler.decider.steps import due
 from cluster_reconciler.messages import (
@@ -206,6 +208,8 @@ def _endpoint_looked_up(
         return _endpoint_known(node, endpoint)
     if outcome.is_queued:
         node = replace(node, progress=endpoint_progress(node, now, retry))
+        if lifecycle_of(node).together:
+            node = replace(node, in_queue=InQueue.PLACED if outcome.is_placed else InQueue.WAITING)
     return _look_again(node, now, retry)
 
 

@@ -9,6 +9,7 @@
 from collections import Counter
 from datetime import datetime
 
+from cluster_reconciler.decider.invariants.gathering import check_gathering
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.plan import (
     Amend,
@@ -103,6 +104,7 @@ def check_lives(
     for name in desired.lives:
         _check_gang(name, groups[name], desired, plan)
         _check_parallel(name, groups[name], desired, plan)
+        check_gathering(name, groups[name], observed, desired, now, plan=plan)
     _check_rolling_update(observed, desired, plan)
 
 

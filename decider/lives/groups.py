@@ -19,6 +19,7 @@ from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
+    InQueue,
     ManagedNode,
     is_asked_to_restart,
     is_evicted,
@@ -28,6 +29,7 @@ from cluster_reconciler.decider.state import (
 from cluster_reconciler.decider.steps import Desired, due, holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.money import IS_FREE, RENTED_AT
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 
@@ -62,6 +64,20 @@ class Standing(Enum):
     SUCCEEDED = auto()
     """This and FAILED also say that its machine is gone."""
     FAILED = auto()
+    HOLDS = auto()
+    """This and the following are for members of a gang.  It has a machine that it can give back."""
+    KEEPS = auto()
+    """Its command has run on one of the user's own machines, whose files may be the only copy."""
+    LACKS = auto()
+    """It has no machine that could serve it, or is queued for one."""
+    MAY_HOLD = auto()
+    """None of these three is known yet."""
+    LEAVES = auto()
+    """It LACKS, and its old machine is not gone yet."""
+    PAYS = auto()
+    """It HOLDS, and that costs money."""
+    HAS_FILES = auto()
+    """It HOLDS, and its command has run there."""
 
 
 class GangStep(Enum):
@@ -112,7 +128,8 @@ def must_move(node: ManagedNode, life: Life) -> bool:
 
 def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
     """Whether the node gives up its machine at once, whatever its group does."""
-    return life.is_misplaced or is_evicted(node, desired.shape)
+    is_used_up = life.end is not None and life.end.is_last
+    return life.is_misplaced or is_used_up or is_evicted(node, desired.shape)
 
 
 def is_exhausted(node: ManagedNode, life: Life) -> bool:
@@ -261,7 +278,7 @@ def _standings(
 ) -> list[Standing]:
     node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
     if node is None:
-        return [Standing.WANTED, Standing.NEEDS_MACHINE]
+        return [Standing.WANTED, Standing.NEEDS_MACHINE, Standing.LACKS]
     life, is_gone = node.life or Life(), node.record.stage is DESTROYED
     wanted = spec or desired.stopped.get(node_id)
     outdated = wanted is None or is_outdated(node, wanted, desired)
@@ -304,7 +321,25 @@ def _standings(
             and not (outdated or must_leave(node, life, desired))
             and not awaited(node, observed, desired),
         }
-    return [standing for standing, holds in facts.items() if holds]
+    found = [standing for standing, holds in facts.items() if holds]
+    is_member = spec is not None and spec.boot.lifecycle and spec.boot.lifecycle.together
+    return found + _holding(node, has_machine) if is_member else found
+
+
+def _holding(node: ManagedNode, has_machine: bool) -> list[Standing]:
+    lease, life = node.record.lease, node.life
+    if life is None or not is_live(node):
+        return [Standing.LACKS, *[Standing.LEAVES] * has_machine]
+    if lease is None:
+        is_sought = node.retry.ambiguous_operation and not node.retry.consecutive_failures
+        return [Standing.MAY_HOLD if is_sought else Standing.LACKS]
+    if not (node.record.connection or node.bill or node.in_queue is InQueue.PLACED):
+        return [Standing.LACKS if node.in_queue else Standing.MAY_HOLD]
+    marks = lease.provider_metadata
+    pays = node.bill is not None or (RENTED_AT in marks and IS_FREE not in marks)
+    if life.has_run and not (pays or IS_FREE in marks):
+        return [Standing.KEEPS]
+    return [Standing.HOLDS, *[Standing.PAYS] * pays, *[Standing.HAS_FILES] * life.has_run]
 
 
 def _is_job(spec: Desired) -> bool:

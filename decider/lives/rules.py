@@ -48,6 +48,7 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     is_asked_to_move,
+    is_released,
     lifecycle_of,
     outputs_folder,
     owes_outputs,
@@ -104,7 +105,7 @@ class LifeRules:
             return self._cleanup(node, life)
         if steps.has_failed(node) or life.result is not None:
             return steps.replace_failed(node, spec, self._now)
-        if must_leave(node, life, self._desired):
+        if must_leave(node, life, self._desired) or is_released(node, self._observed):
             return steps.begin_delete(node, spec, self._now)
         if life.runs:
             return self._running(node, life, spec)
@@ -156,6 +157,8 @@ class LifeRules:
         if not outdated and is_gang and step in {GangStep.WHOLE, GangStep.STOP}:
             return WAITS
         if self._groups.awaited_jobs(spec.group_id, self._desired):
+            return WAITS
+        if is_released(node, self._observed):
             return WAITS
         moments = () if outdated else (node.retry.restart_at, life.next_at)
         if ahead := [moment for moment in moments if moment is not None and moment > self._now]:

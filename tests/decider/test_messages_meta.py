@@ -196,6 +196,8 @@ def _values(hint):
         return st.lists(_values(arguments[0]), max_size=2).map(tuple)
     if get_origin(hint) is tuple:
         return st.tuples(*map(_values, arguments))
+    if get_origin(hint) is frozenset:
+        return st.frozensets(_values(arguments[0]), max_size=2)
     if get_origin(hint) is Literal:
         return st.sampled_from(arguments)
     if get_origin(hint) is dict:

@@ -1,0 +1,145 @@
+"""The limit on how long a gang holds machines while it lacks others.
+
+                  gather_timeout is over               the machines are gone
+    asks -> partial ---------------------> gives them back ---------------------> pauses -> asks
+
+Before each pass the driver stores what `advance` returns, and `rules.py` only reads
+`Gathering.released`.  See "Gangs that lack machines" in docs/design.md.
+"""
+
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.lives.groups import GangStep, Groups, Standing
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import later, sample
+from cluster_reconciler.decider.state import Gathering
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId, RunNodeGroupSpec
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.lifecycle import GATHER_TIMEOUT
+from cluster_reconciler.messages.money import RENTALS_MAX
+
+NORMAL_START = timedelta(seconds=30)
+PAUSE_MAX = timedelta(hours=1)
+_DOUBLINGS_MAX = 32
+
+ASKS = Gathering()
+
+
+def limit_of(group: RunNodeGroupSpec) -> timedelta:
+    """Its `gather_timeout`."""
+    return group.gather_timeout or GATHER_TIMEOUT
+
+
+def has_given_up(gathering: Gathering) -> bool:
+    """Whether the gang has paid in vain so often that it rents nothing until somebody acts."""
+    is_paid = bool(gathering.released) and gathering.pause is None
+    return is_paid and gathering.rounds >= RENTALS_MAX
+
+
+def ends_at(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
+    """When the gang gives its machines back, or else asks again."""
+    wait = gathering.pause if gathering.released else limit_of(group)
+    return None if gathering.since is None or wait is None else later(gathering.since, wait)
+
+
+def next_moment(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
+    """When `advance` must be asked again if no member changes."""
+    if gathering.since is None or gathering.released or gathering.is_overlong:
+        return ends_at(gathering, group)
+    return later(gathering.since, min(NORMAL_START, limit_of(group) / 3))
+
+
+def advance(
+    old: Gathering, name: NodeGroupId, groups: Groups, desired: ExpandedShape, now: datetime
+) -> Gathering:
+    """The gang's state now.  `groups` must be up to date."""
+    group = desired.lives.get(name)
+    if group is None or groups.step(name, desired) is not GangStep.GATHER:
+        return ASKS
+    if groups.count(name, Standing.WANTED) < group.count:
+        return ASKS  # It is stopped.
+    if old.released and (paused := _paused(old, group, groups, now)):
+        return paused
+    asks = Gathering(rounds=old.rounds)
+    holds, lacks = groups.count(name, Standing.HOLDS), groups.count(name, Standing.LACKS)
+    since = None if old.released else old.since
+    if not (holds and lacks):
+        # Machines that boot, or are looked for after a takeover, neither start nor stop the clock.
+        return old if since and groups.count(name, Standing.MAY_HOLD) else asks
+    partial = replace(asks, since=since or now)
+    if later(since or now, limit_of(group)) <= now:
+        return _released(old.rounds + 1, group, groups, desired.shape, now)
+    moment = next_moment(partial, group)
+    return replace(partial, is_overlong=moment is not None and moment <= now)
+
+
+def _released(
+    rounds: int, group: RunNodeGroupSpec, groups: Groups, shape: ClusterShape, now: datetime
+) -> Gathering:
+    name, limit = group.group_id, limit_of(group)
+    holders = members_with(Standing.HOLDS, name, groups)
+    if groups.count(name, Standing.PAYS):
+        # To rent them again is of no use until the missing machine is there.
+        gathering = Gathering(rounds=rounds, released=holders)
+        everyone = members_with(Standing.WANTED, name, groups)
+        return replace(gathering, released=everyone) if has_given_up(gathering) else gathering
+    longest = max(PAUSE_MAX, limit)
+    whole = longest * min(1.0, limit / longest / 3 * 2 ** min(rounds - 1, _DOUBLINGS_MAX))
+    # Two gangs that have blocked each other must not ask again at the same moment.
+    share = 1 - sample(f"{shape.run_id}/{name}/{now.isoformat()}") / 2
+    return Gathering(rounds=rounds, released=holders, pause=whole * share)
+
+
+def _paused(
+    old: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
+) -> Gathering | None:
+    """None: the released members ask again."""
+    name = group.group_id
+    if groups.count(name, Standing.HOLDS):
+        arrived = members_with(Standing.HOLDS, name, groups) - old.released
+        if arrived and _is_news(old, now):
+            return None
+        old = replace(old, released=old.released | arrived)
+    elif old.since is None and not groups.count(name, Standing.LEAVES):
+        old = replace(old, since=now)
+    end = ends_at(old, group)
+    return None if end is not None and end <= now else old
+
+
+def _is_news(gathering: Gathering, now: datetime) -> bool:
+    """Whether a member that gets its machine now shows that there is room.
+
+    Early in the pause it has probably got one of the gang's own.  If it kept that, two gangs could
+    pass their machines around among their own members for ever.
+    """
+    if gathering.pause is None:
+        return True
+    return gathering.since is not None and later(gathering.since, gathering.pause / 2) <= now
+
+
+def members_with(standing: Standing, name: NodeGroupId, groups: Groups) -> frozenset[LogicalNodeId]:
+    """It looks at every member."""
+    return frozenset(node for node, has in groups.members[name].items() if standing in has)
+
+
+def after_change(
+    gatherings: dict[NodeGroupId, Gathering], old: ClusterShape, new: ClusterShape
+) -> dict[NodeGroupId, Gathering]:
+    """A gang that is changed or restarted asks at once.  Its clock runs on: it still holds."""
+    before, after = ({g.group_id: g for g in shape.groups} for shape in (old, new))
+    ordered = {group_of(node) for node, _ in _restarts(new) - _restarts(old)}
+    return {
+        name: one if before.get(name) == after[name] and name not in ordered else _renewed(one)
+        for name, one in gatherings.items()
+        if name in after
+    }
+
+
+def _restarts(shape: ClusterShape) -> set[tuple[LogicalNodeId, object]]:
+    return {(node, (at, shape.restart_lives.get(node))) for node, at in shape.restarts.items()}
+
+
+def _renewed(gathering: Gathering) -> Gathering:
+    return ASKS if gathering.released else replace(gathering, rounds=0)
