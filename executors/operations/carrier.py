@@ -189,6 +189,9 @@ class Carrier:
         try:
             found = self._provider.find_lease()
         except CallFailed as failed:
+            if isinstance(failed.__cause__, Throttled):
+                self.lease = self.lease.interrupted(asked_at)
+                return LeaseAbsent(conclusive=False)
             raise _failed_look(failed, adopt_only=adopt_only) from failed
         if found is not None:
             self.lease = self.lease.found(found)

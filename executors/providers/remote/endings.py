@@ -84,10 +84,6 @@ class Endings(Leases):
     def _take_limits(self, listed: Listed) -> None:
         async def take() -> None:
             self._wall_times.take(listed)
-            for identity, node in dict(self._nodes).items():
-                if identity.run_id == listed.run_id:
-                    found = listed.find(identity)
-                    node.note_pause(found.waiting if found and found.is_queued else "")
 
         machines = (one for some in listed.machines.values() for one in some)
         self._has_limits |= any(one.time_left is not None for one in machines)

@@ -127,10 +127,12 @@ class Node:
         """The number of the last line of each stream that has arrived."""
         self.is_removed = False
         """Its machine has confirmed that its place is gone."""
-        self._pause, self._paused_until = "", 0.0
         self._planned: float | None = math.inf
         """The `stops_at` that its folder has.  None: an unknown one."""
         self._planning: asyncio.Task[None] | None = None
+        self.excuse: Callable[[], str] = str
+        """What its silent machine waits for, if `lost_after` is not to run meanwhile."""
+        self._excused_at = 0.0
         self._is_unused = earlier is None
         """Whether no command or setup has ever begun in its folder."""
         self._links, self._identity, self._tags, self._slots = links, identity, tags, slots
@@ -297,14 +299,6 @@ class Node:
             if self.session is not None:
                 self.session.fail("its machine has stopped")
 
-    def note_pause(self, why: str) -> None:
-        """A listing says why its scheduler has suspended its machine; empty if it has not.  The
-        silence of such a machine does not count, because its keeper is frozen too."""
-        was, self._pause = self._pause, why
-        if was != why:
-            self._paused_until = monotonic()
-            self._given_up.set()  # It only wakes the wait.
-
     async def host_is_gone(self) -> None:
         """Wait no longer for its machine, although it may still run there."""
         if not self.link.up.is_set():
@@ -333,7 +327,7 @@ class Node:
         if self._given_up_outage == self.link.down_since:
             # The host may have returned, and a new process may just be logging in.
             return self.link.down_since + RECONNECT_S * (self.link.fault is None)
-        since = monotonic() if self._pause else max(self.link.down_since, self._paused_until)
+        since = max(self.link.down_since, self._excused_at)
         orphaned_at = since + 2 * self.link.silence + self._orphan_after
         return orphaned_at + self._stop_time + KILL_TIME.total_seconds()
 
@@ -395,14 +389,18 @@ class Node:
     async def show_silence(self) -> float:
         """Show it as unreachable, and return the seconds left.  Raises when it is given up."""
         link = self.link
-        until = self._lost_at() if self._may_run else link.down_since + link.silence
+        if excuse := self.excuse():
+            self._excused_at = monotonic()
+            self.waits(Wait(excuse, unreachable=True))
+            return 1.0
+        since = max(link.down_since, self._excused_at)
+        until = self._lost_at() if self._may_run else since + link.silence
         if (seconds := until - monotonic()) <= 0:
             silent = f"{link.name} has not answered for {_time(monotonic() - link.down_since)}"
             if self._given_up_outage == link.down_since:
                 silent = f"{link.name} does not answer, and is given up"
             raise ProviderError(f"{silent}: {link.fault or 'no login'}", Disposition.ATTEMPT_ENDING)
-        silence = Wait(f"an answer of {link.name}", seconds, unreachable=True)
-        self.waits(Wait(f"its machine: {self._pause}") if self._pause else silence)
+        self.waits(Wait(f"an answer of {link.name}", seconds, unreachable=True))
         return seconds
 
     async def _attach_or_begin(self, session: Session) -> None:
