@@ -1,1 +1,23 @@
-"""Nodes as jobs of a Slurm cluster."""
+"""Runs nodes as jobs of a Slurm cluster.
+
+    provider.py    the `Provider`
+    machines.py    submits, lists and cancels jobs; has the batch script
+    request.py     the options of `sbatch` for a group
+    partitions.py  the cluster's own name for a GPU model
+    jobs.py        what a line of `squeue` says about a machine
+    clients.py     runs Slurm's commands, and says what their failures mean
+    diagnosis.py   the checks of `doctor`
+
+The provider is imported when it is first used, because checking a shape file does not need it.
+"""
+
+from typing import TYPE_CHECKING
+
+from cluster_reconciler.lazy_names import lazy_names
+
+__all__ = ["SlurmProvider"]
+
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.providers.slurm.provider import SlurmProvider
+else:  # A type checker must not see this `__getattr__`: it would accept any name.
+    __getattr__, __dir__ = lazy_names(__name__, {f"{__name__}.provider": ("SlurmProvider",)})

@@ -1,0 +1,98 @@
+"""The kind `slurm`: each node is a job of a Slurm cluster."""
+
+import re
+from contextlib import suppress
+from typing import Annotated
+
+from cluster_reconciler.executors.kinds import login, scheduler
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, Texts, as_text, declared
+from cluster_reconciler.executors.kinds.kind import GroupTable, Request, Values
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.slurm import request as asked
+from cluster_reconciler.executors.text import quoted
+
+
+def _name(text: str) -> None:
+    if not re.fullmatch(r"\S+", text):
+        raise ValueError("a name without blanks")
+
+
+def _host(text: str) -> None:
+    from cluster_reconciler.executors.providers.remote.host_names import parse_host
+
+    parse_host(text)
+
+
+def _check(findings: Findings, place: Path, value: object) -> None:
+    readers = {"time": asked.minutes, "sbatch": asked.further_options, "login": _host}
+    try:
+        if text := as_text(value):  # "" undoes the provider's default.
+            readers.get(str(place[-1]), _name)(text)
+    except ValueError as error:
+        expected, _, hint = str(error).partition("; ")
+        findings.fault(place, expected, quoted(as_text(value)), hint=hint or None)
+
+
+def _option(name: str, text: str) -> Key:
+    return Key(text, to=f"shape.options.{name}", check=_check)
+
+
+class GroupKeys(scheduler.GroupKeys, total=False):
+    """The keys that this kind adds to a group."""
+
+    partition: Annotated[str | None, _option("partition", "One partition, or several with commas.")]
+    account: Annotated[str | None, _option("account", "The account that Slurm charges.")]
+    qos: Annotated[str | None, _option("qos", "The quality of service.")]
+    time: Annotated[
+        str | None, _option("time", 'The wall time of each job, such as "4h" or "2-00:00:00".')
+    ]
+    sbatch: Annotated[
+        Texts | str | None, _option("sbatch", 'Further options, such as "--constraint=ib".')
+    ]
+
+
+class _Settings:
+    login: Annotated[
+        str | None,
+        Key(
+            "The host on which Slurm's commands run, as for ssh.  Default: this machine.",
+            check=_check,
+            locates=True,
+        ),
+    ]
+
+
+def _text(name: str, group: GroupTable, settings: Values) -> str:
+    """What `shape.options` will have."""
+    given = group.short.get(name, group.shape.options.get(name, settings.get(name)))
+    return as_text(given or "")
+
+
+class _Slurm(scheduler.SchedulerKind):
+    settings = declared(_Settings) | scheduler.SchedulerKind.settings
+    group_keys = declared(GroupKeys)
+    variables = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
+
+    def make(self, request: Request) -> Provider:
+        from cluster_reconciler.executors.providers.slurm.provider import SlurmProvider
+
+        own = {name: request.settings.get(name) for name in ("login", "poll_interval")}
+        return SlurmProvider(**own, **login.provider_arguments(request))
+
+    def check_group(
+        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+    ) -> None:
+        super().check_group(findings, place, group, settings)
+        options = {name: _text(name, group, settings) for name in ("gpu", "memory", "sbatch")}
+        with suppress(ValueError):  # The key itself has that fault.
+            if cause := asked.clash(options):
+                findings.conflict(place, cause, "remove one of them")
+
+    def shares_ports(self, settings: Values, group: GroupTable) -> bool:
+        return group.at_once > 1 and "--exclusive" not in _text("sbatch", group, settings).split()
+
+    def unread(self, part: str) -> str:
+        return "a slurm provider does not read this; ask for it with an option in sbatch"
+
+
+KIND = _Slurm()

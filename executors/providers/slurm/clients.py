@@ -1,0 +1,117 @@
+"""Runs Slurm's commands, and says what their failures mean."""
+
+import os
+import re
+from collections.abc import Sequence
+
+from cluster_reconciler.executors.machines import CommandAddress, SshAddress, Throttled
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.programs import Finished, NotRun, Programs
+from cluster_reconciler.messages import Disposition
+
+FULL_S, AWAY_S = 30.0, 10.0
+"""Until the next `sbatch`, when Slurm takes no further job, and when it does not answer."""
+
+_KEPT = "SLURM_(CONF|CONF_SERVER|CLUSTERS|JWT)|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
+"""These choose the cluster, or are defaults that sites have their users set."""
+_UNSET = (
+    rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL)_.*"
+    "|(CUDA|ROCR|HIP)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK"
+)
+"""They would change what the commands do or print, or describe the job that we run in."""
+_STEP = (
+    "--overlap", "--nodes=1", "--ntasks=1", "--quiet", "--mpi=none", "--chdir=/",
+    "--job-name=cluster-reconciler",
+    "--mem=0", "--gres=none",  # Before Slurm 22.05, steps that overlap share only their CPUs.
+    "--unbuffered",  # Else output without a line break is held back.
+)  # fmt: skip
+
+_AWAY = re.compile(r"Unable to contact slurm controller \(connect|in standby mode")
+_LOST = re.compile(
+    r"(?i)timed out|zero bytes|unable to contact|communication|unexpected (message|missing socket)"
+    r"|message (send|receive) failure|connection reset|broken pipe|transport endpoint"
+)
+_FULL = re.compile(r"\w*Submit\w*(Limit|PerAccount)|temporarily|try again|partition not available")
+_PASSING = re.compile(r"(?i)authentication|munge|I/O error|configuration source")
+_PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
+
+
+class Clients:
+    """For any thread.  Methods raise ProviderError."""
+
+    def __init__(self, login: SshAddress | None, python: str, ssh_config: str | None) -> None:
+        self.login, self.place = login, login.host if login else "this machine"
+        # The temporary folder of the job that we run in exists only there.
+        self._unset = _UNSET + "|TMPDIR" * (login is None and "SLURM_JOB_ID" in os.environ)
+        self._programs = Programs(login, python=python, ssh_config=ssh_config, unset=self._unset)
+        self.close = self._programs.close
+
+    def run(self, *words: str, script: str = "") -> Finished:
+        """Any exit code of the command is returned.  Times are printed as seconds since 1970."""
+        done = self._programs.run(("env", "SLURM_TIME_FORMAT=%s", *words), input=script)
+        if done.code == 127:
+            advice = (
+                f"check `login`, and that `ssh {self.place} {words[0]} --version` works"
+                if self.login
+                else 'run this on a login node, or name one in the provider: login = "host"'
+            )
+            raise NotRun(f"`{words[0]}` is not found on {self.place}; {advice}", needs_user=True)
+        return done
+
+    def output(self, *words: str) -> str:
+        """Of a command that may be repeated."""
+        if (done := self.run(*words)).code:
+            raise ProviderError(f"{words[0]} has failed: {said(done)}")
+        return done.stdout
+
+    def before_submit(self, *words: str) -> str:
+        """As `output`, but a node waits if the cluster does not answer."""
+        try:
+            return self.output(*words)
+        except ProviderError as error:
+            raise _as_wait(error) from None
+
+    def submit(self, options: Sequence[str], script: str) -> str:
+        """Returns the job's id."""
+        try:
+            done = self.run("sbatch", "--parsable", *options, script=script)
+        except NotRun as error:
+            raise _as_wait(error) from None
+        if ids := re.findall(r"(?m)^(\d+)(?:;\S+)?$", done.stdout):
+            return str(ids[-1])
+        raise failure_of_sbatch(done)
+
+    def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
+        """How these words, and those that are appended, run in a job."""
+        at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
+        return CommandAddress(
+            ("srun", f"--jobid={job}", *_STEP, *at_home, *words), host, name=f"job {job} on {host}",
+            login=self.login, is_relayed=True, unset=self._unset,
+        )  # fmt: skip
+
+
+def _as_wait(error: ProviderError) -> ProviderError:
+    return error if error.error.needs_user else Throttled(str(error), retry_after=AWAY_S)
+
+
+def said(done: Finished) -> str:
+    """The errors of a command in one line."""
+    lines = (_PREFIX.sub("", line).strip(" .") for line in done.stderr.splitlines())
+    useful = [line for line in lines if re.search(r"\w", line) and not line.startswith('Try "')]
+    text = ": ".join([*dict.fromkeys(useful)][-4:]).replace("; ", ", ")
+    return text[-500:] or f"exit code {done.code}"
+
+
+def failure_of_sbatch(done: Finished) -> ProviderError:
+    """It is definite only if sbatch itself says that the job was refused, or never sent."""
+    text = said(done)
+    if _AWAY.search(text):
+        return Throttled(f"Slurm's controller does not answer ({text})", retry_after=AWAY_S)
+    if done.code <= 0 or _LOST.search(text) or not done.stderr.strip():
+        return ProviderError(f"sbatch has not confirmed the job: {text}", Disposition.AMBIGUOUS)
+    if _FULL.search(text):
+        return Throttled(f"Slurm takes no further job now ({text})", retry_after=FULL_S)
+    if _PASSING.search(text):
+        return ProviderError(f"sbatch has failed: {text}; check whether `sinfo` works there")
+    keys = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
+    return ProviderError(f"Slurm refuses the job: {text}; check {keys}", needs_user=True)

@@ -1,0 +1,89 @@
+"""The checks of `doctor`.  They submit nothing."""
+
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.slurm import partitions, request
+from cluster_reconciler.executors.providers.slurm.clients import Clients, failure_of_sbatch
+from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
+
+OLDEST = (20, 11)
+"""The first release with `srun --overlap`."""
+
+
+def findings(
+    clients: Clients,
+    groups: Sequence[RunNodeGroupSpec],
+    options_of: Callable[[DesiredNodeShape], Sequence[str]],
+    all_hosts: Callable[[], Sequence[partitions.Hosts]],
+) -> Iterator[Finding]:
+    """They end at a fault that all later checks would repeat."""
+    topic = "login" if clients.login else "commands"
+    try:
+        if clients.login:
+            clients.run("true")
+            yield Finding(topic, "ok", f"the login to {clients.place} works")
+        topic = "commands"
+        yield _commands(clients)
+        topic = "controller"
+        clients.output("squeue", "--me", "--noheader", "--format=%i")
+        hosts = all_hosts()
+    except ProviderError as error:
+        yield _failed(topic, error)
+        return
+    yield Finding(topic, "ok", "it lists your jobs")
+    for group in groups:
+        topic = f"group {group.group_id}"
+        try:
+            options = options_of(group.shape)
+            _check_time(group.shape, hosts)
+            yield Finding(topic, "ok", _trial(clients, options))
+        except ProviderError as error:
+            yield _failed(topic, error)
+
+
+def _commands(clients: Clients) -> Finding:
+    for name in ("srun", "scancel", "sbatch"):
+        printed = clients.output(name, "--version")
+    found = re.search(r"(\d+)\.(\d+)\S*", printed)
+    text = f"Slurm {found[0] if found else 'is'} on {clients.place}"
+    if found and (int(found[1]), int(found[2])) < OLDEST:
+        return Finding(
+            "commands", "error", f"{text} is too old", "use a cluster with 20.11 or later"
+        )
+    return Finding("commands", "ok", text)
+
+
+def _check_time(shape: DesiredNodeShape, hosts: Sequence[partitions.Hosts]) -> None:
+    """Slurm accepts a time above the partition's limit, and never starts the job."""
+    given, chosen = shape.options.get("time"), shape.options.get("partition", "")
+    limits = {one.time_limit for one in partitions.of_partitions(hosts, chosen)}
+    seconds = {request.seconds_on_clock(limit) or 0: limit for limit in limits}
+    if not given or not seconds or 0 in seconds or "qos" in shape.options:  # A QoS may lift it.
+        return
+    if not 0 < request.minutes(given) * 60 <= max(seconds):
+        cause = f"time = {given} is above the partition's limit of {seconds[max(seconds)]}"
+        raise ProviderError(f"{cause}; lower `time`, or change `partition`")
+
+
+def _trial(clients: Clients, options: Sequence[str]) -> str:
+    done = clients.run("sbatch", "--test-only", *options, script="#!/bin/sh\n")
+    if done.code:
+        raise failure_of_sbatch(done)
+    found = re.search(r"to start at (\d+) .* in partition (\S+)", done.stderr)
+    if found is None:
+        return "Slurm would accept its jobs"
+    start = time.strftime("%b %d %H:%M", time.localtime(int(found[1])))
+    when = "now" if int(found[1]) < time.time() + 60 else f"by {start}"
+    return f"Slurm would accept its jobs, and start one in partition {found[2]} {when}"
+
+
+def _failed(topic: str, error: ProviderError) -> Finding:
+    cause, _, advice = str(error).partition("; ")
+    if isinstance(error, Throttled):
+        return Finding(topic, "warning", cause, advice or "try again later; nodes would wait")
+    return Finding(topic, "error", cause, advice or "see whether `sinfo` works there")

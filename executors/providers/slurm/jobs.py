@@ -1,0 +1,166 @@
+"""Reads what `squeue` says about a job, and puts Slurm's codes into words."""
+
+import json
+import re
+import time
+from typing import NamedTuple, Self
+
+from cluster_reconciler.executors.machines import Address, Machine
+from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
+
+_FIELDS = (
+    "JobID", "State", "BatchHost", "TimeLeft", "TimeLimit", "StartTime", "EndTime", "PreemptTime",
+    "RestartCnt", "exit_code", "Reason", "Name", "Comment",
+)  # fmt: skip
+FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
+"""Without a width, no field is cut off."""
+
+_NEVER = {
+    "PartitionTimeLimit": "its time is above the partition's limit; lower `time`",
+    "PartitionConfig|PartitionM..Nodes|BadConstraints": (
+        "no host of the partition fits it; check `partition`, `time`, `cpus`, `memory` and `gpu`"
+    ),
+    "MaxMemPerLimit": "its memory is above the partition's limit; lower `memory`",
+    r"\w+MaxWallDurationPerJob\w*": "its time is above a limit of its QoS or account; lower `time`",
+    r"(QOS|Assoc)Max\w+Per(Job|Node)(Limit)?": (
+        "it asks for more than its QoS or account allows a job; ask for less, or change `qos`"
+    ),
+    r"QOSMin\w+": "it asks for less than its QoS requires; ask for more, or change `qos`",
+    "InvalidQOS|QOSNotAllowed": "its QoS is not allowed there; change `qos` or `partition`",
+    "AccountNotAllowed": "its account is not allowed there; change `account` or `partition`",
+    "DependencyNeverSatisfied": "its dependency cannot be met any more; change `sbatch`",
+}
+_WAITS = {
+    "None|WaitingForScheduling": "Slurm has not looked at it yet",
+    "Priority": "other jobs come first",
+    "Resources": "it waits for free resources",
+    "Licenses": "it waits for a licence",
+    "Dependency": "it waits for another job",
+    "BeginTime": "its begin time has not come",
+    "Reservation": "its reservation has not begun",
+    "JobHeldUser": "it is held until you run `scontrol release {id}`",
+    "JobHeldAdmin": "an administrator holds it",
+    "InvalidAccount": "Slurm does not know its account at present",
+    "Partition(Down|Inactive)": "its partition is closed",
+    "(ReqNodeNotAvail|NodeDown|Nodes required|PartitionNodeLimit).*": (
+        "the hosts that fit are down, drained or reserved"
+    ),
+    r"(QOS|Assoc)\w+|Max\w+PerAccount": "a limit of its QoS or account is reached",
+}
+_ENDS = {
+    "TIMEOUT": "it has reached its wall time of {time_limit}",
+    "DEADLINE": "it could not finish before its deadline",
+    "PREEMPTED": "it was preempted by another job",
+    "OUT_OF_MEMORY": "it ran out of memory, so raise `memory`",
+    "CANCELLED": "it was cancelled",
+    "NODE_FAIL": "its host has failed",
+    "BOOT_FAIL": "its host did not boot",
+    "FAILED": "its batch script has failed",
+    "COMPLETED": "its batch script has ended",
+    "REVOKED": "another cluster has taken it",
+}
+_ENDS_BY_REASON = {
+    "TimeLimit": "TIMEOUT", "DeadLine": "DEADLINE", "OutOfMemory": "OUT_OF_MEMORY",
+    "NodeDown": "NODE_FAIL", "NonZeroExitCode": "FAILED", "JobLaunchFailure": "FAILED",
+    "RaisedSignal": "FAILED",
+}  # fmt: skip
+_PAUSES = {
+    "CONFIGURING": "waits for its host to boot",
+    "SUSPENDED": "is suspended until Slurm resumes it",
+    "STOPPED": "is stopped until it gets SIGCONT",
+}
+NOTE = " ended: "
+"""In the comment, between the tags and the last words of the batch script."""
+
+
+class Job(NamedTuple):
+    """One line of `squeue`."""
+
+    id: str
+    state: str
+    host: str
+    time_left: str
+    time_limit: str
+    start: str
+    end: str
+    preempted_at: str
+    restarts: str
+    wait_status: str
+    reason: str
+    name: str
+    tags: dict[str, str]
+    note: str
+
+    @classmethod
+    def read(cls, line: str) -> Self | None:
+        """None for any other line, and for a job without tags."""
+        *fields, comment = line.removesuffix("|").split("|", len(_FIELDS) - 1)
+        if len(fields) != len(_FIELDS) - 1 or not fields[0].isdecimal() or "{" not in comment:
+            return None
+        try:  # A site's plug-in may add to the comment.
+            tags, end = json.JSONDecoder().raw_decode(comment, comment.index("{"))
+        except (ValueError, RecursionError):
+            return None
+        return cls._make((*fields, tags, comment[end:].partition(NOTE)[2]))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it holds nothing any more."""
+        return self.state in _ENDS
+
+    def machine(self, address: Address) -> Machine:
+        """`address` is used if the job runs."""
+        if cause := self._cause():
+            return Machine(self.id, self.name, self.tags, False, cause=cause, is_over=self.is_over)
+        if self.state in {"RUNNING", "SIGNALING", "RESIZING"}:
+            return Machine(self.id, self.name, self.tags, address=address, time_left=self._left())
+        never = _words(_NEVER, self.reason) if self.state == "PENDING" else None
+        return Machine(
+            self.id, self.name, self.tags, waiting=f"Slurm job {self.id} {self._wait(never)}",
+            is_queued=True, never_starts=bool(never), is_placed=self.state == "CONFIGURING",
+        )  # fmt: skip
+
+    def _wait(self, never: str | None) -> str:
+        if never:
+            cause, _, advice = never.partition("; ")
+            return f"cannot start: {cause} ({self.reason}); {advice}"
+        if self.state != "PENDING":
+            return f"{_PAUSES.get(self.state, 'does not run')} ({self.state})"
+        words = _words(_WAITS, self.reason)
+        text = "is queued" + (f": {words.format(id=self.id)}" if words else "")
+        text += f" ({self.reason})" * (self.reason != "None")
+        if self.start.isdecimal() and int(self.start) > time.time():
+            text += time.strftime(
+                ", expected to start %b %d %H:%M", time.localtime(int(self.start))
+            )
+        return text
+
+    def _cause(self) -> str:
+        """Empty while it may still run."""
+        state = self.state
+        if state in {"COMPLETING", "STAGE_OUT"}:  # These hide the state in which it has ended.
+            state = _ENDS_BY_REASON.get(self.reason, "FAILED" if self.note else "CANCELLED")
+        if state == "CANCELLED" and self.preempted_at.isdecimal():
+            state = "PREEMPTED"
+        if state not in {"PREEMPTED", "NODE_FAIL"} and self.restarts != "0":
+            # Its processes are gone, and it would wait again under the same id.
+            return "Slurm has requeued it (REQUEUED)"
+        if state not in _ENDS:
+            return ""
+        text = _ENDS[state].format(time_limit=self.time_limit)
+        if state in {"FAILED", "COMPLETED"} and self.note:
+            return f"its batch script on {self.host} has ended: {self.note}"
+        if state == "FAILED" and self.wait_status.isdecimal():
+            code, signal = divmod(int(self.wait_status), 256)
+            how = f"exit code {code}" if code else f"signal {signal}"
+            return f"{text} with {how} ({state}, {self.reason})"
+        return f"{text} ({state})"
+
+    def _left(self) -> float | None:
+        if self.preempted_at.isdecimal() and self.end.isdecimal():  # It is in its grace time.
+            return max(0.0, int(self.end) - time.time())
+        return 0 if self.time_left == "INVALID" else seconds_on_clock(self.time_left)
+
+
+def _words(table: dict[str, str], reason: str) -> str | None:
+    return next((text for codes, text in table.items() if re.fullmatch(codes, reason)), None)

@@ -1,0 +1,135 @@
+"""Submits, lists and cancels the jobs in which nodes run."""
+
+import json
+import shlex
+import threading
+from collections.abc import Mapping, Sequence
+from time import monotonic
+
+from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Traits
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.first_process import (
+    TERMINATED,
+    first_command,
+    handover_words,
+)
+from cluster_reconciler.executors.providers.common.resources import Resources
+from cluster_reconciler.executors.providers.slurm import diagnosis, jobs, partitions
+from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.request import further_options, sbatch_options
+from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
+
+HOSTS_S = 60.0
+"""For so long one answer of `sinfo` serves all nodes."""
+
+_SCRIPT = """#!/bin/sh
+cd 2>/dev/null
+trap : TERM INT HUP USR1 USR2
+said=$(exec {first} 2>&1 >/dev/null)
+code=$?
+[ $code = {terminated} ] && exit $code
+said=$(printf '%s\\n' "$said" | tail -n 1 | cut -c -300)
+[ $code = 126 ] || [ $code = 127 ] && said="$said; set \\`python\\` to a Python 3.8 or later there"
+[ -z "$said" ] || scontrol update JobId="$SLURM_JOB_ID" Comment={comment}"$said"
+exit $code
+"""
+"""The job has no output file, which would be litter and needs a folder.  So its last words go into
+its comment, where each listing finds them.  The trap keeps the job until the first process, which
+gets the same signals, has stopped the command."""
+
+
+class SlurmMachines:
+    """See `Machines`.  A machine is a job on one host, and its tags are the job's comment."""
+
+    kind = "slurm"
+
+    def __init__(self, clients: Clients, *, python: str, poll_s: float, patience: float) -> None:
+        """A job ends if no reconciler comes within `patience` seconds of its start."""
+        self._clients, self._python, self._patience = clients, python, patience
+        self.traits = Traits(
+            Pace(list=poll_s), lists_addresses=True, is_free=True, lists_ends=True,
+            shared_disk=clients.login or CommandAddress(()),
+        )  # fmt: skip
+        self.close = clients.close
+        self._lock, self._asking = threading.Lock(), threading.Lock()
+        self._hosts: tuple[float, list[partitions.Hosts]] | None = None
+        self._listed: dict[str, jobs.Job] = {}
+        self._submitted: set[str] = set()
+        """Those that no listing has had so far."""
+
+    def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
+        """See `Machines`."""
+        comment = json.dumps(dict(tags), separators=(",", ":"))
+        script = _SCRIPT.format(
+            first=shlex.join(first_command(self._python, name, self._patience)),
+            terminated=TERMINATED, comment=shlex.quote(comment + jobs.NOTE),
+        )  # fmt: skip
+        own = f"--job-name={name}", f"--comment={comment}"
+        job = self._clients.submit((*own, *self._options(shape)), script)
+        with self._lock:
+            self._submitted.add(job)
+        return job
+
+    def _options(self, shape: DesiredNodeShape) -> Sequence[str]:
+        try:
+            wanted, gpu_type, feature = Resources.of(shape.options), "", ""
+            if model := wanted.gpu_model:
+                partition = shape.options.get("partition", "")
+                found = partitions.name_of_model(self._all_hosts(), partition, model, wanted.gpus)
+                gpu_type, feature = found
+            if feature and "constraint" in dict(further_options(shape.options.get("sbatch", ""))):
+                raise ProviderError(
+                    f"this cluster names {model} by the feature {feature}, and sbatch takes only "
+                    f"one --constraint; add the feature to yours, and write gpu = {wanted.gpus}",
+                    needs_user=True,
+                )
+            given = sbatch_options(shape.options, gpu_type, feature)
+        except ValueError as error:  # A shape that a program has made may be unchecked.
+            raise ProviderError(f"shape.options: expected {error}", needs_user=True) from None
+        return "--nodes=1", "--no-requeue", "--output=/dev/null", *given
+
+    def _all_hosts(self) -> Sequence[partitions.Hosts]:
+        with self._asking:
+            if self._hosts is None or monotonic() > self._hosts[0] + HOSTS_S:
+                words = "sinfo", "--all", "--noheader", f"--format={partitions.FORMAT}"
+                self._hosts = monotonic(), partitions.read(self._clients.before_submit(*words))
+            return self._hosts[1]
+
+    def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
+        """See `Machines`.  Slurm lists a job for some minutes after its end."""
+        ours = (job for job in self._jobs().values() if tags.items() <= job.tags.items())
+        return [job.machine(self._address(job)) for job in ours]
+
+    def _jobs(self) -> Mapping[str, jobs.Job]:
+        output = self._clients.output(
+            "squeue", "--me", "--all", "--states=all", "--noheader", f"--Format={jobs.FORMAT}"
+        )
+        listed = {job.id: job for job in map(jobs.Job.read, output.split("\n")) if job}
+        with self._lock:
+            self._listed = listed
+            self._submitted -= listed.keys()
+        return listed
+
+    def _address(self, job: jobs.Job) -> CommandAddress:
+        return self._clients.step(job.id, job.host, handover_words(self._python, job.name))
+
+    def address(self, machine: str) -> CommandAddress | None:
+        """See `Machines`."""
+        job = self._jobs().get(machine)
+        return self._address(job) if job and job.state == "RUNNING" else None
+
+    def destroy(self, machine: str) -> bool:
+        """See `Machines`.  Slurm uses ids again, so only a job that has tags is cancelled."""
+        with self._lock:
+            job, is_new = self._listed.get(machine), machine in self._submitted
+        if job is None and not is_new and (job := self._jobs().get(machine)) is None:
+            return True
+        if job is not None and job.is_over:
+            return True
+        self._clients.output("scancel", "--quiet", machine)
+        return False
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        return [*diagnosis.findings(self._clients, groups, self._options, self._all_hosts)]

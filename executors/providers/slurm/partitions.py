@@ -1,0 +1,85 @@
+"""Reads what `sinfo` says about the hosts, to find the cluster's own name for a GPU model."""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.gpu import is_model
+
+FORMAT = "hosts|%P|%l|%D|%G|%f"
+
+_GPUS = re.compile(r"(?:^|,)gpu:(?:([^:,(]+):)?(?:no_consume:)?(\d+)(?=[(,]|$)")
+_SLICE = re.compile(r"\d+g[._]\d+gb", re.IGNORECASE)
+"""A part of a device, as in "a100_3g.20gb"."""
+
+
+class Hosts(NamedTuple):
+    """Hosts of one partition that are alike."""
+
+    partition: str
+    is_default: bool
+    time_limit: str
+    number: int
+    gpus: dict[str, int]
+    """Of each host, by their type, which may be empty."""
+    features: list[str]
+
+
+def read(output: str) -> list[Hosts]:
+    """Other lines are passed over: login scripts print too."""
+    found = []
+    for line in output.splitlines():
+        match line.split("|"):
+            case ["hosts", name, limit, number, gres, features] if number.isdecimal():
+                gpus = {kind: int(count) for kind, count in _GPUS.findall(gres)}
+                named = [] if features == "(null)" else features.split(",")
+                is_default = name.endswith("*")
+                found.append(Hosts(name.rstrip("*"), is_default, limit, int(number), gpus, named))
+    return found
+
+
+def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
+    """Those of the partitions in the key `partition`, or else of the default one."""
+    return [
+        one for one in hosts if (one.partition in names.split(",") if names else one.is_default)
+    ]
+
+
+def name_of_model(
+    hosts: Sequence[Hosts], partition: str, model: str, count: int
+) -> tuple[str, str]:
+    """The type of gres, or else the feature.  The other is empty.  Raises ProviderError.
+
+    A job can name only one, so of several that fit it is the one that most hosts have.
+    """
+    # A site may choose the partition by the GPU, and sbatch knows best about a wrong partition.
+    chosen = of_partitions(hosts, partition)
+    for among in [chosen] if chosen and partition else [chosen, hosts]:
+        types, features = Counter[str](), Counter[str]()
+        for one in among:
+            types.update({kind: one.number for kind, has in one.gpus.items() if has >= count})
+            if any(has >= count and not _SLICE.search(kind) for kind, has in one.gpus.items()):
+                features.update(dict.fromkeys(one.features, one.number))
+        if name := _best(types, model):
+            return name, ""
+        if name := _best(features, model):
+            return "", name
+    most: dict[str, int] = {}
+    for kind, has in (each for one in among for each in one.gpus.items()):
+        most[kind] = max(has, most.get(kind, 0))
+    there = ", ".join(
+        f"{kind or 'GPUs without a type'}:{has}" for kind, has in sorted(most.items())
+    )
+    place = f"partition {partition}" if chosen and partition else "the cluster"
+    raise ProviderError(
+        f"no host of {place} has {model}:{count} (Slurm lists {there or 'no GPU'}); "
+        "change `gpu` or `partition`",
+        needs_user=True,
+    )
+
+
+def _best(names: Counter[str], model: str) -> str:
+    fit = [name for name in names if name and is_model(model, name) and not _SLICE.search(name)]
+    return max(fit, key=lambda name: (name == model, names[name], name), default="")

@@ -1,0 +1,48 @@
+"""The provider for Slurm."""
+
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.providers.remote.commands import full_path
+from cluster_reconciler.executors.providers.remote.host_names import parse_host
+from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
+from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
+
+FIRST_LOGIN_S = 300.0
+"""A job that has started waits at least so long for a reconciler, beyond two listings."""
+
+
+class SlurmProvider(MachinesProvider):
+    """Runs each node in a job of a Slurm cluster.  See docs/slurm.md."""
+
+    def __init__(
+        self,
+        *,
+        login: str | None = None,
+        poll_interval: timedelta | float | None = None,
+        python: str = "python3",
+        ssh_config: Path | str | None = None,
+        unattended: timedelta | float = 0,
+        **others: Any,  # noqa: ANN401
+    ) -> None:
+        """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
+
+        `login` is the host on which Slurm's commands run; None: this machine.  `others` are the
+        arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
+        """
+        try:
+            host = parse_host(login) if login else None
+        except ValueError as error:
+            raise ValueError(f"login: expected {error}, found {login!r}") from None
+        poll_s = duration("poll_interval", poll_interval or 0).total_seconds()
+        away_s = duration("unattended", unattended).total_seconds()
+        machines = SlurmMachines(
+            Clients(host, python, full_path(ssh_config) if ssh_config else None),
+            python=python, poll_s=poll_s, patience=max(away_s, FIRST_LOGIN_S + 2 * poll_s),
+        )  # fmt: skip
+        super().__init__(
+            machines, python=python, ssh_config=ssh_config, unattended=unattended, **others
+        )

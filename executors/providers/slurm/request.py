@@ -1,0 +1,114 @@
+"""Turns a group's keys into options of `sbatch`.  It imports little, because `validate` uses it.
+
+Each reader raises ValueError with what it expected, and after a semicolon what to do.
+"""
+
+import math
+import re
+import shlex
+from collections.abc import Mapping
+from contextlib import suppress
+
+from cluster_reconciler.executors.durations import parse_duration
+from cluster_reconciler.executors.providers.common.resources import Resources
+
+NAMES = ("partition", "account", "qos")
+"""The keys that `sbatch` takes as they are."""
+
+_CLOCK = re.compile(r"(?:(\d{1,5})-)?(\d{1,6})(?::(\d\d?))?(?::(\d\d?))?", re.ASCII)
+_OPTION = re.compile(r"--([a-z][a-z-]*)(?:=(.*))?", re.ASCII | re.DOTALL)
+_REFUSED = {
+    "comment job-name": "the reconciler finds its jobs by their comments and names",
+    "array": "each node is a job of its own, so set count",
+    "nodes": "each node is a job on one host, so set count, and together = true for a gang",
+    "wrap": "the job runs the group's command",
+    "requeue": "the reconciler itself replaces a job that has ended",
+    "output error input": "`cluster-reconciler logs` shows what the command prints",
+    "signal": "the command is stopped before the wall time, so set stop_signal and stop_time",
+    "clusters": "set SLURM_CLUSTERS, so that squeue, srun and scancel use that cluster too",
+    "wait test-only quiet help usage version": "sbatch must submit the job and print its id",
+    "uid": "the reconciler lists only the jobs of its own user",
+    "partition account qos time": "write the key of that name",
+    "cpus-per-task": "write the key cpus",
+}
+
+
+def seconds_on_clock(text: str) -> int | None:
+    """Of a time in one of Slurm's forms, as it reads them.  None: it is none of these."""
+    if (found := _CLOCK.fullmatch(text)) is None:
+        return None
+    days, *given = found.groups()
+    parts = [int(part) for part in given if part is not None]
+    units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
+    return int(days or 0) * 86_400 + sum(n * unit for n, unit in zip(parts, units, strict=False))
+
+
+def minutes(text: str) -> int:
+    """The key `time`, rounded up as Slurm does.  0: no limit."""
+    if text.lower() in {"unlimited", "infinite"}:
+        return 0
+    seconds: float | None = seconds_on_clock(text)
+    if seconds is not None and "-" not in text and text.count(":") < 2:
+        # Slurm reads "4:00" as four minutes, and "60" as minutes where other keys mean seconds.
+        raise ValueError('a time with its units; write it as "90m", "4h" or "04:00:00"')
+    with suppress(ValueError):
+        seconds = seconds or parse_duration(text).total_seconds()
+    if not seconds:
+        raise ValueError('a time above 0 such as "4h", "04:00:00" or "2-00:00:00", or "unlimited"')
+    return math.ceil(seconds / 60)
+
+
+def further_options(text: str) -> list[tuple[str, str | None]]:
+    """The names and values in the key `sbatch`, which has words as for a shell."""
+    try:
+        words = shlex.split(text)
+    except ValueError:
+        raise ValueError("options whose quotes are closed") from None
+    options = []
+    for word in words:
+        if (found := _OPTION.fullmatch(word)) is None:
+            raise ValueError('long options; write each as "--exclusive" or "--constraint=ib"')
+        if (found[1], found[2]) == ("nodes", "1"):
+            continue
+        for names, reason in _REFUSED.items():
+            # sbatch also takes the beginning of a name.
+            if name := next((one for one in names.split() if one.startswith(found[1])), None):
+                raise ValueError(f"an option other than --{name}; {reason}")
+        options.append((found[1], found[2]))
+    return options
+
+
+def clash(options: Mapping[str, str]) -> str | None:
+    """What `shape.options` ask for twice, in a key and in `sbatch`."""
+    for name, value in further_options(options.get("sbatch", "")):
+        is_gpu = name.startswith("gpus") or (name == "gres" and re.search(r"\bgpu\b", value or ""))
+        if is_gpu and options.get("gpu"):
+            return f"both gpu and --{name} in sbatch ask for GPUs"
+        if name in {"mem", "mem-per-cpu", "mem-per-gpu"} and options.get("memory"):
+            return f"both memory and --{name} in sbatch ask for memory"
+    return None
+
+
+def sbatch_options(options: Mapping[str, str], gpu_type: str = "", feature: str = "") -> list[str]:
+    """For `shape.options`.  Only what the user has given is sent, because sites forbid options.
+
+    `gpu_type` or `feature` is the cluster's name for the model in `gpu`.
+    """
+    wanted, further = Resources.of(options), further_options(options.get("sbatch", ""))
+    own = {name: options.get(name) for name in NAMES} | {
+        "time": options.get("time") and str(minutes(options["time"])),
+        "cpus-per-task": str(math.ceil(wanted.cpus)) if wanted.cpus else None,
+        "mem": f"{math.ceil(wanted.memory_bytes / 1024**2)}M" if wanted.memory_bytes else None,
+        "constraint": feature,
+    }
+    if cause := clash(options):
+        raise ValueError(f"either a key or its option, but {cause}; remove one of them")
+    # Of several --gres, sbatch keeps only the last.
+    gres = [":".join(filter(None, ("gpu", gpu_type, str(wanted.gpus))))] * bool(wanted.gpus)
+    own["gres"] = ",".join(gres + [value for name, value in further if name == "gres" and value])
+    words = [f"--{name}={value}" for name, value in own.items() if value]
+    return words + [
+        f"--{name}" if value is None else f"--{name}={value}"
+        for name, value in further
+        if not (name == "gres" and value)
+    ]
