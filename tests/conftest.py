@@ -45,6 +45,8 @@ sys.dont_write_bytecode = False
 def pytest_configure(config):
     if SEED != DEFAULT_SEED:
         config.option.hypothesis_seed = SEED
+    if config.option.markexpr == "slow":  # A proof stays one in a module of slow tests.
+        config.option.markexpr = "slow and not proof"
 
 
 def pytest_xdist_auto_num_workers():

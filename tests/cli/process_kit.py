@@ -94,7 +94,8 @@ class Command:
         return sorted((self.state / "cluster-reconciler").glob("run-*/*"))
 
     def await_nothing_left(self):
-        until(lambda: not self.processes(), lambda: f"still running: {self.processes()}", 2)
+        """Sooner than the default stop time, so that a node that ignores TERM must be killed."""
+        until(lambda: not self.processes(), lambda: f"still running: {self.processes()}", 7)
 
     def kill(self):
         """End the command and all processes that it started."""

@@ -9,6 +9,7 @@ import pytest
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from tests.cli.process_kit import command
+from tests.variants import proofs
 
 __all__ = ["command"]
 
@@ -54,7 +55,7 @@ assert [main([verb, "run"]) for verb in ("trace", "replay")] == [0] * 2
 BENCH = "sys.exit(main('bench --quick --nodes 20'.split()))"
 
 
-@pytest.mark.parametrize("program", [VERBS, BENCH], ids=["verbs", "bench"])
+@pytest.mark.parametrize("program", [VERBS, *proofs(BENCH)], ids=["verbs", "bench"])
 def test_it_works_without_the_calls_of_linux(command, program):
     running = command(program=("-c", NO_LINUX + program))
 

@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.cli.process_kit import command, until
+from tests.variants import proofs
 
 __all__ = ["command"]
 
 UNSHARE = "unshare --fork --pid --mount-proc" + " --map-root-user" * (os.getuid() != 0)
+SOON = 'shape.options.join_after = "100ms"'
 
 
 @pytest.fixture
@@ -22,7 +24,7 @@ def contained(command, tmp_path):
 
     def start(*words, node="exec sleep 1000", entry="exec", **options):
         """`entry`: the shell's words before the program."""
-        (tmp_path / "cluster.toml").write_text(f'[groups.w]\ncount = 1\ncommand = "{node}"\n')
+        (tmp_path / "cluster.toml").write_text(f'[groups.w]\ncommand = "{node}"\n{SOON}')
         shell = [*UNSHARE.split(), "sh", "-c", f'{entry} "$0" -m cluster_reconciler up "$@"']
         text = f"import os, sys; os.execvp('unshare', [*{shell}, sys.executable, *sys.argv[1:]])"
         return command(*words, program=("-c", text), **options)
@@ -47,7 +49,7 @@ def test_orphans_are_collected(contained):
     until(lambda: orphans.isdisjoint(children(one)))
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGTERM, *proofs(signal.SIGINT, signal.SIGHUP)])
 def test_a_signal_drains_and_gives_its_exit_code(contained, number):
     running = contained()
     running.wait_for("converged")

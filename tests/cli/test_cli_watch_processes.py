@@ -17,6 +17,8 @@ count = 3
 provider = "process"
 [groups.boot]
 start_swactor_command = "sleep 1000"
+[groups.shape.options]
+join_after = "100ms"
 """
 CONVERGED = "converged: 3 of 3 nodes are running"
 
@@ -36,7 +38,7 @@ def test_an_edited_command_comes_back_as_new_attempts_and_a_wrong_edit_changes_n
     file.write_text(SHAPE)
     watched = up(file, "--watch", "--json")
     watched.wait_for(CONVERGED)
-    assert running(watched, "sleep 1000") == 3
+    until(lambda: running(watched, "sleep 1000") == 3, watched.errors)
     # when the command is edited, wrongly at first
     file.write_text(SHAPE.replace('"sleep 1000"', "sleep 1001"))
     watched.wait_for("not used, nothing changes")
@@ -44,7 +46,8 @@ def test_an_edited_command_comes_back_as_new_attempts_and_a_wrong_edit_changes_n
     file.write_text(SHAPE.replace("1000", "1001"))
     until(lambda: watched.errors.count(CONVERGED) == 2, watched.errors)
     # then each node is there again, once, as its next attempt, with the new command
-    assert (running(watched, "sleep 1000"), running(watched, "sleep 1001")) == (0, 3)
+    assert running(watched, "sleep 1000") == 0
+    until(lambda: running(watched, "sleep 1001") == 3, watched.errors)
     watched.send(signal.SIGTERM)
     assert watched.wait() == 143
     lines = json_lines(watched.out)

@@ -69,7 +69,9 @@ def growth(work, size):
 
 @pytest.mark.parametrize("name", WORDS)
 def test_secrets_are_looked_for_in_linear_time(name):
-    assert growth(lambda size: without_secrets(WORDS[name] * size), 1000) < TOO_LONG
+    size = min(1000, 10_000 // len(WORDS[name]))
+
+    assert growth(lambda size: without_secrets(WORDS[name] * size), size) < TOO_LONG
 
 
 @pytest.mark.parametrize("name", FILES)

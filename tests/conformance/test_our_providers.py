@@ -9,6 +9,7 @@ from cluster_reconciler.executors.providers.remote.provider import MachinesProvi
 from tests.conformance import subjects
 
 
+@pytest.mark.proof  # examples/provider_contract.py checks the same with the documents.
 class TestProcess(ProviderLaws):
     @pytest.fixture
     def subject(self, tmp_path):

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused, RunFailed
 from cluster_reconciler.actors.control.selection import find_run
 from tests.cli.process_kit import until
 from tests.control.test_jobs import SERVICE, spawn, starts, write_jobs
+from tests.variants import proofs
 
 UNTIL_GO = "until [ -e {here}/go ]; do sleep 0.01; done; echo 1 > out; "
 NEVER = 'restart = "never"\n'
@@ -62,8 +63,10 @@ def test_a_success_that_down_has_found_does_not_run_again(user):
     [
         ("true", GANG, 2, "succeeded"),
         ("[ $RANK = 0 ] || exec sleep 300", GANG, 1, "stopped"),
-        ("exit $RANK", GANG, 2, "failed"),
-        ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
+        *proofs(
+            ("exit $RANK", GANG, 2, "failed"),
+            ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
+        ),
     ],
 )
 def test_down_finds_one_result_for_a_whole_gang(user, command, more, ends, state):

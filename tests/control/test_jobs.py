@@ -14,6 +14,7 @@ from cluster_reconciler.actors.control.errors import RunFailed
 from cluster_reconciler.actors.control.folder import RunFolder, commands_dir
 from cluster_reconciler.actors.control.launch import PROGRAM
 from tests.cli.process_kit import until
+from tests.variants import proofs
 
 TRAINING = f"""
 name = "train"
@@ -131,7 +132,7 @@ def test_once_leaves_a_job_all_its_tries_and_only_a_given_timeout_ends_it(user):
     assert "not all jobs have ended in time" in user("up --once --timeout 0.3", 4)
 
 
-@pytest.mark.parametrize("verb", ["up --once", "up -d", "wait"])
+@pytest.mark.parametrize("verb", ["up -d", *proofs("up --once", "wait")])
 def test_an_ending_that_was_interrupted_is_completed_and_nothing_runs(user, verb):
     # given a reconciler that is killed while a service holds up the last drain
     slow = f"trap 'touch {user.folder}/draining' TERM; touch {user.folder}/up; while :; do sleep 0.02; done"
@@ -204,7 +205,7 @@ def test_a_kept_run_takes_edited_code_and_says_what_would_run_again(user):
     assert "2 of 2 jobs succeeded" in user("wait")
 
 
-@pytest.mark.parametrize("end", ["Ctrl-C", "kill and down"])
+@pytest.mark.parametrize("end", ["Ctrl-C", *proofs("kill and down")])
 def test_a_sweep_that_is_ended_midway_fetches_and_goes_on_later(user, end):
     wait = "[ $CLUSTER_RECONCILER_INDEX = 0 -o -e {here}/go ] || exec sleep 300"
     write_jobs(user, f"echo 1 > out; {wait}", 'restart = "never"\nparallel = 1\noutputs = "out"', 3)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import RequestRefused, connect, list_runs
+from tests.variants import proofs
 
 VERBS = (
     "status", "status w-0", "logs", "events", "wait", "apply -y", "apply cluster.toml -y",
@@ -33,8 +34,8 @@ def hints(text):
 
 
 @pytest.mark.parametrize(
-    "names", [('name = "a"', 'name = "b"'), ('name = "copy"',) * 2, ("", "")],
-    ids=["own names", "a copied project", "no names"],
+    "names", [('name = "copy"',) * 2, *proofs(['name = "a"', 'name = "b"'], ["", ""])],
+    ids=["a copied project", "own names", "no names"],
 )  # fmt: skip
 def test_no_verb_reaches_the_run_of_another_project(user, go, names):
     # given that only b is up

@@ -11,6 +11,7 @@ from cluster_reconciler.messages import Disposition
 from tests.docker_engine.docker_kit import IDLE, Node, free_port, seconds, shape
 from tests.docker_engine.engines import root_files, until
 from tests.node_ends import assert_end, each_end
+from tests.variants import proofs
 
 
 def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine):
@@ -154,7 +155,7 @@ def test_a_check_that_hangs_is_killed_and_failures_in_a_row_end_the_node(make):
     assert "its check failed 2 times: `ready.command` exited with code 4: left: 0" in node.reason()
 
 
-@pytest.mark.parametrize("shell", ["busybox", "sh", "bash"])
+@pytest.mark.parametrize("shell", ["busybox", *proofs("sh", "bash")])
 def test_a_daemon_gets_term_and_the_time_to_finish(make, engine, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     daemon = "trap 'sleep 0.2; echo saved; exit' TERM; echo on; sleep 1000 & wait"

@@ -7,6 +7,12 @@ import pytest
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.executors.providers.process.spawning import unshare_command
 from tests.process.process_kit import Ground
+from tests.variants import proofs
+
+ANY_CONTAINMENT = pytest.mark.parametrize(
+    "containment", [Containment.NAMESPACE, *proofs(Containment.SUBREAPER)], indirect=True
+)
+"""For a test of something that does not depend on how a node's processes are found."""
 
 
 @pytest.fixture(params=Containment)

@@ -40,10 +40,11 @@ STUBBORN = "(setsid sh -c \"trap '' TERM HUP INT; echo stubborn; sleep 1000\" & 
 
 
 def wait_until(holds, what, seconds=DEADLINE_S):
-    deadline = time.monotonic() + seconds
+    began = time.monotonic()
     while not holds():
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.005)
+        waited = time.monotonic() - began
+        assert waited < seconds, f"not within {seconds} s: {what}"
+        time.sleep(min(0.005 + waited / 10, 0.05))  # Many conditions read all of /proc.
 
 
 def command_line(pid):

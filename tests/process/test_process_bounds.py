@@ -19,6 +19,7 @@ from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 from cluster_reconciler.executors.providers.process.processes import processes_of_lease
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from tests.process.conftest import ANY_CONTAINMENT
 from tests.process.process_kit import Ground, wait_until
 
 
@@ -86,6 +87,7 @@ KEY = "-----BEGIN KEY-----\nMIIEvQIBADANBgkq\nhkiG9w0BAQEFAASC\n-----END KEY----
 
 
 @pytest.mark.parametrize("after_the_join", [False, True])
+@ANY_CONTAINMENT
 def test_secrets_that_a_command_prints_are_masked(ground, tmp_path, monkeypatch, after_the_join):
     # Given a command that prints its secrets, one of them where a long line is cut, and ends
     monkeypatch.setenv("SECRET", SECRET)
@@ -115,6 +117,7 @@ def test_secrets_that_a_command_prints_are_masked(ground, tmp_path, monkeypatch,
     assert "exited with code 3" in reason
 
 
+@ANY_CONTAINMENT
 def test_a_secret_across_the_bound_of_a_line_is_masked(ground):
     """Lines are cut at 64 KiB, and a read may return any part of one."""
     line = f'printf \'%{LINE_BYTES_MAX - 9}s%s\' x "$API_KEY"; sleep 0.2; echo "$API_KEY"; exit 3'
@@ -185,6 +188,7 @@ def test_nodes_get_signals_that_their_host_blocks(ground):
     assert node.losses == []
 
 
+@ANY_CONTAINMENT
 def test_any_output_becomes_bounded_lines(ground):
     node = ground.start(
         r"printf 'bad \377 byte\n\n'; head -c 200000 /dev/zero | tr '\0' x; echo; exec sleep 1000"
@@ -194,6 +198,7 @@ def test_any_output_becomes_bounded_lines(ground):
     assert max(len(text) for text in node.said) <= 64 * 1024
 
 
+@ANY_CONTAINMENT
 def test_further_sources_are_read_and_last_lines_need_no_line_end(ground):
     command = "echo one >app.log; sleep 0.4; printf 'two\nthree' >>app.log; printf 'no end'; exit 3"
     node = ground.start(command, stdout_sources=("app.log", "never.log"))

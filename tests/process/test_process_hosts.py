@@ -13,6 +13,7 @@ import pytest
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import keeper_program
 from cluster_reconciler.executors.providers.process import ProcessProvider, open_files, spawning
+from tests.process.conftest import ANY_CONTAINMENT
 from tests.process.process_kit import SLEEP, STUBBORN, Ground
 
 
@@ -26,6 +27,7 @@ from tests.process.process_kit import SLEEP, STUBBORN, Ground
         ('echo "$(echo " #")" $# # last', " # 0 a #b"),
     ],
 )
+@ANY_CONTAINMENT
 def test_arguments_arrive_behind_a_comment(ground, command, said):
     ground.start(command, args=("a", "#b")).wait_said(said)
 

@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.messages import ReadyCheck
+from tests.process.conftest import ANY_CONTAINMENT
 from tests.process.process_kit import SLEEP, STUBBORN, wait_until
 
 SHORT, LONG = timedelta(seconds=0.3), timedelta(seconds=60)
@@ -22,6 +23,7 @@ def serve(port):
 
 
 @pytest.mark.parametrize("kind", ["port", "command", "output", "unfinished output", "file"])
+@ANY_CONTAINMENT
 def test_a_node_joins_only_when_its_check_passes(ground, kind, port, tmp_path):
     log = tmp_path / "app.log"
     log.write_text("listening, said an earlier life\n")
@@ -56,6 +58,7 @@ def test_a_node_joins_only_when_its_check_passes(ground, kind, port, tmp_path):
     ],
     ids=str,
 )
+@ANY_CONTAINMENT
 def test_a_node_that_is_not_ready_in_time_says_what_was_missing(ground, check, fault, port):
     check = {"port": port} if "port" in check else check
     reason = ground.start(ready=ReadyCheck(**check, timeout=2 * SHORT)).wait_lost()
@@ -76,6 +79,7 @@ def test_a_port_that_is_taken_starts_nothing(ground, port):
     assert node.stages == ["boot_checking"]
 
 
+@ANY_CONTAINMENT
 def test_only_failures_in_a_row_end_a_ready_node(ground):
     check = "echo >>runs; n=$(wc -l <runs); echo run $n; [ $n = 1 -o $n = 4 -o $n = 7 ]"
     node = ground.start(ready=ReadyCheck(command=check, every=SHORT / 30, failures=3))
@@ -83,6 +87,7 @@ def test_only_failures_in_a_row_end_a_ready_node(ground):
     assert node.wait_lost().startswith(cause)
 
 
+@ANY_CONTAINMENT
 def test_a_check_that_hangs_counts_as_failed(ground):
     check = ReadyCheck(command=f"[ ! -e hang ] || {SLEEP}", every=SHORT / 30, check_time=SHORT)
     node = ground.start(ready=check)
@@ -91,6 +96,7 @@ def test_a_check_that_hangs_counts_as_failed(ground):
     assert "did not end within 0.3 s" in node.wait_lost()
 
 
+@ANY_CONTAINMENT
 def test_verify_time_limits_a_check(ground):
     reason = ground.start(verify_commands=(SLEEP,), verify_time=SHORT).wait_lost()
     assert reason.startswith("`verify` did not end within 0.3 s")
@@ -141,6 +147,7 @@ def test_a_check_that_is_ended_leaves_no_process(ground):
     ground.start(ready=ReadyCheck(command=gone, check_time=SHORT)).wait_joined()
 
 
+@ANY_CONTAINMENT
 def test_the_kept_logs_have_the_end_of_a_long_source_and_the_cause(ground):
     node = ground.start("seq 3000000 >f; echo last >>f; echo no >&2; exit 3", stdout_sources=("f",))
     node.wait_lost()
@@ -150,6 +157,7 @@ def test_the_kept_logs_have_the_end_of_a_long_source_and_the_cause(ground):
     assert (kept / "stderr.log").read_text() == "no\n[keeper] exited with code 3: no\n"
 
 
+@ANY_CONTAINMENT
 def test_a_secret_stays_hidden_when_the_node_fails_between_its_halves(ground):
     command = "trap '' TERM; printf s3c; (until [ -e go ]; do sleep 0.01; done; echo r3t) & exit 1"
     node = ground.start(command, resolved={"KEY": "s3cr3t"}, env={"KEY": "env:K"}, stop_time=LONG)

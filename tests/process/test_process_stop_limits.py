@@ -10,6 +10,7 @@ import pytest
 from cluster_reconciler.messages import DEFAULT_STOP_TIME
 from tests.cli.process_kit import up  # noqa: F401
 from tests.log_kit import logged
+from tests.variants import proofs
 
 DEAF = "trap 'echo TERM' TERM; echo up; while :; do sleep 1; done"
 FILE = f'[groups.w]\ncommand = "{DEAF}"\nready.output = "up"\n'
@@ -44,7 +45,9 @@ def test_a_limit_reaches_a_stop_under_way_and_leaves_it_the_least_time(ground):
     ("more", "words", "setting"),
     [
         ("", ("--drain-timeout", "3s"), "the drain timeout"),
-        ("count = 2\n[limits.process]\nin_flight = 1", ("--drain-timeout", "6s"), "the drain"),
+        *proofs(
+            ("count = 2\n[limits.process]\nin_flight = 1", ("--drain-timeout", "6s"), "the drain")
+        ),
         ("[retry]\noperation_timeout = 3\ncancel_timeout = 3", (), "operation_timeout"),
     ],
     ids=["drain", "rounds", "operation"],

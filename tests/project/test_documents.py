@@ -109,24 +109,26 @@ def test_every_link_and_place_exists():
 
 
 def test_every_name_of_the_code_in_the_design_exists(committed_files):
-    known = {"cluster_reconciler", *dir(builtins)}
-    for path in committed_files:
-        if path.suffix == ".py" and path.parts[0] != "tests":
-            for node in ast.walk(ast.parse(read(path))):
-                known |= {getattr(node, key, None) for key in ("name", "id", "attr", "arg")}
     text = re.sub(r"<!-- (.+) -->.*<!-- /\1 -->", "", read("docs/design.md"), flags=re.DOTALL)
     named = {*NAME.findall(text)}
     assert len(named) > 25
     named = {name for name in named if not (HERE / name).exists()}
-    assert sorted(name for name in named if not {*name.split(".")} <= known) == []
+    missing = {part for name in named for part in name.split(".")}
+    missing -= {"cluster_reconciler", *dir(builtins)}
+    for path in committed_files:
+        is_code = path.suffix == ".py" and path.parts[0] != "tests"
+        if is_code and not missing.isdisjoint(re.findall(r"\w+", code := read(path))):
+            for node in ast.walk(ast.parse(code)):
+                missing -= {getattr(node, key, None) for key in ("name", "id", "attr", "arg")}
+    assert missing == set()
 
 
 def test_the_code_names_headings_of_the_design_and_no_text_that_is_not_here(committed_files):
     elsewhere = re.compile(r"(?:spec|design) §|design rul[e]|case [F]\d")
-    wrong = []
+    wrong, known = [], {*headings("docs/design.md")}
     for path in (path for path in committed_files if path.suffix == ".py"):
-        text = re.sub(r"\s+", " ", read(path))
-        named = {*re.findall(r'"([^"]+)" in docs/design\.md', text)} - {*headings("docs/design.md")}
+        text = " ".join(read(path).split())
+        named = {*re.findall(r'"([^"]+)" in docs/design\.md', text)} - known
         wrong += [f"{path}: {found}" for found in (*named, *elsewhere.findall(text))]
     assert wrong == []
 

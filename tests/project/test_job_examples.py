@@ -4,6 +4,8 @@ import json
 import shutil
 import tomllib
 
+import pytest
+
 from cluster_reconciler import Cluster, load_shape
 from tests.project.test_documents import blocks
 
@@ -17,6 +19,7 @@ def test_the_guide_shows_the_files_of_the_examples_and_they_have_no_warnings(rep
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 
+@pytest.mark.proof  # The README's commands run it in CI.
 def test_the_sweep_picks_the_best_of_all_its_trials(repository, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     folder, earlier = tmp_path / "sweep", shutil.ignore_patterns("outputs")

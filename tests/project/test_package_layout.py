@@ -43,6 +43,14 @@ def test_the_top_of_the_repository_holds_only_what_belongs_there(committed_files
     assert {name for name in top if not name.startswith(".")} - AT_THE_TOP == set()
 
 
+def statements(node):
+    """Like `ast.walk`, but without the many expressions."""
+    for part in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for inner in getattr(node, part, ()):
+            yield inner
+            yield from statements(inner)
+
+
 def test_functions_are_short_and_files_say_what_they_are_for(repository, committed_files):
     found = []
     for path in (path for path in committed_files if path.suffix == ".py"):
@@ -52,7 +60,7 @@ def test_functions_are_short_and_files_say_what_they_are_for(repository, committ
             found.append(f"{path} has no docstring")
         found += [
             f"{path}:{node.lineno} {node.name} is too long"
-            for node in ast.walk(tree)
+            for node in statements(tree)
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
             and node.end_lineno - node.lineno >= FUNCTION_LINES_MAX
         ]
@@ -64,15 +72,17 @@ def test_no_committed_text_names_a_registry_or_a_place_on_somebodys_machine(
 ):
     # The words are put together here, so that this file does not hold what it looks for.
     hosts = [f"{a}{b}" for a, b in (("py", "pi.org"), ("python", "hosted"), ("np", "mjs."))]
-    places = [rf"(?<![\w.~}}])/{name}/\w" for name in ("work", "root", "tmp", "home")]
+    folders = [f"/{name}/" for name in ("work", "root", "tmp", "home")]
+    places = [rf"(?<![\w.~}}]){folder}\w" for folder in folders]
+    words = [*hosts, str(repository), *folders]
     forbidden = re.compile("|".join([*map(re.escape, hosts), re.escape(str(repository)), *places]))
 
     found = []
     for path in committed_files:
         text = (repository / path).read_bytes().decode("utf-8", errors="replace")
-        for number, line in enumerate(text.splitlines(), start=1):
-            if match := forbidden.search(line):
-                found.append(f"{path}:{number} names {match.group()}")
+        if any(word in text for word in words):  # Much faster than the pattern.
+            lines = enumerate(map(forbidden.search, text.splitlines()), start=1)
+            found += [f"{path}:{number} names {match.group()}" for number, match in lines if match]
     assert found == []
 
 

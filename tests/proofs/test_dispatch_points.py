@@ -9,6 +9,7 @@ from tests.proofs.dispatch_points.life import bare
 from tests.proofs.dispatch_points.planting import Where
 from tests.proofs.dispatch_points.scenarios import SCENARIOS
 from tests.proofs.planted import plant
+from tests.variants import proofs
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -53,7 +54,19 @@ def lived(cases):
     return f"never strikes: {cases[0].plants[0].fault.name}"
 
 
-@pytest.mark.parametrize("operation", POINTS, ids=lambda one: f"{one[0]}{'-adopting' * one[1]}")
+NOT_IN_QUICK = [
+    (Kind.CREATE_LEASE, True),
+    (Kind.LOOKUP_ENDPOINT, False),
+    (Kind.CANCEL_BOOTSTRAP, False),
+]
+"""The scenarios of `tests.proofs --quick` put every fault at each of the other operations."""
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [*NOT_IN_QUICK, *proofs(*((one,) for one in POINTS if one not in NOT_IN_QUICK))],
+    ids=lambda one: f"{one[0]}{'-adopting' * one[1]}",
+)
 def test_no_fault_at_an_operation_leaks_doubles_wedges_or_alarms(operation):
     places, without_session = POINTS[operation]
 

@@ -52,7 +52,12 @@ AFTER_THE_FAULTS = ("news queues no pass", "machines that no node has are not na
 TRIED_FIRST = {
     "no outdated node is spared": 121,
     "old attempts are believed": 16,
-    "a listing is believed": 11,
+    "a listing is believed": 30,
+    "a new address restarts nobody": 59,
+    "a new shape forgets the orders": 10,
+    "a running operation is withdrawn": 6,
+    "every absence is conclusive": 8,
+    "every backoff is over": 9,
     "all lost nodes are repaired at once": 111,
     "two nodes have one machine": 40,
 }

@@ -23,6 +23,7 @@ def searched(setting, states_max=100_000):
     return search, found
 
 
+@pytest.mark.proof  # `tests.proofs --quick` has this search.
 def test_every_state_of_one_node_with_two_faults_has_a_way_home():
     _, found = searched(one_node(faults=2))
 
@@ -31,6 +32,7 @@ def test_every_state_of_one_node_with_two_faults_has_a_way_home():
     assert found.leftovers == 0
 
 
+@pytest.mark.proof  # `tests.proofs --quick` has this search.
 def test_of_two_nodes_with_one_place_each_gets_its_turn():
     search, found = searched(two_nodes(1, 1), states_max=800)
     check_fairness(search, at_most=20)

@@ -10,6 +10,7 @@ from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvid
 from tests.process.process_kit import wait_until
 from tests.runtime.cluster_kit import first, identity, started
 from tests.runtime.test_swarm_listener import WELCOME, World
+from tests.variants import proofs
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -47,7 +48,7 @@ def test_a_node_whose_machine_is_gone_is_lost_with_the_look():
         assert "0.05 s, and a direct look does not find it" in first(events, EventKind.FAILED).text
 
 
-@pytest.mark.parametrize("looks_fail", [False, True])
+@pytest.mark.parametrize("looks_fail", [True, *proofs(False)])
 def test_a_node_that_stays_away_is_restarted_whatever_its_provider_says(looks_fail):
     with connected(grace=0.5) as (world, provider, cluster):
         events = cluster.events()

@@ -13,6 +13,7 @@ from tests.process.process_kit import wait_until
 from tests.ssh.agents import agent_with
 from tests.ssh.hosts import free_port, new_key, run
 from tests.ssh.ssh_kit import first, restarts, workers
+from tests.variants import proofs
 
 NO_NAME = "gpu..lab"
 """With its empty label, no name server is asked."""
@@ -67,7 +68,7 @@ def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch
 @pytest.mark.parametrize(
     "way",
     [
-        "ProxyJump h0",
+        *proofs("ProxyJump h0"),
         "ProxyJump h0\nConnectTimeout 1m # a slow line",
         "ProxyCommand ssh -F {} -W $(echo %h):%p h0 2>/dev/null",
     ],

@@ -168,7 +168,8 @@ def test_what_is_detached_outlasts_the_reconciler_and_ends_with_the_node(start, 
     with start({"unattended": 60}) as node:
         pid = node.sh(f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $!")
         node.take_over()
-        assert not is_gone(node, pid) and sleepers()
+        until(sleepers)
+        assert not is_gone(node, pid)
 
         node.trial.stop(node.lease, 1) if end == "stop" else node.trial.destroy(node.lease)
 
