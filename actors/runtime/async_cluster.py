@@ -172,8 +172,8 @@ class AsyncCluster:
             except NotFinished:
                 if monotonic() >= deadline:
                     raise
-            with self.sync._budget_first():
-                while self.sync._may_wait_for_jobs(deadline):  # noqa: ASYNC110
+            with self.sync._waits.budget_first():
+                while self.sync._waits.may_wait_for_jobs(deadline):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
 
     async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
@@ -181,7 +181,7 @@ class AsyncCluster:
         limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
         deadline = monotonic() + limit
         while True:
-            with self.sync._budget_first():
+            with self.sync._waits.budget_first():
                 await self._converged_or(deadline)
             try:
                 return await _in_thread(lambda: self.sync.wait_converged(0))
@@ -191,10 +191,10 @@ class AsyncCluster:
 
     async def drain(self, timeout: timedelta | float | None = None) -> None:
         """Delete all nodes.  Cancelling it ends only the wait."""
-        generation, deadline = await _in_thread(lambda: self.sync._begin_drain(timeout))
-        while not self.sync._wait_converged(generation, 0) and deadline.left() > 0:  # noqa: ASYNC110
+        generation, deadline = await _in_thread(lambda: self.sync._drain.begin(timeout))
+        while not self.sync._calls.wait_converged(generation, 0) and deadline.left() > 0:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        await _in_thread(lambda: self.sync._finish_drain(generation, deadline))
+        await _in_thread(lambda: self.sync._drain.finish(generation, deadline))
 
     async def close(self, drain: bool = True) -> None:
         """Delete all nodes and stop, also if the task is cancelled meanwhile.  To cut that short,
@@ -203,7 +203,7 @@ class AsyncCluster:
 
     async def _converged_or(self, deadline: float) -> None:
         generation = self.sync._driver.desired.shape.generation
-        while not self.sync._wait_converged(generation, 0) and monotonic() < deadline:  # noqa: ASYNC110
+        while not self.sync._calls.wait_converged(generation, 0) and monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
 
 

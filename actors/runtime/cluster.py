@@ -7,15 +7,11 @@ wait for its answer with a timeout.
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import CancelledError, Future, InvalidStateError
-from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from math import inf
 from os import PathLike
 from pathlib import Path
-from time import monotonic
 from types import TracebackType
 from typing import Self, Unpack
 
@@ -24,7 +20,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.admission import refuse_unknown_providers
 from cluster_reconciler.actors.driver.details import described
 from cluster_reconciler.actors.driver.events import ClusterEvent
-from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery, UpdateRetry
+from cluster_reconciler.actors.driver.interfaces import StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import (
     FileOptions,
@@ -37,24 +33,14 @@ from cluster_reconciler.actors.runtime.arguments import (
 )
 from cluster_reconciler.actors.runtime.assembly import Assembly, Settings, assembled
 from cluster_reconciler.actors.runtime.drain_time import (
-    LOOK_S,
-    DrainDeadline,
-    default_limit,
     fit_stops_to_calls,
-    fit_stops_to_drain,
-    time_to_wait,
-    why_too_short,
 )
+from cluster_reconciler.actors.runtime.draining import Draining
+from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.errors import (
-    BudgetSpent,
     ClusterClosed,
-    ClusterError,
     DrainIncomplete,
-    DriverDied,
-    JobsFailed,
     LeftLease,
-    NotConverged,
-    NotFinished,
     left_unknown,
     possibly_left,
 )
@@ -63,6 +49,7 @@ from cluster_reconciler.actors.runtime.resuming import resume, unattended_of
 from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.runtime.snapshots import Edit, Snapshots, edits
 from cluster_reconciler.actors.runtime.takeover import Takeover, take_over
+from cluster_reconciler.actors.runtime.waits import Waits
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import Found
 from cluster_reconciler.actors.swarm.listener import SwarmSource
@@ -74,9 +61,7 @@ from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ListedLease, Provider
 from cluster_reconciler.messages import (
     ClusterShape,
-    Drain,
     LogicalNodeId,
-    LogicalNodeSpec,
     NodeGroupId,
     NodeIntent,
     NodeObserved,
@@ -90,8 +75,6 @@ from cluster_reconciler.messages.spec_changes import code_that_stays
 
 SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
-ASK_TIMEOUT = timedelta(seconds=30)
-"""How long a call waits for the driver's answer, which normally takes milliseconds."""
 
 
 def _seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
@@ -133,14 +116,7 @@ class Cluster:
         self._providers = tuple(providers)
         self._snapshots = snapshots or Snapshots(None)
         self._images = Images(providers, lambda: self._driver.desired.shape, self._snapshots.images)
-        # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
-        # The default of `start` cannot be None, because its value is part of the released API.
-        self._drain_timeout = None if drain_timeout is DRAIN_TIMEOUT else drain_timeout
-        self._has_warned_of_drain = False
         self._seed = seed
-        self._lock = threading.Lock()
-        self._asked: set[Future[object]] = set()
-        """Messages that the driver has not answered yet."""
         self._ending = threading.Lock()
         """Held while the parts are stopped, so that a second `close` waits for the first."""
         self.before_drain: Callable[[], None] = lambda: None
@@ -150,8 +126,12 @@ class Cluster:
         """Gives a shape the run id, if that comes from a file or a name."""
         self._scaling = threading.Lock()
         self._updated_retry: RetryPolicy | None = None
-        if self._drain_timeout is not None:  # At the drain it is too late to change it.
-            self._warn_if_short(drain_timeout)
+        self._calls = DriverCalls(assembly, self.possibly_left)
+        self._waits = Waits(assembly, self._calls, self.status)
+        self._drain = Draining(
+            assembly, self._calls, self._providers, drain_timeout, self.possibly_left,
+            lambda: self.before_drain(),  # noqa: PLW0108  # it is replaced later
+        )  # fmt: skip
 
     # -- start and end of a `with` ----------------------------------------------------------------
 
@@ -256,7 +236,7 @@ class Cluster:
             raise
         with assembled(shape, providers, swarm, takeover, settings) as assembly:
             cluster = cls(assembly, providers, takeover, drain_timeout, policy.seed, snapshots)
-            cluster._actor.watch(cluster._driver_died)
+            cluster._actor.watch(cluster._calls.driver_died)
             assembly.begin()
         logger.info("run {}: started; seed of its random waits: {}", shape.run_id, policy.seed)
         return cluster
@@ -289,13 +269,13 @@ class Cluster:
         nothing has changed, or DriverDied."""
         shape = self._offered(shape)
         if not _needs_more(shape):
-            self._ask(UpdateDesired(shape))
+            self._calls.ask(UpdateDesired(shape))
             return
         checked = shape.canonical()
         refuse_unable_providers(checked, self._providers)
         with self._snapshots.lock:
             kept = code_that_stays(self._driver.desired.shape, checked)
-            self._ask(
+            self._calls.ask(
                 UpdateDesired(replace(shape, code=self._snapshots.completed(checked, kept).code))
             )
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
@@ -311,7 +291,7 @@ class Cluster:
         without a seed keeps the present one.  Raises ValueError or DriverDied."""
         refuse_wrong_kind("policy", policy, RetryPolicy)
         policy = _seeded(policy, self._seed)
-        self._ask(UpdateRetry(policy))
+        self._calls.ask(UpdateRetry(policy))
         self._seed, self._updated_retry = policy.seed, policy
         fit_stops_to_calls(self._providers, policy.operation_timeout)
 
@@ -327,11 +307,11 @@ class Cluster:
 
     def stop_nodes(self, nodes: str | Iterable[str]) -> None:
         """Remove the machines of these nodes until `start_nodes`.  Later shapes don't undo it."""
-        self._ask(OrderNodes("stop", _names(nodes)))
+        self._calls.ask(OrderNodes("stop", _names(nodes)))
 
     def start_nodes(self, nodes: str | Iterable[str]) -> None:
         """Start those of these nodes that are stopped."""
-        self._ask(OrderNodes("start", _names(nodes)))
+        self._calls.ask(OrderNodes("start", _names(nodes)))
 
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the jobs again that have failed, with the latest code.  `nodes`: only among these."""
@@ -361,7 +341,8 @@ class Cluster:
     def abandon_outputs(self) -> None:
         """Stop waiting for the outputs of all nodes that are being deleted, so that their machines
         go.  Where a machine costs nothing, its provider keeps the files."""
-        self._ask(StatusQuery())  # A drain that was just accepted has its first pass before this.
+        # A drain that was just accepted has its first pass before this.
+        self._calls.ask(StatusQuery())
         for node_id, node in self._assembly.state().nodes.items():
             if node.intent is NodeIntent.DELETING and owes_outputs(node):
                 self._actor.tell(NodeObserved(node_id, node.attempt, OutputsAbandoned()))
@@ -371,7 +352,7 @@ class Cluster:
             groups = {*order.names, *map(group_of, order.names)}
             code = self._snapshots.take(self._driver.desired.shape, groups)
             with self._images.renewed(groups, lambda: self.status().nodes) as unfit:
-                self._ask(replace(order, code=code, unfit=unfit))
+                self._calls.ask(replace(order, code=code, unfit=unfit))
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:
@@ -381,61 +362,18 @@ class Cluster:
         Raises JobsFailed, NotFinished or BudgetSpent, which have the `status`; ClusterError if the
         shape has no job, also when a drain has begun; DriverDied; or ValueError.
         """
-        limit = inf if timeout is None else duration("timeout", timeout, least=None).total_seconds()
-        with self._budget_first():
-            return self._await_jobs(monotonic() + limit)
-
-    def _await_jobs(self, deadline: float) -> ClusterStatus:
-        flag = self._news.may_have_finished
-        while True:
-            flag.clear()
-            status = self.status(details=False)
-            if status.finished:
-                flag.set()  # For other threads that wait.
-                self._assembly.flush()
-                if status.failure is not None:
-                    raise JobsFailed(status)
-                return status
-            if not self._has_jobs():
-                _refuse_if_spent(self.status(details=False))
-                raise ClusterError('there is no job to wait for; a job has restart = "on-failure"')
-            if monotonic() >= deadline:
-                raise NotFinished(status)
-            while self._may_wait_for_jobs(deadline):
-                flag.wait(min(0.2, deadline - monotonic()))
-
-    def _has_jobs(self) -> bool:
-        groups = self._driver.desired.lives.values()
-        return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
-
-    def _may_wait_for_jobs(self, deadline: float) -> bool:
-        self._refuse_if_over()
-        is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
-        return not is_news and monotonic() < deadline
+        return self._waits.finished(timeout)
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the accepted shape.  `timeout`: seconds or a timedelta, where
         below 0 is the same as 0; None: no limit.  Raises NotConverged, which names the nodes that
         don't match, BudgetSpent, DriverDied, or ValueError."""
-        limit = None if timeout is None else duration("timeout", timeout, least=None)
-        generation = self._driver.desired.shape.generation
-        deadline = None if limit is None else monotonic() + limit.total_seconds()
-        while True:
-            left = None if deadline is None else deadline - monotonic()
-            with self._budget_first():
-                in_time = self._wait_converged(generation, left)
-                status = self.status()  # A node may have been lost since the last pass.
-            _refuse_if_spent(status)
-            if in_time and status.converged:
-                self._assembly.flush()
-                return status
-            if not in_time:
-                raise NotConverged(status)
+        return self._waits.converged(timeout)
 
     def status(self, *, details: bool = True) -> ClusterStatus:
         """The present state.  `details`: also ask the providers about their nodes, which may take
         up to `DETAILS_LIMIT`.  Raises DriverDied."""
-        status = self._ask(StatusQuery())
+        status = self._calls.ask(StatusQuery())
         assert isinstance(status, ClusterStatus), f"the driver answered {type(status)}"
         warnings = (*status.warnings, *self._assembly.warnings())
         nodes = described(status, self._providers) if details else status.nodes
@@ -468,21 +406,7 @@ class Cluster:
     def drain_timeout(self) -> timedelta:
         """How long a drain would wait now: the `drain_timeout` of `start` if one was given, or else
         long enough for the `stop_time` of all nodes, and at least two minutes."""
-        if self._drain_timeout is not None:
-            return self._drain_timeout
-        return default_limit(self._specs(), self._driver.desired.shape.limits)
-
-    def _specs(self) -> list[LogicalNodeSpec]:
-        """A node stops by the spec that it was started with, which may be of an earlier shape."""
-        present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
-        return list({**self._driver.desired.nodes, **present}.values())
-
-    def _warn_if_short(self, limit: timedelta) -> None:
-        if self._has_warned_of_drain:
-            return  # A program may drain in short steps.
-        if why := why_too_short(limit, self._specs(), self._driver.desired.shape.limits):
-            self._has_warned_of_drain = True
-            logger.warning("{}", why)
+        return self._drain.timeout()
 
     def drain(self, timeout: timedelta | float | None = None) -> None:
         """Delete all nodes, and refuse later shapes.  `timeout`: as for `wait_converged`, but None
@@ -491,36 +415,7 @@ class Cluster:
         Raises DrainIncomplete, which names every lease that exists or may exist, DriverDied, or
         ValueError, and then nothing has changed.
         """
-        self._finish_drain(*self._begin_drain(timeout))
-
-    def _begin_drain(self, timeout: timedelta | float | None) -> tuple[int, DrainDeadline]:
-        """The generation without nodes, and the deadline."""
-        limit = (
-            self.drain_timeout() if timeout is None else duration("timeout", timeout, least=None)
-        )
-        self._warn_if_short(limit)
-        if not self.is_draining:
-            self.before_drain()
-        specs, limits = self._specs(), self._driver.desired.shape.limits
-        generation = self._ask(Drain(time_to_wait(limit, specs, limits)))
-        assert isinstance(generation, int), f"the driver answered {generation!r}"
-        is_fixed = timeout is not None or self._drain_timeout is not None
-        deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
-        fit_stops_to_drain(self._providers, limit, specs, limits)
-        return generation, deadline
-
-    def _finish_drain(self, generation: int, deadline: DrainDeadline) -> None:
-        while not (in_time := self._wait_converged(generation, min(LOOK_S, deadline.left()))):
-            if deadline.left() <= 0:
-                break
-        self._assembly.list_once_more(deadline.left())
-        left = self.possibly_left()
-        if not in_time and not left:
-            # The last machines ended during that listing, so it could not check their ends.
-            self._assembly.list_once_more(0)
-            left = self.possibly_left()
-        if left:
-            raise DrainIncomplete(left)
+        self._drain.finish(*self._drain.begin(timeout))
 
     def close(self, drain: bool = True) -> None:
         """Delete all nodes (see `drain`) and stop.  With `drain=False` the nodes are left running,
@@ -546,82 +441,10 @@ class Cluster:
             try:
                 self._assembly.end()
             finally:
-                self._answer_all(ClusterClosed)
+                self._calls.answer_all(ClusterClosed)
                 if self._driver.draining or not self._snapshots.are_stored:
                     self._snapshots.remove()
                 self.after_close()
-
-    # -- waiting ----------------------------------------------------------------------------------
-
-    def _wait_converged(self, generation: int, seconds: float | None) -> bool:
-        """False: the time is up.  Raises DriverDied or ClusterClosed."""
-        news = self._news
-        deadline = None if seconds is None else monotonic() + seconds
-        with news.changed:
-            while not (news.converged and news.generation >= generation):
-                self._refuse_if_over()
-                left = 1.0 if deadline is None else deadline - monotonic()
-                if left <= 0:
-                    return False
-                news.changed.wait(min(left, 1.0))  # A signal is handled between two waits.
-        return True
-
-    def _ask(self, message: object) -> object:
-        """The driver's answer.  Raises the error that it answers, DriverDied or ClusterClosed."""
-        question: Future[object] = Future()
-        with self._lock:
-            self._asked.add(question)
-        try:
-            self._refuse_if_over()
-            self._actor.tell(Asked(message, question))
-            answer = question.result(ASK_TIMEOUT.total_seconds())
-            if not isinstance(message, StatusQuery):
-                self._assembly.flush()  # What is accepted must outlast a kill.
-            return answer
-        except FutureTimeout:
-            question.cancel()
-            raise ClusterError(
-                f"the cluster has not answered within {ASK_TIMEOUT.total_seconds():g} s: "
-                f"{self._actor.depth} messages wait before this {type(message).__name__}; try again"
-            ) from None
-        except CancelledError:  # By `_answer_all`.
-            self._refuse_if_over()
-            raise ClusterClosed from None  # `_end` was interrupted before it was done.
-        finally:
-            with self._lock:
-                self._asked.discard(question)
-
-    def _refuse_if_over(self) -> None:
-        """Raises DriverDied or ClusterClosed."""
-        if self._news.death is not None:
-            raise DriverDied(self._news.death, self.possibly_left())
-        if self._news.closed:
-            raise ClusterClosed
-
-    @contextmanager
-    def _budget_first(self) -> Iterator[None]:
-        """A served cluster is closed soon after its budget has stopped it."""
-        try:
-            yield
-        except ClusterClosed:
-            _refuse_if_spent(self._driver.status(self._driver.now))
-            raise
-
-    def _driver_died(self, reason: str) -> None:
-        logger.critical("{}; machines that may be left: {}", reason, len(self.possibly_left()))
-        self._news.die(reason)
-        self._answer_all(lambda: DriverDied(reason, self.possibly_left()))
-        self._assembly.subscriptions.close()
-
-    def _answer_all(self, error: Callable[[], ClusterError]) -> None:
-        """Let every waiting call fail.  A message that the driver has not begun is cancelled, so
-        that it is not carried out later."""
-        with self._lock:
-            asked = tuple(self._asked)
-        for question in asked:
-            if not question.cancel():
-                with suppress(InvalidStateError):  # The driver has answered in this moment.
-                    question.set_exception(error())
 
 
 def _needs_more(shape: object) -> bool:
@@ -631,11 +454,6 @@ def _needs_more(shape: object) -> bool:
             needs = (g.boot.lifecycle or boot_options_of(g.boot) for g in shape.groups)
             return shape.budget is not None or any(needs)
     return False
-
-
-def _refuse_if_spent(status: ClusterStatus) -> None:
-    if status.spend is not None and status.spend.is_spent:
-        raise BudgetSpent(status)
 
 
 def _names(nodes: object) -> tuple[str, ...]:

@@ -158,7 +158,7 @@ def test_a_provider_that_does_not_answer_delays_no_status():
     providers = [Silent("silent"), Talking("talking")]
     groups = [replace(group(p.kind[0]), provider=p.kind) for p in providers]
     with Cluster.start(shape(*groups), providers=providers) as cluster:
-        cluster._wait_converged(1, 30)
+        cluster._calls.wait_converged(1, 30)
         quick = cluster.status(details=False)
         spans = [timedelta(milliseconds=100)] + [timedelta(milliseconds=10)] * 10
         told = [[node.details for node in described(quick, providers, span)] for span in spans]

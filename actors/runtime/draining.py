@@ -1,0 +1,91 @@
+"""The drain of a cluster: it deletes all nodes, and names what may be left."""
+
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+
+from cluster_reconciler.actors.runtime.assembly import Assembly
+from cluster_reconciler.actors.runtime.drain_time import (
+    LOOK_S,
+    DrainDeadline,
+    default_limit,
+    fit_stops_to_drain,
+    time_to_wait,
+    why_too_short,
+)
+from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
+from cluster_reconciler.actors.runtime.errors import (
+    DrainIncomplete,
+    LeftLease,
+)
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.messages import (
+    Drain,
+    LogicalNodeSpec,
+)
+
+
+class Draining:
+    """A drain may be asked for again, and from several threads."""
+
+    def __init__(
+        self, assembly: Assembly, calls: DriverCalls, providers: Sequence[Provider],
+        timeout: timedelta, possibly_left: Callable[[], tuple[LeftLease, ...]],
+        before: Callable[[], None],
+    ) -> None:  # fmt: skip
+        """`before` is called while the driver still takes changes."""
+        self._assembly, self._driver, self._calls = assembly, assembly.driver, calls
+        self._providers, self._possibly_left, self._before = providers, possibly_left, before
+        # By identity: two minutes that a caller gives are a fixed limit, while the default grows.
+        # The default of `start` cannot be None, because its value is part of the released API.
+        self._fixed = None if timeout is DRAIN_TIMEOUT else timeout
+        self._has_warned = False
+        if self._fixed is not None:  # At the drain it is too late to change it.
+            self._warn_if_short(timeout)
+
+    def timeout(self) -> timedelta:
+        """See `Cluster.drain_timeout`."""
+        if self._fixed is not None:
+            return self._fixed
+        return default_limit(self._specs(), self._driver.desired.shape.limits)
+
+    def _specs(self) -> list[LogicalNodeSpec]:
+        """A node stops by the spec that it was started with, which may be of an earlier shape."""
+        present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
+        return list({**self._driver.desired.nodes, **present}.values())
+
+    def _warn_if_short(self, limit: timedelta) -> None:
+        if self._has_warned:
+            return  # A program may drain in short steps.
+        if why := why_too_short(limit, self._specs(), self._driver.desired.shape.limits):
+            self._has_warned = True
+            logger.warning("{}", why)
+
+    def begin(self, timeout: timedelta | float | None) -> tuple[int, DrainDeadline]:
+        """The generation without nodes, and the deadline."""
+        limit = self.timeout() if timeout is None else duration("timeout", timeout, least=None)
+        self._warn_if_short(limit)
+        if not self._driver.draining:
+            self._before()
+        specs, limits = self._specs(), self._driver.desired.shape.limits
+        generation = self._calls.ask(Drain(time_to_wait(limit, specs, limits)))
+        assert isinstance(generation, int), f"the driver answered {generation!r}"
+        is_fixed = timeout is not None or self._fixed is not None
+        deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
+        fit_stops_to_drain(self._providers, limit, specs, limits)
+        return generation, deadline
+
+    def finish(self, generation: int, deadline: DrainDeadline) -> None:
+        """Wait for what `begin` has returned.  Raises DrainIncomplete."""
+        while not (in_time := self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))):
+            if deadline.left() <= 0:
+                break
+        self._assembly.list_once_more(deadline.left())
+        left = self._possibly_left()
+        if not in_time and not left:
+            # The last machines ended during that listing, so it could not check their ends.
+            self._assembly.list_once_more(0)
+            left = self._possibly_left()
+        if left:
+            raise DrainIncomplete(left)

@@ -1,0 +1,97 @@
+"""Brings calls from any thread to the driver, and its answers or its death back."""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future, InvalidStateError
+from concurrent.futures import TimeoutError as FutureTimeout
+from contextlib import suppress
+from datetime import timedelta
+from time import monotonic
+
+from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
+from cluster_reconciler.actors.runtime.assembly import Assembly
+from cluster_reconciler.actors.runtime.errors import (
+    ClusterClosed,
+    ClusterError,
+    DriverDied,
+    LeftLease,
+)
+from cluster_reconciler.executors.log import logger
+
+ASK_TIMEOUT = timedelta(seconds=30)
+"""How long a call waits for the driver's answer, which normally takes milliseconds."""
+
+
+class DriverCalls:
+    """No call waits for a driver that has ended."""
+
+    def __init__(
+        self, assembly: Assembly, possibly_left: Callable[[], tuple[LeftLease, ...]]
+    ) -> None:
+        self._assembly, self._actor, self._news = assembly, assembly.actor, assembly.host.news
+        self._possibly_left = possibly_left
+        self._lock = threading.Lock()
+        self._asked: set[Future[object]] = set()
+        """Messages that the driver has not answered yet."""
+
+    def wait_converged(self, generation: int, seconds: float | None) -> bool:
+        """False: the time is up.  Raises DriverDied or ClusterClosed."""
+        news = self._news
+        deadline = None if seconds is None else monotonic() + seconds
+        with news.changed:
+            while not (news.converged and news.generation >= generation):
+                self.refuse_if_over()
+                left = 1.0 if deadline is None else deadline - monotonic()
+                if left <= 0:
+                    return False
+                news.changed.wait(min(left, 1.0))  # A signal is handled between two waits.
+        return True
+
+    def ask(self, message: object) -> object:
+        """The driver's answer.  Raises the error that it answers, DriverDied or ClusterClosed."""
+        question: Future[object] = Future()
+        with self._lock:
+            self._asked.add(question)
+        try:
+            self.refuse_if_over()
+            self._actor.tell(Asked(message, question))
+            answer = question.result(ASK_TIMEOUT.total_seconds())
+            if not isinstance(message, StatusQuery):
+                self._assembly.flush()  # What is accepted must outlast a kill.
+            return answer
+        except FutureTimeout:
+            question.cancel()
+            raise ClusterError(
+                f"the cluster has not answered within {ASK_TIMEOUT.total_seconds():g} s: "
+                f"{self._actor.depth} messages wait before this {type(message).__name__}; try again"
+            ) from None
+        except CancelledError:  # By `answer_all`.
+            self.refuse_if_over()
+            raise ClusterClosed from None  # The close was interrupted before it was done.
+        finally:
+            with self._lock:
+                self._asked.discard(question)
+
+    def refuse_if_over(self) -> None:
+        """Raises DriverDied or ClusterClosed."""
+        if self._news.death is not None:
+            raise DriverDied(self._news.death, self._possibly_left())
+        if self._news.closed:
+            raise ClusterClosed
+
+    def driver_died(self, reason: str) -> None:
+        """For the watcher of the driver's actor."""
+        logger.critical("{}; machines that may be left: {}", reason, len(self._possibly_left()))
+        self._news.die(reason)
+        self.answer_all(lambda: DriverDied(reason, self._possibly_left()))
+        self._assembly.subscriptions.close()
+
+    def answer_all(self, error: Callable[[], ClusterError]) -> None:
+        """Let every waiting call fail.  A message that the driver has not begun is cancelled, so
+        that it is not carried out later."""
+        with self._lock:
+            asked = tuple(self._asked)
+        for question in asked:
+            if not question.cancel():
+                with suppress(InvalidStateError):  # The driver has answered in this moment.
+                    question.set_exception(error())
