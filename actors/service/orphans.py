@@ -124,9 +124,9 @@ class _Search(NoNotices):
             shape = loaded.shape if number < files else None
             use_engine(variables, {*variables, *variables_of(loaded)})
             for name, entry in loaded.providers.items():
-                if (name, entry, variables) in seen and shape is None:
+                if (name, entry, entry.pinned, variables) in seen and shape is None:
                     continue
-                seen.append((name, entry, variables))
+                seen.append((name, entry, entry.pinned, variables))
                 try:
                     given = loaded.make_provider(name), entry.place(name), run_ids, shape
                     threads.append(threading.Thread(None, self._ask, args=given, daemon=True))

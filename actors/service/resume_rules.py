@@ -72,7 +72,7 @@ def with_earlier_providers(
         holding = {stored.specs[each.spec].provider for each in stored.attempts if each.lease}
     if holding and stored is not None and start.owner != earlier.owner:
         raise _hidden("owner has changed")
-    places, needed = places_of(start), {}
+    places, needed, providers = places_of(start), {}, dict(start.providers)
     for name in sorted(used & earlier.providers.keys()):
         old, new = earlier.providers[name], start.providers.get(name)
         if old.place(name) not in places:
@@ -80,12 +80,17 @@ def with_earlier_providers(
         elif new is None:
             raise _hidden(f"provider {name} was renamed")
         kind = kind_of(old.kind)
+        if new is not None:
+            new = new.pinning(old)
+            # Also without a lease: the answer to a create may have been lost.
+            if new.whereabouts() == old.whereabouts():
+                providers[name] = new
         if name in holding if kind.machines_stay else record.unattended:
             use_engine(record.environment, kind.variables)
             was, now = old.whereabouts(), (new or old).whereabouts()
             if key := next((key for key in was | now if was.get(key) != now.get(key)), None):
                 raise _hidden(f"providers.{name}.{key} has changed")
-    return replace(start, providers=needed | start.providers)
+    return replace(start, providers=needed | providers)
 
 
 def _hidden(cause: str) -> RequestRefused:

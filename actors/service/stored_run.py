@@ -99,6 +99,7 @@ class StoredRun:
                 refuse_without_secrets(start, stored)
         if record is not None:
             start = with_earlier_providers(start, record, stored)
+        start = replace(start, providers={k: one.pinning() for k, one in start.providers.items()})
         for name in sorted(start.providers.keys() - file.providers.keys()):
             say(f"provider {name} is not in the file, and is still needed to end its machines")
         default = _background_unattended(start) if background else timedelta(0)

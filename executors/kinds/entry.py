@@ -14,15 +14,21 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
     """`[providers.NAME]`.  It is no Struct because its stored fields depend on its kind."""
 
     def __init__(
-        self, kind: str, settings: Values | None = None, arguments: Values | None = None
-    ) -> None:
+        self, kind: str, settings: Values | None = None, arguments: Values | None = None,
+        pinned: Values | None = None,
+    ) -> None:  # fmt: skip
         self.kind = kind
         self.settings: Values = {k: v for k, v in (settings or {}).items() if v not in (None, "")}
         self.arguments: Values = arguments or {}
         """The other keys of a plug-in, with references in place of secrets."""
+        self.pinned: Values = pinned or {}
+        """What a run has looked up (`Key.looks_up`).  It is no part of the table."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ProviderEntry) and vars(self) == vars(other)
+        return isinstance(other, ProviderEntry) and self._table() == other._table()
+
+    def _table(self) -> tuple[str, Values, Values]:
+        return self.kind, self.settings, self.arguments
 
     def __repr__(self) -> str:
         return f"ProviderEntry({self.kind!r}, keys={[*self.settings, *self.arguments]})"
@@ -30,7 +36,20 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
     def without_defaults(self) -> Self:
         """A running provider must not keep a default for groups that an edit removes."""
         own = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
-        return type(self)(self.kind, own, self.arguments)
+        return type(self)(self.kind, own, self.arguments, self.pinned)
+
+    def in_effect(self) -> Values:
+        """The settings that its provider gets."""
+        return {**self.pinned, **self.settings}
+
+    def pinning(self, earlier: "ProviderEntry | None" = None) -> Self:
+        """With a value for each setting that is looked up: the earlier one, or else today's."""
+        kept = (earlier or self).in_effect()
+        pinned: dict[str, Any] = {}
+        for name, key in kind_of(self.kind).settings.items():
+            if key.looks_up and name not in self.settings:
+                pinned[name] = kept.get(name) or key.looks_up(pinned | {**self.settings})
+        return type(self)(*self._table(), {k: v for k, v in pinned.items() if v})
 
     def local_address(self) -> str | None:
         """The address of its nodes if they are processes of this machine."""
@@ -46,7 +65,7 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         Any argument of a plug-in may be a region or an account, but a secret must be renewable.
         """
         keys = kind_of(self.kind).settings
-        settings = {name: self.settings.get(name) for name in keys if keys[name].locates}
+        settings = {name: self.in_effect().get(name) for name in keys if keys[name].locates}
         arguments = {
             name: value
             for name, value in self.arguments.items()
@@ -62,7 +81,7 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
     def following(self, new: "ProviderEntry") -> Self:
         """What a running provider has when it has taken what it can of the new table."""
         live = new.live_settings() if new.kind == self.kind else {}
-        return type(self)(self.kind, {**self.settings, **live}, self.arguments)
+        return type(self)(self.kind, {**self.settings, **live}, self.arguments, self.pinned)
 
     def watched_files(self) -> list[str]:
         """See `Key.is_watched`."""
@@ -74,7 +93,8 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
     def stored(self) -> dict[str, Any]:
         """The table that `run.json` has.  This is the `enc_hook` for msgspec."""
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
-        return {"kind": self.kind, **settings, "arguments": self.arguments}
+        pinned = {"pinned": self.pinned} if self.pinned else {}
+        return {"kind": self.kind, **settings, "arguments": self.arguments, **pinned}
 
     @classmethod
     def restored(cls, _wanted: type, stored: object) -> Self:
@@ -85,4 +105,6 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
             name: msgspec.convert(table.get(name), key.types[0] | None)
             for name, key in kind_of(kind).settings.items()
         }
-        return cls(kind, settings, msgspec.convert(table.get("arguments", {}), dict[str, Any]))
+        arguments = msgspec.convert(table.get("arguments", {}), dict[str, Any])
+        pinned = msgspec.convert(table.get("pinned", {}), dict[str, str])
+        return cls(kind, settings, arguments, pinned)

@@ -25,7 +25,7 @@ def make_provider(
             require(extra, library)
         settings = {
             key: _resolved(value, key, file, secrets) if kind.settings[key].secret else value
-            for key, value in entry.settings.items()
+            for key, value in entry.in_effect().items()
         }
         arguments = _resolved(entry.arguments, "", file, secrets)
         of_the_file = file, run_name, unattended, owner

@@ -75,6 +75,9 @@ class Key(Struct, frozen=True):
     """Whether a change replaces or restarts the group's nodes.  `change_between` must agree."""
     default: str = ""
     """This text is left out of `shape.options`, so that writing it replaces no node."""
+    reads: Callable[[str, str], str] | None = None
+    """For a key that names a file.  Given the shape file and the value, returns what the spec has
+    in its place, so that an edit of that file is a change of the group."""
 
     # Only for settings of a provider:
     required: tuple[str, str] | None = None
@@ -91,6 +94,9 @@ class Key(Struct, frozen=True):
     """It should be "env:NAME" or "file:PATH", which is read when the provider is made."""
     locates: bool = False
     """With another value, the provider would not find the machines that it has made."""
+    looks_up: Callable[[Mapping[str, Any]], str | None] | None = None
+    """Given the settings, returns the value that the user's environment chooses if the table has
+    none, as with a current context.  A run keeps the one of its start.  It connects nowhere."""
 
     # Filled in by `declared`:
     name: str = ""
