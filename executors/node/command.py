@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.loop import Loop
-from cluster_reconciler.executors.node.machine import descendants, how_it_ended
+from cluster_reconciler.executors.node.machine import descendants, how_it_ended, read
 from cluster_reconciler.executors.node.streams import Lines, Mask, Pipe, as_terminal_shows
 
 DETAILS = "; its command: "
@@ -30,8 +30,15 @@ SOON_S = 10.0
 """A command that ends with exit code 0 before this was probably started in the background."""
 
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
+OUT_OF_MEMORY = "it ran out of memory; give it more, as with `memory`, or let it use less"
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
 PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
+
+_KILL_COUNTS = {
+    "memory": "/sys/fs/cgroup/memory{}/memory.oom_control",
+    "": "/sys/fs/cgroup{}/memory.events",
+}
+"""By the controllers in /proc/PID/cgroup: versions 1 and 2."""
 
 
 class Shell:
@@ -72,6 +79,7 @@ class Command:
         self.begun = time.monotonic()
         self._last: deque[str] = deque(maxlen=LAST_LINES)
         self._last_error = ""
+        self._earlier_kills, self._has_run_out_of_memory = memory_kills(), False
         stdout.whole.append(self._note)
         stderr.whole += [self._note, self._note_error]
         (out_read, out), (err_read, err) = os.pipe(), os.pipe()
@@ -96,6 +104,8 @@ class Command:
 
     def _note_end(self, code: int) -> None:
         self.code = code
+        was_killed = code in {-signal.SIGKILL, 128 + signal.SIGKILL}
+        self._has_run_out_of_memory = was_killed and memory_kills() > self._earlier_kills
 
     def has_ended(self) -> bool:
         """Whether its shell has ended.  Processes that it started may still run."""
@@ -121,6 +131,8 @@ class Command:
         """How it ended.  Programs say in their last line why they exit."""
         assert self.code is not None, "it has not ended"
         how = how_it_ended(self.code)
+        if self._has_run_out_of_memory:
+            return f"{how}: {OUT_OF_MEMORY}"
         if self.code == 0 and time.monotonic() - self.begun < SOON_S:
             return f"{how}: the command must stay in the foreground; {MAKE_A_JOB}"
         if self.code == 0:
@@ -143,6 +155,18 @@ class Command:
         output = " | ".join(_cut(as_terminal_shows(text)) for text in self._last)
         said = f"its last output: {output}" if output else "it printed nothing"
         return f"{cause}{DETAILS}{_cut(self._line)!r}; {said}"
+
+
+def memory_kills() -> int:
+    """How many processes of our cgroup the kernel has killed for lack of memory.  A container
+    often sees its own cgroup at the root, whatever path /proc gives."""
+    for line in read(os.getpid(), "cgroup").decode(errors="replace").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if name := _KILL_COUNTS.get(controllers):
+            for folder in (path, ""):
+                with suppress(OSError, IndexError), open(name.format(folder), "rb") as file:
+                    return int(file.read().partition(b"oom_kill ")[2].split()[0])
+    return 0
 
 
 def _become(shell: Shell, line: str, out: int, err: int) -> NoReturn:
