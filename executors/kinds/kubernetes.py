@@ -1,0 +1,128 @@
+"""The kind `kubernetes`: each node is a pod."""
+
+import json
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Annotated
+
+from cluster_reconciler.executors.kinds import login, scheduler
+from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
+from cluster_reconciler.executors.kinds.kind import Request, Usage, Values
+from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.text import quoted
+
+_PLACE = ("kubeconfig", "context", "namespace")
+
+
+def _template(file: str, value: str) -> str:
+    """Raises ValueError."""
+    from cluster_reconciler.executors.providers.kubernetes import template
+
+    pod = template.read(value if template.is_content(value) else full_path(file, value))
+    return json.dumps(pod, sort_keys=True, ensure_ascii=False)
+
+
+def _check_template(findings: Findings, place: Path, value: str) -> None:
+    try:
+        if value:  # "" undoes the provider's default.
+            _template(findings.file, value)
+    except ValueError as error:
+        cause, _, remedy = str(error).rpartition("; ")
+        findings.conflict(place, cause, remedy)
+
+
+def _read_template(file: str, value: str) -> str:
+    with suppress(ValueError):  # `_check_template` reports it.
+        return _template(file, value)
+    return value
+
+
+def _expected_image(text: str) -> str | None:
+    return None if re.fullmatch(r"[\w./:@\[\]-]*", text) else 'an image, such as "python:3.12"'
+
+
+def _check_namespace(findings: Findings, place: Path, text: str) -> None:
+    if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", text):
+        findings.fault(place, "a name of small letters, digits and dashes", quoted(text))
+
+
+def _current(name: str) -> Callable[[Values], str | None]:
+    def look_up(settings: Values) -> str | None:
+        from cluster_reconciler.executors.providers.kubernetes.kubeconfig import find
+
+        with suppress(ProviderError):  # `make` reports it.
+            return find(*map(settings.get, _PLACE))[_PLACE.index(name)]
+        return None
+
+    return look_up
+
+
+class GroupKeys(scheduler.GroupKeys, total=False):
+    """The keys that this kind adds to a group."""
+
+    image: Annotated[
+        str | None,
+        Key('The image, such as "python:3.12".', to="shape.image", expected=_expected_image),
+    ]
+    pod_template: Annotated[
+        PathText | None,
+        Key(
+            "A file with a Pod manifest, into which the other keys are merged.",
+            to="shape.options.pod_template",
+            check=_check_template,
+            reads=_read_template,
+        ),
+    ]
+
+
+class _Settings:
+    kubeconfig: Annotated[
+        str | None,
+        Key(
+            "Default: KUBECONFIG, or ~/.kube/config.",
+            is_path=True,
+            locates=True,
+            looks_up=_current("kubeconfig"),
+        ),
+    ]
+    context: Annotated[
+        str | None,
+        Key("Default: the current one at the start.", locates=True, looks_up=_current("context")),
+    ]
+    namespace: Annotated[
+        str | None,
+        Key(
+            "Default: that of the context at the start.",
+            check=_check_namespace,
+            locates=True,
+            looks_up=_current("namespace"),
+        ),
+    ]
+
+
+class _Kubernetes(scheduler.SchedulerKind):
+    settings = declared(_Settings) | {
+        name: key for name, key in scheduler.SchedulerKind.settings.items() if name != "ssh_config"
+    }
+    group_keys = declared(GroupKeys)
+
+    def make(self, request: Request) -> Provider:
+        from cluster_reconciler.executors.providers.kubernetes import KubernetesProvider
+
+        return KubernetesProvider(**{**request.settings, **login.provider_arguments(request)})
+
+    def compared(self, settings: Values) -> Values:
+        return {name: value for name, value in settings.items() if name != "pinned"}
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        super().check(findings, usage)
+        for path, group in usage.groups.items():
+            has_image = group.short.get("image") or group.shape.image or "image" in usage.settings
+            if not (has_image or findings.was_tried("image", path, usage.place)):
+                hint = 'write one here or in its provider, such as image = "python:3.12"'
+                findings.fault(path, "an image", "none", hint=hint)
+
+
+KIND = _Kubernetes()

@@ -1,0 +1,126 @@
+"""Finds the user's cluster and namespace as kubectl does.  Connects nowhere.
+
+Functions raise ProviderError.  No message quotes a kubeconfig, because it holds credentials.
+"""
+
+import json
+import os
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import yaml
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.text import some
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+"""Where a pod has the credentials of its service account."""
+
+
+class Target(NamedTuple):
+    """Where the pods of a provider are."""
+
+    kubeconfig: str
+    """One path, or several as in KUBECONFIG.  Empty: the cluster in which this process runs."""
+    context: str
+    namespace: str
+
+    def kubectl(self) -> tuple[str, ...]:
+        """The first words of each call.  Nothing that the user switches later changes them."""
+        file = self.kubeconfig or _file_for_this_cluster()
+        where = f"--context={self.context or 'in-cluster'}", f"--namespace={self.namespace}"
+        if len(_paths(file)) > 1:  # The option takes only one.
+            return "env", f"KUBECONFIG={file}", "kubectl", *where
+        return "kubectl", f"--kubeconfig={file}", *where
+
+
+def find(
+    kubeconfig: str | None = None, context: str | None = None, namespace: str | None = None
+) -> Target:
+    """Fill in what is not given."""
+    named = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")
+    files = [os.path.abspath(path) for path in _paths(named) if os.path.exists(path)]
+    if not files:
+        if kubeconfig:
+            raise _fault(f"the kubeconfig {kubeconfig} does not exist", "put it there again")
+        if context or not ("KUBERNETES_SERVICE_HOST" in os.environ and _of_account("token")):
+            raise _fault(f"there is no kubeconfig at {named}", "set KUBECONFIG or `kubeconfig`")
+        return Target("", "", namespace or _of_account("namespace") or "default")
+    current, contexts, clusters = _merged(files)
+    joined, context = os.pathsep.join(files), context or current
+    if context not in contexts:
+        cause = f"{joined} has no " + (f"context {context}" if context else "current context")
+        advice = f"set `context` to one of {some(sorted(contexts))}"
+        raise _fault(cause, advice if contexts else "log in to your cluster first")
+    # Without a server, kubectl would try localhost:8080.
+    if not clusters.get(contexts[context].get("cluster"), {}).get("server"):
+        raise _fault(f"the context {context} of {joined} has no server", "set another `context`")
+    return Target(joined, context, namespace or contexts[context].get("namespace") or "default")
+
+
+def _paths(text: str) -> list[str]:
+    return [text] if os.path.exists(text) else [*filter(None, text.split(os.pathsep))]
+
+
+def _merged(files: list[str]) -> tuple[str, dict[str, Any], dict[str, Any]]:
+    """The current context, and the contexts and clusters by name.  The first file wins."""
+    current = ""
+    tables: dict[str, dict[str, Any]] = {"context": {}, "cluster": {}}
+    for file in files:
+        try:
+            content = yaml.load(Path(file).read_bytes(), _TextLoader) or {}  # noqa: S506
+            current = current or content.get("current-context") or ""
+            for kind, table in tables.items():
+                for entry in content.get(f"{kind}s") or ():
+                    table.setdefault(entry["name"], dict(entry.get(kind) or {}))
+        except OSError as error:
+            raise _fault(f"{file} cannot be read: {error.strerror}", "check KUBECONFIG") from None
+        except (yaml.YAMLError, AttributeError, LookupError, TypeError, ValueError):
+            raise _fault(f"{file} is no kubeconfig", "`kubectl config view` says why") from None
+    return current, tables["context"], tables["cluster"]
+
+
+class _TextLoader(yaml.SafeLoader):
+    """A namespace may be called `2024` or `no`."""
+
+    yaml_implicit_resolvers = {  # noqa: RUF012
+        first: [one for one in resolvers if one[0].endswith((":null", ":merge"))]
+        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    }
+
+
+def _of_account(name: str) -> str:
+    try:
+        return (ACCOUNT / name).read_text().strip()
+    except OSError:
+        return ""
+
+
+def _file_for_this_cluster() -> str:
+    """kubectl finds the service account itself only if it gets none of several options."""
+    host = os.environ["KUBERNETES_SERVICE_HOST"]
+    host, port = f"[{host}]" if ":" in host else host, os.environ.get("KUBERNETES_SERVICE_PORT")
+    parts = {
+        "cluster": {
+            "server": f"https://{host}:{port or 443}",
+            "certificate-authority": str(ACCOUNT / "ca.crt"),
+        },
+        "user": {"tokenFile": str(ACCOUNT / "token")},
+        "context": {"cluster": "in-cluster", "user": "in-cluster"},
+    }
+    tables = {f"{kind}s": [{"name": "in-cluster", kind: part}] for kind, part in parts.items()}
+    text = json.dumps({"apiVersion": "v1", "kind": "Config", **tables})
+    file = default_state_dir() / f"in-cluster-{sha256(text.encode()).hexdigest()[:12]}.json"
+    try:
+        file.parent.mkdir(0o700, parents=True, exist_ok=True)
+        (new := file.with_suffix(f".{os.urandom(4).hex()}")).write_text(text)
+        new.replace(file)
+    except OSError as error:
+        raise _fault(f"{file} cannot be written: {error.strerror}", "set XDG_STATE_HOME") from None
+    return str(file)
+
+
+def _fault(cause: str, advice: str) -> ProviderError:
+    return ProviderError(f"{cause}; {advice}", needs_user=True)

@@ -1,0 +1,119 @@
+"""The calls to kubectl, and what their errors mean."""
+
+import json
+import re
+from collections.abc import Sequence
+
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.kubernetes.kubeconfig import Target
+from cluster_reconciler.executors.providers.kubernetes.template import Json
+from cluster_reconciler.executors.providers.remote.programs import Finished, Programs
+from cluster_reconciler.executors.text import printable, shortened
+from cluster_reconciler.messages import Disposition
+
+REQUEST_S, CALL_S = 20, 60.0
+"""A call also runs the user's credential plug-in."""
+ROLE = "ask for the role of docs/kubernetes.md"
+
+_NOISE = re.compile(r"(?m)^([EWI]\d{4} [\d:.]+ |Warning: ).*\n?")
+_START = re.compile(r"(?m)^(?=Error from server|error: |The Pod |Unable to connect)")
+_PREFIX = re.compile(
+    r'^(Error from server( \((?P<reason>\w+)\))?|error): (error when creating "STDIN": )?'
+    r'(pods "[^"]*" is forbidden: )?'
+)
+_NO_LOGIN = re.compile(r"must be logged in|\(Unauthorized\)|provide credentials|Please enter User")
+_NOT_SENT = re.compile(r"connection refused|was refused|no such host|x509: |failed to verify cert")
+_ADVICE = {
+    r"violates PodSecurity": "set these fields in `pod_template`",
+    r"failed quota: .* must specify": "set `cpus` and `memory`, or resources in `pod_template`",
+    r"cannot \w+ resource": ROLE,
+    r'namespaces "[^"]*" not found|being terminated': "check `namespace`",
+    r"is invalid|strict decoding|cannot be handled as a Pod": "correct the group or `pod_template`",
+    r"denied the request|denied request|usage per (Container|Pod)": "change the pod to fit",
+    r"no PriorityClass|RuntimeClass .* not found": "correct `pod_template`",
+    r'serviceaccount "(?!default")[^"]*" not found': "correct `pod_template`",
+    r"x509: |failed to verify cert|context .*(not found|not exist)": "check the kubeconfig",
+}
+
+
+class Refused(ProviderError):
+    """The API server has answered with this `reason`, such as "NotFound"."""
+
+    reason = ""
+
+
+class Kubectl:
+    """For any thread.  Methods raise ProviderError."""
+
+    def __init__(self, target: Target) -> None:
+        self.target, self.words, self._programs = target, target.kubectl(), Programs()
+        self.pods = f"/api/v1/namespaces/{target.namespace}/pods"
+
+    def ask(self, verb: str, path: str, body: Json | None = None) -> Json:
+        """One request.  With `--raw`, kubectl does not first ask what the server offers."""
+        words = verb, f"--raw={path}", *(["--filename=-"] if body else [])
+        answer = self.text(*words, stdin=json.dumps(body) if body else "")
+        try:
+            return dict(json.loads(answer))
+        except (TypeError, ValueError):
+            cause = f"the server of context {self.target.context} does not answer like Kubernetes"
+            raise ProviderError(f"{cause}; check it", Disposition.AMBIGUOUS) from None
+
+    def text(self, *words: str, stdin: str = "") -> str:
+        """What a call prints."""
+        if (done := self._run(words, stdin)).code:
+            raise self._meaning(_errors(done)[-1])
+        return done.stdout
+
+    def create(self, pods: Sequence[Json]) -> Sequence[str | ProviderError | None]:
+        """All in one call.  For each pod its uid or its error; None if the errors do not say which
+        pod they are about.  Unknown fields are dropped."""
+        output = '--output=jsonpath={.metadata.name} {.metadata.uid}{"\\n"}'
+        words = "create", "--filename=-", "--validate=false", output
+        done = self._run(words, "\n".join(map(json.dumps, pods)))
+        uids = dict(re.findall(r"(?m)^(\S+) (\S+)$", done.stdout))
+        errors = _errors(done)
+
+        def result(name: str) -> str | ProviderError | None:
+            own = [error for error in errors if f'"{name}"' in error]
+            if not own and not any(error.startswith(("Error from", "The Pod")) for error in errors):
+                # The connection may have failed between two pods.
+                return ProviderError(str(self._meaning(errors[-1])), Disposition.AMBIGUOUS)
+            return self._meaning(own[0]) if own else None
+
+        return [uids.get(name := pod["metadata"]["name"]) or result(name) for pod in pods]
+
+    def _run(self, words: Sequence[str], stdin: str) -> Finished:
+        words = *self.words, f"--request-timeout={REQUEST_S}s", *words
+        return self._programs.run(words, input=stdin, seconds=CALL_S)
+
+    def _meaning(self, error: str) -> ProviderError:
+        found, context = _PREFIX.match(error), self.target.context or "this pod's service account"
+        reason, text = (found["reason"] or "", error[found.end() :]) if found else ("", error)
+        text = printable(shortened(" ".join(text.split()).rstrip("."), 900))
+        if _NO_LOGIN.search(error) or "getting credentials" in error:
+            cause = f"the credentials of {context} have expired or are not accepted ({text})"
+            return ProviderError(f"{cause}; log in to the cluster again", needs_user=True)
+        if quota := re.search(r"exceeded quota: ([^,]*), (requested: .* used: (.*), lim.*)", text):
+            if any(one.partition("=")[2] != "0" for one in quota[3].split(",")):
+                return Throttled(f"the quota {quota[1]} is used up ({quota[2]})")
+            cause = f"the quota {quota[1]} is too small for one node ({quota[2]})"
+            return ProviderError(f"{cause}; ask for less, or have it raised", needs_user=True)
+        if reason == "TooManyRequests" or "status unknown for quota" in text:
+            return Throttled(text)
+        if advice := next((one for key, one in _ADVICE.items() if re.search(key, text)), ""):
+            return ProviderError(f"{text}; {advice}", needs_user=True)
+        if reason in {"NotFound", "AlreadyExists", "Conflict", "Forbidden", "BadRequest"}:
+            refused = Refused(text)
+            refused.reason = reason
+            return refused
+        disposition = Disposition.DEFINITE if _NOT_SENT.search(text) else Disposition.AMBIGUOUS
+        cause = f"the API server of {context} has failed or does not answer: {text}"
+        return ProviderError(f"{cause}; check the network and the cluster", disposition)
+
+
+def _errors(done: Finished) -> list[str]:
+    """At least one.  An error may have several lines."""
+    errors = [one.strip() for one in _START.split(_NOISE.sub("", done.stderr)) if one.strip()]
+    return errors or [f"kubectl has ended with code {done.code}"]

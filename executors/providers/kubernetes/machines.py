@@ -1,0 +1,202 @@
+"""Kubernetes as a `Machines`: a bare pod for each node, whose name is the machine's id."""
+
+import re
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from time import monotonic
+from urllib.parse import quote
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.machines import Address, Machine, Pace, Traits
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.first_process import first_command
+from cluster_reconciler.executors.providers.common.resources import Resources
+from cluster_reconciler.executors.providers.kubernetes import gpu_labels, states
+from cluster_reconciler.executors.providers.kubernetes.creator import Creator
+from cluster_reconciler.executors.providers.kubernetes.diagnosis import diagnose
+from cluster_reconciler.executors.providers.kubernetes.kubeconfig import Target
+from cluster_reconciler.executors.providers.kubernetes.kubectl import REQUEST_S, Kubectl, Refused
+from cluster_reconciler.executors.providers.kubernetes.manifest import (
+    TEMPLATE,
+    labels_of,
+    manifest_of,
+)
+from cluster_reconciler.executors.providers.kubernetes.template import Json
+from cluster_reconciler.executors.renting import Finding
+from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
+
+GRACE_S, KILL_S = 30, 10
+"""The least time between TERM and KILL for a pod, and what is added to its group's `stop_time`."""
+NOTICE_S = 30.0
+"""A keeper notices within this time that nobody is there."""
+OVERDUE_S = 10.0
+"""A kubelet that works has removed a pod so long after its grace period."""
+ALONE = "cluster-reconciler/seconds-alone"
+"""An annotation, for a later process with a shorter `unattended`."""
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
+
+
+class _Known(Struct):
+    """A pod that we have made or seen.  Its name may recur, but its uid does not."""
+
+    uid: str
+    machine: Machine
+    since: float
+    deleted_at: float | None = None
+    """When the server first accepted our request to delete it."""
+
+
+class KubernetesMachines:
+    """The pods of one namespace.  See docs/kubernetes.md for the options of a shape."""
+
+    kind = "kubernetes"
+    settle_time = timedelta(seconds=REQUEST_S)
+
+    def __init__(
+        self, target: Target, *, python: str, alone: float, poll_interval: float,
+        stop_time_of: Callable[[Mapping[str, str]], float],
+    ) -> None:  # fmt: skip
+        """`alone`: the seconds for which nodes go on without a reconciler.  `stop_time_of`: that of
+        the node with these tags.  Raises ProviderError."""
+        self.traits = Traits(
+            Pace(list=poll_interval), lists_addresses=True, lists_ends=True, is_free=True
+        )
+        self._python, self._alone, self._stop_time_of = python, alone, stop_time_of
+        self._kubectl = Kubectl(target)
+        self._creator = Creator(self._kubectl)
+        self._known: dict[str, _Known] = {}
+        self._lock = threading.Lock()
+        self._products = gpu_labels.Products(self._kubectl.text)
+
+    def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
+        """The name makes a repeated order harmless."""
+        pod = self._manifest(name, tags, shape)
+        try:
+            uid = self._creator.create(pod, shape.options.get(TEMPLATE, ""))
+        except Refused as refusal:
+            if refusal.reason != "AlreadyExists":
+                raise
+            if (found := self._get(name)) is None:
+                raise
+            earlier, uid = self._machine(found), found["metadata"]["uid"]
+            if not earlier.alive or earlier.tags != tags:
+                reason = f"an earlier pod still has the name {name}"
+                raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from None
+        with self._lock:
+            self._known[name] = _Known(uid, Machine(name, name, tags), monotonic())
+        return name
+
+    def _manifest(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> Json:
+        if not shape.image:
+            raise ProviderError("its group has no image; set `image`", needs_user=True)
+        patience = self._alone + self.traits.pace.list + NOTICE_S
+        try:
+            model = Resources.of(shape.options).gpu_model
+            products = self._products.of(model) if model else ()
+            command = first_command(self._python, name, patience)
+            pod = manifest_of(name, tags, shape, command, products)
+        except ValueError as error:
+            raise ProviderError(f"its pod cannot be made: {error}", needs_user=True) from None
+        grace = max(GRACE_S, round(self._stop_time_of(tags)) + KILL_S)
+        pod["spec"].setdefault("terminationGracePeriodSeconds", grace)
+        pod["metadata"]["annotations"][ALONE] = str(round(self._alone))
+        return pod
+
+    def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
+        """Kubernetes forgets a deleted pod at once.  Here it stays, with the last cause that was
+        seen, until it is destroyed."""
+        began = monotonic()
+        selector = quote(",".join(f"{key}={value}" for key, value in labels_of(tags).items()))
+        pods = self._kubectl.ask("get", f"{self._kubectl.pods}?labelSelector={selector}")["items"]
+        listed = {pod["metadata"]["name"]: self._machine(pod) for pod in pods}
+        with self._lock:
+            for pod in pods:
+                name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+                known = self._known.get(name)
+                if known is not None and known.uid == uid:
+                    known.machine = listed[name]
+                elif known is None or known.since < began:
+                    self._known[name] = _Known(uid, listed[name], monotonic())
+            for name, known in [*self._known.items()]:
+                is_due = known.since < began and tags.items() <= known.machine.tags.items()
+                if is_due and name not in listed:
+                    if known.deleted_at is None:
+                        listed[name] = states.vanished(known.machine)
+                    else:
+                        del self._known[name]
+        return [one for one in listed.values() if tags.items() <= one.tags.items()]
+
+    def address(self, machine: str) -> Address | None:
+        """`MachinesProvider` takes it from the listing instead."""
+        return self._machine(pod).address if (pod := self._get(machine)) else None
+
+    def destroy(self, machine: str) -> bool:
+        """Only the pod that was seen under this name is deleted, however late the request is."""
+        if (known := self._known.get(machine)) is None:
+            if (pod := self._get(machine)) is None or not states.tags_of(pod):
+                return True
+            known = _Known(pod["metadata"]["uid"], self._machine(pod), monotonic())
+            with self._lock:
+                self._known[machine] = known
+        if (pod := self._delete(machine, known.uid)) is None:
+            with self._lock:
+                self._known.pop(machine, None)
+            return True
+        known.deleted_at = known.deleted_at or monotonic()
+        if monotonic() > known.deleted_at + OVERDUE_S:
+            self._force_if_due(pod)
+        return False
+
+    def _force_if_due(self, pod: Json) -> None:
+        """A pod on a silent host never ends for the server, and may still run after a forced
+        delete.  So its node gets no successor before its keeper has stopped it."""
+        metadata = pod["metadata"]
+        if not (due := metadata.get("deletionTimestamp")):
+            return
+        overdue, name, alone = states.seconds_since(due), metadata["name"], self._alone
+        if overdue < OVERDUE_S:
+            return
+        if finalizers := metadata.get("finalizers"):
+            cause = f"pod {name} is held by the finalizer {', '.join(finalizers)}"
+            raise ProviderError(f"{cause}; ask whoever runs the cluster")
+        with suppress(KeyError, ValueError):
+            alone = max(alone, int(metadata["annotations"][ALONE]))
+        if (left := alone + NOTICE_S - overdue) > 0:
+            time = format_duration(timedelta(seconds=round(left) or 1))
+            raise ProviderError(
+                f"{pod['spec'].get('nodeName')} does not confirm the end of pod {name}, which is "
+                f"removed by force in {time}; if that host is off, run "
+                f"`kubectl delete pod {name} -n {metadata['namespace']} --force`"
+            )
+        self._delete(name, metadata["uid"], gracePeriodSeconds=0)
+
+    def _delete(self, name: str, uid: str, **options: int) -> Json | None:
+        """The pod as it is then.  None: it was gone."""
+        body = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": uid}}
+        try:
+            return self._kubectl.ask("delete", f"{self._kubectl.pods}/{name}", body | options)
+        except Refused as refusal:
+            if refusal.reason == "NotFound" or "Precondition failed" in str(refusal):
+                return None
+            raise
+
+    def _get(self, name: str) -> Json | None:
+        try:
+            path = f"{self._kubectl.pods}/{name}"
+            return self._kubectl.ask("get", path) if _NAME.fullmatch(name) else None
+        except Refused as refusal:
+            if refusal.reason == "NotFound":
+                return None
+            raise
+
+    def _machine(self, pod: Json) -> Machine:
+        return states.machine_of(pod, self._kubectl.words, self._python)
+
+    def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+        """See `Diagnoses`."""
+        return diagnose(self._kubectl, self._products, groups, self._manifest)

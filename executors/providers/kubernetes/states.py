@@ -1,0 +1,166 @@
+"""What a pod's status means for its node: why it waits, or why it has ended."""
+
+import json
+import re
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.machines import CommandAddress, Machine
+from cluster_reconciler.executors.providers.common.first_process import (
+    cause_of_exit,
+    handover_words,
+)
+from cluster_reconciler.executors.providers.kubernetes.gpu_labels import PRODUCT
+from cluster_reconciler.executors.providers.kubernetes.manifest import TAGS
+from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
+from cluster_reconciler.executors.text import printable, shortened, some
+
+_DISRUPTIONS = {
+    "PreemptionByScheduler": "its pod was preempted for one with a higher priority",
+    "EvictionByEvictionAPI": "its pod was evicted from {}, as by `kubectl drain`",
+    "DeletionByTaintManager": "its pod was evicted from {}, which is unreachable or has a taint",
+    "DeletionByPodGC": "its pod was evicted, because {} has left the cluster",
+}
+_PULLS = {"ErrImagePull", "ImagePullBackOff"}
+_NO_IMAGE = re.compile(r"(?i): not found|manifest unknown|access denied|40[13] (unauth|forbid)")
+_WRONG = {
+    "InvalidImageName": "correct `image`",
+    "ErrImageNeverPull": "load the image into the cluster, or change imagePullPolicy",
+    "CreateContainerConfigError": "correct `pod_template`, or create what it names",
+}
+_NO_PYTHON = re.compile(r"not found|[Pp]ermission denied|needs Python|No such file|SyntaxError")
+
+
+def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
+    """`kubectl`: the words that reach its namespace."""
+    name, status = pod["metadata"]["name"], pod.get("status", {})
+    machine, state = Machine(name, name, tags_of(pod)), _own_state(pod)
+    if (ended := _ended(machine, pod, state.get("terminated"))) is not None:
+        return ended
+    if "running" not in state or not status.get("podIP"):
+        return _waiting(machine, pod)
+    words = (*kubectl, "exec", "--stdin", f"--container={CONTAINER}", name, "--")
+    words += handover_words(python, name)
+    address = CommandAddress(words, status["podIP"], f"pod {name}", is_relayed=True)
+    if seconds := pod["spec"].get("activeDeadlineSeconds"):
+        machine = replace(machine, time_left=seconds - seconds_since(status["startTime"]))
+    return replace(machine, address=address)
+
+
+def vanished(last: Machine) -> Machine:
+    """A pod that the server does not have any more."""
+    cause = last.cause or "its pod was deleted or evicted"
+    return Machine(last.id, last.name, last.tags, alive=False, cause=cause, is_over=True)
+
+
+def tags_of(pod: Json) -> dict[str, str]:
+    """Empty if it is not one of ours."""
+    try:
+        return dict(json.loads(pod["metadata"]["annotations"][TAGS]))
+    except (KeyError, TypeError, ValueError):
+        return {}
+
+
+def seconds_since(time: str) -> float:
+    """Of a time in a pod."""
+    return (datetime.now(UTC) - datetime.fromisoformat(time)).total_seconds()
+
+
+def _own_state(pod: Json) -> Json:
+    statuses = pod.get("status", {}).get("containerStatuses", ())
+    return next((one.get("state", {}) for one in statuses if one["name"] == CONTAINER), {})
+
+
+def _condition(pod: Json, kind: str) -> Json:
+    conditions = pod.get("status", {}).get("conditions", ())
+    return next((one for one in conditions if one["type"] == kind), {})
+
+
+def _said(part: Json) -> str:
+    text = " ".join(str(part.get("message") or part.get("reason") or "no reason is given").split())
+    return printable(shortened(text.rstrip(". "), 400))
+
+
+def _ended(machine: Machine, pod: Json, end: Json | None) -> Machine | None:
+    """An injected sidecar can keep a pod in the phase Running after our container's end."""
+    status, host = pod.get("status", {}), pod["spec"].get("nodeName", "its host")
+    is_deleted = "deletionTimestamp" in pod["metadata"]
+    if not (end or is_deleted or status.get("phase") in {"Failed", "Succeeded"}):
+        return None
+    disruption, never_starts = _condition(pod, "DisruptionTarget"), False
+    if disruption.get("status") == "True" and disruption.get("reason") in _DISRUPTIONS:
+        cause = _DISRUPTIONS[disruption["reason"]].format(host)
+    elif status.get("reason") == "Evicted":
+        cause = f"its pod was evicted from {host}: {_said(status)}"
+    elif status.get("reason") == "DeadlineExceeded":
+        cause = "its pod has reached its activeDeadlineSeconds"
+    elif status.get("reason"):
+        cause = f"{host} has ended its pod: {_said(status)}"
+    elif is_deleted:
+        cause = "its pod was deleted"
+    elif end:
+        cause, never_starts = _why_exited(pod, end)
+    else:
+        cause = _failed_init(status) or "its pod has failed"
+    return replace(machine, alive=False, cause=cause, never_starts=never_starts)
+
+
+def _why_exited(pod: Json, end: Json) -> tuple[str, bool]:
+    """The cause, and whether another pod would end alike."""
+    own = next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
+    code, said = end.get("exitCode", 0), _said(end)
+    if end.get("reason") == "OOMKilled" and not cause_of_exit(code):  # It may mean an earlier kill.
+        limit = own.get("resources", {}).get("limits", {}).get("memory")
+        advice = f" (the limit is {limit}); raise `memory`" if limit else "; set `memory`"
+        return f"its pod ran out of memory{advice}", False
+    if end.get("reason") == "StartError" and '"/bin/sh"' in said:
+        return f"the image {own['image']} has no /bin/sh; use one with a shell and Python", True
+    if code in {1, 126, 127} and _NO_PYTHON.search(said):
+        cause = f"the image {own['image']} has no Python 3.8 or later ({said})"
+        return f"{cause}; use another image, or set `python` to its path", True
+    return cause_of_exit(code) or f"its container has ended with code {code}: {said}", False
+
+
+def _failed_init(status: Json) -> str:
+    for one in status.get("initContainerStatuses", ()):
+        if code := (end := one.get("state", {}).get("terminated", {})).get("exitCode"):
+            return f"its init container {one['name']} has ended with code {code}: {_said(end)}"
+    return ""
+
+
+def _waiting(machine: Machine, pod: Json) -> Machine:
+    """No such wait has a time limit: a large image may take an hour, and a GPU a day."""
+    machine, status = replace(machine, is_queued=True), pod.get("status", {})
+    if not (host := pod["spec"].get("nodeName")):
+        return replace(machine, waiting=_why_unscheduled(pod))
+    for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+        wait = one.get("state", {}).get("waiting", {})
+        reason, said = wait.get("reason", ""), _said(wait)
+        if reason in _PULLS:
+            # The two reasons take turns, and the status should not change with them.
+            said = said.rpartition("ErrImagePull: ")[2]
+            text = f"the image {one['image']} cannot be pulled: {said}"
+            is_wrong = bool(_NO_IMAGE.search(wait.get("message", "")))
+            advice = "; check `image`, and imagePullSecrets in `pod_template`" * is_wrong
+            return replace(machine, waiting=text + advice, never_starts=is_wrong)
+        if reason in _WRONG:
+            text = f"container {one['name']} cannot start: {said}; {_WRONG[reason]}"
+            return replace(machine, waiting=text, never_starts=True)
+        if reason not in {"", "ContainerCreating", "PodInitializing"}:
+            text = f"container {one['name']} does not start ({reason}): {said}"
+            return replace(machine, waiting=text, is_queued=False)
+    text = f"{host} pulls the image and starts the pod; see `kubectl describe pod {machine.id}`"
+    return replace(machine, waiting=text, is_placed=True)
+
+
+def _why_unscheduled(pod: Json) -> str:
+    if gates := pod["spec"].get("schedulingGates"):
+        return f"its pod is held back by {some([one['name'] for one in gates])}"
+    if (condition := _condition(pod, "PodScheduled")).get("status") != "False":
+        return "its pod waits for the scheduler"
+    said = re.split(r"\.? (?:no new claims|preemption:)", _said(condition))[0]
+    text = f"its pod is {condition.get('reason', 'Unschedulable')}: {said}"
+    if "affinity" in said and PRODUCT in json.dumps(pod["spec"].get("affinity", {})):
+        text += f"; the model in `gpu` must fit a node's label {PRODUCT}"
+    return text

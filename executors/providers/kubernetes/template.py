@@ -1,0 +1,130 @@
+"""Reads a group's `pod_template`, and refuses what a node could not run with."""
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import yaml
+from msgspec import Struct
+
+Json = dict[str, Any]
+
+CONTAINER = "node"
+"""The name of the container in which the node runs."""
+
+_OWN = "the reconciler sets it"
+_FIRST = "the reconciler's own program must be process 1 of the container"
+_PROBE = "it would end the pod with its outputs, and the group's `ready` can check the command"
+_REFUSED = {
+    "metadata": {
+        "name": _OWN, "generateName": _OWN, "namespace": "the provider's `namespace` sets it",
+        "finalizers": "they would keep the pod from being deleted",
+    },
+    "spec": {"hostPID": _FIRST, "shareProcessNamespace": _FIRST},
+    CONTAINER: {
+        "command": _FIRST, "args": _FIRST, "image": "the group's `image` sets it",
+        "livenessProbe": _PROBE, "startupProbe": _PROBE,
+    },
+}  # fmt: skip
+
+
+class _Container(Struct, rename="camel"):
+    name: str
+    image: str = ""
+    resources: dict[str, dict[str, str | float] | list[Json]] = {}
+    volume_mounts: list[Json] = []
+    security_context: Json = {}
+
+
+class _Terms(Struct, rename="camel"):
+    node_selector_terms: list[dict[str, list[Json]]] = []
+
+
+class _NodeAffinity(Struct, rename="camel"):
+    required_during_scheduling_ignored_during_execution: _Terms = msgspec.field(
+        default_factory=_Terms
+    )
+
+
+class _Affinity(Struct, rename="camel"):
+    node_affinity: _NodeAffinity = msgspec.field(default_factory=_NodeAffinity)
+
+
+class _Spec(Struct, rename="camel"):
+    containers: list[_Container] = []
+    init_containers: list[_Container] = []
+    volumes: list[Json] = []
+    tolerations: list[Json] = []
+    affinity: _Affinity = msgspec.field(default_factory=_Affinity)
+
+
+class _Metadata(Struct):
+    labels: dict[str, str] = {}
+    annotations: dict[str, str] = {}
+
+
+class _Pod(Struct, rename="camel", forbid_unknown_fields=True):
+    """The types of the parts that are merged.  The API server checks the others."""
+
+    api_version: str = "v1"
+    kind: str = "Pod"
+    metadata: _Metadata = msgspec.field(default_factory=_Metadata)
+    spec: _Spec = msgspec.field(default_factory=_Spec)
+
+
+def is_content(value: str) -> bool:
+    """Whether this value of `pod_template` is the template itself, as JSON, and not a path."""
+    return value.lstrip().startswith("{")
+
+
+def read(value: str) -> Json:
+    """The template in this file or JSON text.  Raises ValueError with the cause, and after a
+    semicolon what to do."""
+    try:
+        if not is_content(value) and not os.path.isfile(value):
+            raise ValueError(f"{value} is no file; give the path of a Pod manifest")
+        found = json.loads(value) if is_content(value) else yaml.safe_load(Path(value).read_bytes())
+        pod: Json = _without_nulls(json.loads(json.dumps(found or {}, default=str)))
+        if isinstance(pod, dict) and pod.get("kind", "Pod") != "Pod":
+            raise ValueError(f"it is a {pod['kind']}; write only a pod's `metadata` and `spec`")
+        msgspec.convert(pod, _Pod)
+    except OSError as error:
+        raise ValueError(f"it cannot be read: {error.strerror}; check the path") from None
+    except (yaml.YAMLError, json.JSONDecodeError, RecursionError, TypeError) as error:
+        mark = getattr(error, "problem_mark", None)
+        where = f" (line {mark.line + 1})" if mark else ""
+        raise ValueError(f"it is not one YAML or JSON document{where}; correct it") from None
+    except msgspec.ValidationError as error:
+        raise ValueError(f"{error}; write it like the manifest of a Pod") from None
+    for fault in _faults(pod):
+        raise ValueError(fault)
+    return pod
+
+
+def _without_nulls(value: Any) -> Any:  # noqa: ANN401
+    """Kubernetes reads a null as a missing field."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(one) for key, one in value.items() if one is not None}
+    return [*map(_without_nulls, value)] if isinstance(value, list) else value
+
+
+def _faults(pod: Json) -> Iterator[str]:
+    spec = pod.get("spec", {})
+    containers = {one["name"]: one for one in spec.get("containers", ())}
+    for place, table in {**pod, CONTAINER: containers.get(CONTAINER, {})}.items():
+        for field, reason in _REFUSED.get(place, {}).items():
+            if table.get(field):
+                name = f"{field} of container {place}" if place == CONTAINER else f"{place}.{field}"
+                yield f"{name} cannot be set, because {reason}; remove it"
+    if spec.get("restartPolicy", "Never") != "Never":
+        yield "spec.restartPolicy must be Never; remove it, and set `restart` in the group"
+    for name, container in containers.items():
+        if name != CONTAINER and not container.get("image"):
+            advice = f"if it is meant for the node's command, name it `{CONTAINER}`"
+            yield f"container {name} is a sidecar and has no image; {advice}"
+    for label in pod.get("metadata", {}).get("labels", ()):
+        if label.startswith("cluster-reconciler-"):
+            yield f"the label {label} cannot be set, because {_OWN}; remove it"
