@@ -106,7 +106,8 @@ def _judge_sharing(document: Document, checked: Checked, path: Path) -> None:
 def _has_such_keys(group: GroupTable) -> bool:
     is_short = not LIFECYCLE_KEYS.keys().isdisjoint(group.short)
     stays = group.kind_restarts_on == "same-machine"
-    return bool(is_short or stays or group.boot.lifecycle or group.after or group.parallel)
+    has_own = group.after or group.parallel or group.gather_timeout
+    return bool(is_short or stays or group.boot.lifecycle or has_own)
 
 
 def _as_it_runs(file: str, group: GroupTable) -> GroupTable:

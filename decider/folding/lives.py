@@ -41,8 +41,6 @@ FETCH_POLL = timedelta(milliseconds=200)
 
 _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
 _FAILURES = _OWN_ENDS | {EndCause.START, EndCause.LOST}
-_GUESSES = frozenset({EndCause.STOPPED, EndCause.START, EndCause.LOST})
-"""The reconciler may set these without a word of the machine."""
 _NO_TIME = timedelta(0)
 
 
@@ -126,7 +124,7 @@ def _caught_up(life: Life, end: LifeEnd | None) -> Life:
 
 
 def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
-    if end.is_last and not known.is_last and known.cause in _GUESSES:
+    if end.is_last and not known.is_last and known.result is not JobResult.SUCCEEDED:
         return True
     if not lifecycle_of(node).is_job:
         return False

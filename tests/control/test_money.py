@@ -307,19 +307,15 @@ def test_a_run_that_works_outlasts_a_lack_of_quota(user, shop):
 
 
 @slow
-def test_a_gang_that_stays_blocked_is_stopped_in_a_run_that_goes_on(user, shop):
-    shop.write(GANG)
+def test_a_gang_that_stays_blocked_stops_renting_in_a_run_that_goes_on(user, shop):
+    shop.write(f'{GANG}\ngather_timeout = "100ms"')
     shop.knobs(quota=1)
-    impatient = (
-        "from cluster_reconciler.actors.service import blocks; blocks.GANG_PATIENCE_S = 0.0\n"
-        "from cluster_reconciler.actors.cli.main import main; raise SystemExit(main())"
-    )
 
-    command = shop.command("up --service", program=("-c", impatient))
+    command = shop.command("up --service")
 
-    command.wait_for("the gang w has lacked a machine", "`start w -r job` starts it")
+    command.wait_for("it rents no more until `restart w`")
     until(lambda: shop.machines == 0)
-    assert "0 of 2 jobs succeeded, 2 stopped" in user("status")
+    assert "its gang has rented machines in vain" in user("status")
     user("down")
 
 

@@ -9,7 +9,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.messages import NEXT_GENERATION, BootSpec, Lifecycle, OrderNodes
 
-OF_THE_GROUP = ("parallel", "after", "max_unavailable", "repair_share", "shape")
+OF_THE_GROUP = ("parallel", "after", "max_unavailable", "repair_share", "shape", "gather_timeout")
 
 
 def service(name="g", count=1, command="run", env=None, **keys):

@@ -13,6 +13,7 @@ from tests.decider.test_decider_invariants_limits import BROKEN_OTHERS
 from tests.decider.test_decider_invariants_lives import BROKEN_LIVES
 from tests.decider.test_decider_invariants_plans import BROKEN_PLANS
 from tests.decider.test_decider_stop_order import BROKEN_ORDER
+from tests.decider.test_gathering import BROKEN_GATHERINGS
 
 
 def raised_at(check):
@@ -37,5 +38,5 @@ def test_every_assertion_has_been_seen_to_fail():
 
     assert len(can_raise) > 150
     broken = BROKEN_NODES + BROKEN_STEPS + BROKEN_PLANS + BROKEN_OTHERS + BROKEN_ADDRESSES
-    broken += BROKEN_CHANGES + BROKEN_LIVES + BROKEN_BUDGET + BROKEN_ORDER
+    broken += BROKEN_CHANGES + BROKEN_LIVES + BROKEN_BUDGET + BROKEN_ORDER + BROKEN_GATHERINGS
     assert can_raise - {raised_at(check) for _, check in broken} == set()

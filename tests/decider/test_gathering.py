@@ -1,0 +1,308 @@
+"""A gang that has only a part of its machines."""
+
+from datetime import timedelta
+from functools import cache
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import Group
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.runtime.demand import RunDemand
+from cluster_reconciler.actors.shapes.faults import ShapeFileError
+from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
+from cluster_reconciler.decider import BeginDelete, ReconcilePlan, Restart
+from cluster_reconciler.decider.invariants.lives import check_lives
+from cluster_reconciler.decider.state import Gathering
+from cluster_reconciler.messages import RunPass, ShapeError
+from tests.decider.lives_kit import World, gang, job
+from tests.decider.queueing import SLOW_LOOKS, Queue
+from tests.decider.renting import RentingProvider
+from tests.decider.test_decider_lives import refuses
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+LIMIT = 120
+
+
+def impatient(name="g", count=3, **keys):
+    return gang(name, count, **{"gather_timeout": LIMIT, **keys})
+
+
+def machines(world):
+    return {one.node: one.attempt for one in world.live}
+
+
+def gathering(world, name="g"):
+    return world.cluster.state.gatherings.get(name, Gathering())
+
+
+def after(seconds):
+    return T0 + timedelta(seconds=seconds)
+
+
+def test_holders_give_their_machines_back_after_15_minutes_and_the_queued_keep_their_places():
+    world = Queue(gang(retries=0), slots=2)
+    world.run(899)
+    assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3}
+    waiting = world.status("g-0")
+    assert (waiting.waits_for, waiting.until) == (
+        "its gang: g-2 must get a machine, or it gives its own back (gather_timeout)",
+        after(900),
+    )
+    assert world.told("progress") == [
+        "None the gang g lacks machines for g-2, and gives back those of g-0, g-1 in 14m30s "
+        "(gather_timeout)"
+    ]
+
+    world.provider.slots = 0
+    world.run(1)
+
+    assert machines(world) == {"g-2": 3}
+    assert (
+        "so it gives back those of g-0, g-1, and asks for them again in" in world.told("warning")[0]
+    )
+    assert "lower count if 3 machines at once are more" in world.status().warnings[0]
+    paused = world.status("g-0")
+    assert paused.waits_for == "its gang's next try to get all its machines"
+    assert after(900 + 150) <= paused.until <= after(900 + 300)
+
+    world.provider.slots = 3
+    world.run_until(lambda: len(world.running) == 3, 330)
+    assert {
+        session.life.variables["CLUSTER_RECONCILER_TRY"] for session in world.running.values()
+    } == {"1"}
+    assert not world.status().warnings and not world.cluster.state.gatherings
+
+
+def test_released_members_ask_again_as_soon_as_a_queued_one_has_its_machine():
+    world = Queue(impatient(gather_timeout=900), slots=2)
+    world.run(1)
+    world.provider.slots = 0
+    world.run(899)
+    pause = gathering(world).pause
+    world.run(pause / 2)
+
+    world.provider.slots = 3
+
+    assert world.run_until(lambda: len(world.running) == 3, 21) < pause.total_seconds() / 2
+    assert machines(world)["g-2"] == 3
+
+
+def test_a_gang_that_never_fits_pauses_ever_longer_and_holds_nothing_meanwhile():
+    world, pauses = Queue(impatient(count=2), slots=1), []
+
+    for rounds in range(1, 5):
+        world.run_until(lambda rounds=rounds: gathering(world).rounds == rounds, 1000)
+        pauses.append(gathering(world).pause.total_seconds())
+    world.run(21)
+
+    assert all(20 * 2**n <= pause <= 40 * 2**n for n, pause in enumerate(pauses))
+    assert not world.live and "4 times" in world.status().warnings[0]
+
+    world.change(impatient(count=1))
+    assert set(world.running) == {"g-0"} and not world.status().warnings
+
+
+@pytest.mark.parametrize(
+    ("count", "first"), [(2, ("a-0", "b-0")), (4, ("a-0", "a-1", "b-0", "b-1"))]
+)
+def test_two_gangs_that_block_each_other_both_finish(count, first):
+    world = Queue(impatient("a", count), impatient("b", count), slots=count, first=first)
+    world.run(LIMIT - 1)
+    assert world.placed == set(first) and not world.running
+
+    for _ in "ab":
+        world.run_until(lambda: len(world.running) == count, 10 * LIMIT)
+        world.exit(*world.running)
+
+    assert set(world.states.values()) == {"succeeded"}
+
+
+def test_a_long_setup_or_image_pull_is_no_lack():
+    world = Queue(impatient(setup="install"), slots=2)
+    world.provider.slots, world.provider.pulling = 3, {"g-2"}
+    world.exit("g-0")
+
+    world.run(3 * LIMIT)
+    world.provider.pulling = set()
+    world.run(3 * LIMIT)
+    world.exit("g-1", "g-2")
+
+    assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
+
+
+def test_a_running_gang_whose_replacement_queues_saves_its_checkpoints_and_goes_on_with_them():
+    world = Queue(impatient(count=2, outputs=("ckpt",), retries=1), slots=2)
+    world.run(3 * LIMIT)
+    world.provider.slots = 1
+    world.lose("g-1")
+
+    world.run(LIMIT - 1)
+    assert machines(world)["g-0"] == 1
+    assert "`outputs` does not name are lost then" in world.told("warning")[-1]
+    world.run(1)
+    assert "g-0" not in machines(world)
+    world.provider.slots = 2
+    world.run_until(lambda: len(world.running) == 2, LIMIT)
+
+    assert world.node("g-0").life.resumes == "/results/g-0" and world.node("g-0").life.tries == 1
+
+
+def test_the_users_own_machines_are_kept_once_the_command_has_run_there():
+    world = World(impatient(count=2), retry=SLOW_LOOKS)
+    world.provider.capacity = 1
+    world.lose("g-1")
+
+    world.run(5 * LIMIT)
+
+    assert machines(world) == {"g-0": 1}
+    assert world.status("g-0").waits_for.endswith("keeps its own, with its files, until `stop g`")
+
+
+def test_a_released_member_keeps_no_slot_on_its_host():
+    world = World(impatient(count=0), retry=SLOW_LOOKS)
+    world.provider.script.create("g-1").play(refuses("no slot"), None)
+    world.change(impatient(count=2))
+    demand = RunDemand(world.cluster.clock, lambda: world.wanted, lambda: world.cluster.state)
+    assert demand.needs_place("g-0", "memory")
+
+    world.run(LIMIT)
+
+    assert not world.live and not demand.needs_place("g-0", "memory")
+
+
+def renting(*groups):
+    world = World(providers=lambda now: [RentingProvider(now=now)], retry=SLOW_LOOKS)
+    world.provider.capacity = 1
+    world.change(*groups)
+    world.run(1)
+    return world
+
+
+def test_rented_machines_are_not_rented_again_until_the_missing_one_is_there():
+    world = renting(impatient(count=2))
+    world.provider.capacity = 0
+
+    world.run(10 * LIMIT)
+    assert len(world.provider.ledger) == 1 and not world.live
+    assert world.status("g-0").waits_for.startswith("its gang: g-1 must get a machine before")
+
+    world.provider.capacity = None
+    world.run_until(lambda: len(world.running) == 2, 130)
+
+
+def test_a_gang_that_exceeds_its_quota_stops_renting_until_it_is_restarted():
+    world = renting(impatient(count=2))
+
+    world.run(100 * LIMIT)
+    assert len(world.provider.ledger) == 3 and not world.live
+    assert "it rents no more until `restart g`" in world.told("warning")[-1]
+    assert world.status("g-1").waits_for.startswith("`restart g`")
+
+    world.provider.capacity = None
+    world.order("restart", "g")
+    world.run_until(lambda: len(world.running) == 2, 1)
+
+
+def test_a_changed_limit_counts_from_the_same_start_and_replaces_nothing():
+    world = Queue(impatient(), slots=2)
+    world.run(LIMIT - 1)
+
+    world.change(impatient(gather_timeout=2 * LIMIT))
+    world.run(LIMIT)
+
+    assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3}
+    assert world.status("g-0").until == after(2 * LIMIT)
+
+
+@pytest.mark.parametrize("end", [lambda w: w.order("stop", "g"), lambda w: w.change(group("g"))])
+def test_a_gang_that_is_stopped_or_is_no_gang_any_more_is_forgotten(end):
+    world = Queue(impatient(), slots=2)
+    world.run(LIMIT / 2)
+
+    end(world)
+
+    assert not world.cluster.state.gatherings
+
+
+def test_the_limit_and_the_pause_go_on_across_takeovers():
+    world = Queue(impatient(), slots=2)
+    world.run(LIMIT / 2)
+
+    world.take_over(down=LIMIT / 4)
+    assert world.status("g-0").until == after(LIMIT)
+    world.provider.slots = 0
+    world.run(LIMIT / 4)
+    until = world.status("g-0").until
+    world.take_over(down=1)
+
+    assert machines(world) == {"g-2": 3} and world.status("g-0").until == until
+
+
+def test_a_gang_that_has_become_whole_without_a_reconciler_starts_although_its_limit_is_over():
+    world = Queue(impatient(), slots=2)
+    world.provider.slots = 3
+
+    world.take_over(down=2 * LIMIT)
+
+    assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
+
+
+def test_the_replay_of_an_older_trace_knows_no_limit():
+    partial = Queue(impatient(), slots=2).cluster.state
+    driver = Driver(shape(impatient()), NO_JITTER, limits_gangs=False, first_attempt=4)
+    driver.state.nodes.update(partial.nodes)
+
+    for moment in (T0, after(2 * LIMIT)):
+        driver.handle(RunPass(), moment)
+
+    assert driver.defect is None and driver.state.nodes["g-0"] == partial.nodes["g-0"]
+
+
+def test_the_key_is_checked_in_a_shape_and_in_a_group():
+    with pytest.raises(ShapeError, match="gather_timeout must be a duration above 0"):
+        shape(impatient(gather_timeout=0)).expand()
+    with pytest.raises(ShapeError, match="only a gang waits"):
+        shape(job(gather_timeout=5)).expand()
+    with pytest.raises(ShapeFileError, match="add together = true"):
+        Group("g", command="run", gather_timeout="1h")
+    made = Group("g", command="run", together=True, gather_timeout="1h")
+    assert made.gather_timeout == timedelta(hours=1)
+
+
+@cache
+def _partial():
+    return Queue(impatient(count=2), slots=1)
+
+
+def broken(actions=(), *, has_run=False, **fields):
+    def check():
+        world = _partial()
+        nodes = dict(world.cluster.state.nodes)
+        if has_run:
+            own = nodes["g-0"]
+            record = replace(own.record, lease=replace(own.record.lease, provider_metadata={}))
+            nodes["g-0"] = replace(own, record=record, life=replace(own.life, has_run=True))
+        state = replace(world.cluster.state, nodes=nodes, gatherings={"g": Gathering(**fields)})
+        check_lives(state, world.wanted, after(LIMIT), ReconcilePlan(tuple(actions), 1))
+
+    return check
+
+
+BROKEN_GATHERINGS = [
+    ("too long", broken(since=T0)),
+    ("keeps its machine", broken(released={"g-0"})),
+    ("loses its place", broken([BeginDelete("g-1", 2)], released={"g-1"})),
+    ("only copy", broken([BeginDelete("g-0", 1)], released={"g-0"}, has_run=True)),
+    (
+        "during its pause",
+        broken([Restart("g-0", 1, 3, shape(impatient()).expand()["g-0"])], released={"g-0"}),
+    ),
+]
+
+
+@pytest.mark.parametrize(("says", "check"), BROKEN_GATHERINGS)
+def test_a_fault_is_noticed(says, check):
+    with pytest.raises(AssertionError, match=says):
+        check()
