@@ -71,7 +71,7 @@ class Alice(ExitStack):
     def left(self):
         """Jobs or pods, runs, and the folders of nodes."""
         folders = [str(path) for path in self.cluster.home.glob("**/cr-*")]
-        return [*self.machines(), *json.loads(self("ps --json")), *folders]
+        return [*self.machines(), *json.loads(self("ps --json"))["runs"], *folders]
 
 
 class Up:
