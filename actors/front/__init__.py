@@ -32,6 +32,7 @@ __all__ = [
     "Forward",
     "Group",
     "JobsFailed",
+    "KubernetesProvider",
     "LeftLease",
     "Lifecycle",
     "LoadedShape",
@@ -60,6 +61,7 @@ __all__ = [
     "RunStatus",
     "ShapeFileError",
     "ShapeRefused",
+    "SlurmProvider",
     "SshAddress",
     "SshHost",
     "SshProvider",
@@ -114,8 +116,10 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.machines import CommandAddress, Machine, Machines, SshAddress
     from cluster_reconciler.executors.provider import Provider, ProviderError
     from cluster_reconciler.executors.providers.docker import DockerProvider
+    from cluster_reconciler.executors.providers.kubernetes import KubernetesProvider
     from cluster_reconciler.executors.providers.process import ProcessProvider
     from cluster_reconciler.executors.providers.remote import MachinesProvider, SshProvider
+    from cluster_reconciler.executors.providers.slurm import SlurmProvider
     from cluster_reconciler.executors.providers.vast import VastProvider
     from cluster_reconciler.messages import (
         BootSpec,
@@ -185,6 +189,8 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.executors.providers.process": ("ProcessProvider",),
             "cluster_reconciler.executors.fleet": ("SshHost",),
             "cluster_reconciler.executors.providers.remote": ("MachinesProvider", "SshProvider"),
+            "cluster_reconciler.executors.providers.slurm": ("SlurmProvider",),
+            "cluster_reconciler.executors.providers.kubernetes": ("KubernetesProvider",),
             "cluster_reconciler.executors.providers.vast": ("VastProvider",),
             "cluster_reconciler.messages": (
                 "BootSpec",

@@ -15,6 +15,8 @@ BUILT_IN = {
     "process": "cluster_reconciler.executors.kinds.process",
     "ssh": "cluster_reconciler.executors.kinds.ssh",
     "docker": "cluster_reconciler.executors.kinds.docker",
+    "slurm": "cluster_reconciler.executors.kinds.slurm",
+    "kubernetes": "cluster_reconciler.executors.kinds.kubernetes",
     "vast": "cluster_reconciler.executors.kinds.vast",
     "ec2": "cluster_reconciler.executors.kinds.ec2",
 }
@@ -25,10 +27,24 @@ EXAMPLE = "ssh"
 """The kind that messages suggest."""
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import docker, ec2, process, ssh, vast
+    from cluster_reconciler.executors.kinds import (
+        docker,
+        ec2,
+        kubernetes,
+        process,
+        slurm,
+        ssh,
+        vast,
+    )
 
     class KindKeys(
-        docker.GroupKeys, process.GroupKeys, ssh.GroupKeys, vast.GroupKeys, ec2.GroupKeys
+        docker.GroupKeys,
+        process.GroupKeys,
+        slurm.GroupKeys,
+        ssh.GroupKeys,
+        kubernetes.GroupKeys,
+        vast.GroupKeys,
+        ec2.GroupKeys,
     ):
         """The kinds' own group keys, for type checkers to accept in `Group(...)`."""
 
