@@ -39,7 +39,7 @@ class FirstProcess:
         self.peers: dict[int, _socket.socket] = {}
         self.roles: dict[int, bytes] = {}
         self.commands: dict[int, int] = {}
-        self.patience, self.left_at = patience, time.monotonic()
+        self.patience, self.left_at, self.latest = patience, time.monotonic(), -1
         self.told: set[int] = set()
         self.is_ending = False
 
@@ -63,7 +63,7 @@ class FirstProcess:
                         self.reap()
                     else:
                         self.accept()
-                except (OSError, ValueError):
+                except (OSError, ValueError):  # noqa: PERF203 - no peer may end it
                     self.drop(ready)
         if self.is_ending:
             return TERMINATED
@@ -85,7 +85,7 @@ class FirstProcess:
 
     def accept(self) -> None:
         """Only from this user."""
-        peer = _socket.socket(fileno=self.listener._accept()[0])  # type: ignore[attr-defined]  # noqa: SLF001
+        peer = _socket.socket(fileno=self.listener._accept()[0])  # type: ignore[attr-defined]
         facts = peer.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
         if memoryview(facts).cast("I")[1] == os.geteuid():
             self.peers[peer.fileno()] = peer
@@ -102,7 +102,9 @@ class FirstProcess:
             elif data[:1] == b"c":
                 self.commands[peer] = self.start(data[1:].split(b"\0")[:-1], streams)
             elif data[:1] == b"r":
-                self.patience, self.roles[peer] = float(data[1:]), b"r"
+                self.latest = self.latest if peer in self.roles else peer
+                self.patience = float(data[1:]) if peer == self.latest else self.patience
+                self.roles[peer] = b"r"
             elif data[:1] == b"k":
                 self.roles[peer] = b"k"
         finally:

@@ -7,6 +7,7 @@ that is updated during a run does not change that run's keepers.
 """
 
 import marshal
+import shlex
 import sys
 import zlib
 from functools import cache
@@ -59,6 +60,11 @@ module.main()
 """
 
 
+def python_line(python: str) -> str:
+    """The shell line that runs such a program.  `python` is the setting."""
+    return f"exec {python} {shlex.join(ARGUMENTS)}"
+
+
 @cache
 def keeper_program(*, compiled: bool) -> bytes:
     """What to send first.  Raises OSError if the package has no source files.
@@ -89,6 +95,12 @@ def visitor_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
     agent, and has that one's modules."""
     shared, own = _VISITOR_NEEDS.get(order, ((), ()))
     return _packed((*(shared if is_local else ()), "frames", *own, "visit"), compiled=compiled)
+
+
+@cache
+def relay_program() -> bytes:
+    """The same for the relay on a login host."""
+    return _packed(("relay",), compiled=False)
 
 
 def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:

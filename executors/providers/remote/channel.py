@@ -8,7 +8,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from enum import StrEnum
-from typing import Protocol, cast
+from typing import IO, Protocol, cast
 
 from msgspec import Struct
 
@@ -18,6 +18,9 @@ from cluster_reconciler.executors.redaction.secret_references import mask
 ERRORS_BYTES_MAX = 64 * 1024
 END_S = 0.5
 """For so long a program may pass our last message on."""
+PING_S, PINGS_MAX = 2.0, 5
+"""A connection is broken when so many pings in a row get no answer."""
+PYTHON_S = 30.0
 _SHORTAGES = errno.EMFILE, errno.ENFILE, errno.EAGAIN
 
 
@@ -80,6 +83,31 @@ def last_line(output: bytes, secrets: Sequence[str] = ()) -> str:
     return mask(output.decode("utf-8", "replace"), secrets).strip().rpartition("\n")[2][:300]
 
 
+def not_started(program: str, number: int, host: str = "") -> Fault:
+    """For this errno.  `host`: where, unless it is this machine."""
+    cause = f"`{program}` cannot be started{f' on {host}' * bool(host)}: {os.strerror(number)}"
+    if number in _SHORTAGES:
+        return Fault(Phase.CONNECTION, f"{cause}; raise `ulimit -n` and `ulimit -u`")
+    advice = "install it, or give its path"
+    if host:
+        advice = "add its folder to the PATH that `ssh HOST COMMAND` has, as in ~/.bashrc"
+    return Fault(Phase.CONNECTION, f"{cause}; {advice}", lasts=True)
+
+
+def no_python(said: str | None, python: str, *, lasts: bool) -> Fault:
+    """Our program has not answered.  `said`: the last words; None if it has not ended."""
+    if said is None:
+        text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
+        return Fault(Phase.PYTHON, text)
+    if re.search(f"needs Python|{re.escape(os.path.basename(python))}", said):
+        advice = "install Python 3.8 or later there, or set `python` to its path"
+        return Fault(Phase.PYTHON, f"{said}; {advice}", lasts=lasts)
+    advice = "check that the machine runs, and that this user can run commands there"
+    if said.startswith("SyntaxError"):
+        advice = "see whether a login script reads input"
+    return Fault(Phase.LOGIN, f"{said or 'it ended without a word'}; {advice}", lasts=lasts)
+
+
 class Tail:
     """An output of which only the end is kept, so that it holds no program up."""
 
@@ -115,6 +143,10 @@ class Program(asyncio.SubprocessProtocol):
     def channel(self) -> Channel:
         """Its streams."""
         return Channel(self._write, self.stdout, self.stderr, self._has_room.wait)
+
+    def pipes(self) -> tuple[IO[bytes], IO[bytes]]:
+        """Our ends of its input and output."""
+        return self._stdin.get_extra_info("pipe"), self._stdout.get_extra_info("pipe")
 
     def close_input(self) -> None:
         """See `Running`."""
@@ -204,34 +236,8 @@ async def started(
             Program, *words, env=environment, start_new_session=True
         )
     except OSError as error:
-        cause = f"`{words[0]}` cannot be started: {error.strerror}"
-        if error.errno in _SHORTAGES:
-            text = f"{cause}; raise `ulimit -n` and `ulimit -u`"
-            raise Fault(Phase.CONNECTION, text) from error
-        text = f"{cause}; install it, or give its path"
-        raise Fault(Phase.CONNECTION, text, lasts=True) from error
+        raise not_started(words[0], error.errno or 0) from error
     try:
         yield program
     finally:
         await program.end()
-
-
-class CommandDialer:
-    """Reaches a machine through the program of a `CommandAddress`.  See `ssh.Dialer`."""
-
-    def __init__(self, words: Sequence[str]) -> None:
-        self._words = words
-
-    def host_key(self) -> str | None:
-        """There is none."""
-        return None
-
-    @asynccontextmanager
-    async def run(self, command: str, *, is_bulk: bool = False) -> AsyncIterator[Channel]:  # noqa: ARG002
-        """Run a shell line there.  Raises Fault."""
-        async with started((*self._words, "/bin/sh", "-c", command)) as program:
-            yield program.channel()
-
-    async def pause(self, seconds: float) -> None:
-        """Wait before the next try."""
-        await asyncio.sleep(seconds)

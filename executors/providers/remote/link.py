@@ -7,8 +7,6 @@ Both sides count silence as a break.  A break says nothing about the nodes: thei
 import asyncio
 import itertools
 import os
-import re
-import shlex
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -22,27 +20,30 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, CommandAddress
 from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.keeper_program import ARGUMENTS, agent_program
+from cluster_reconciler.executors.providers.common.keeper_program import agent_program, python_line
 from cluster_reconciler.executors.providers.remote.channel import (
+    PING_S,
+    PINGS_MAX,
+    PYTHON_S,
     Channel,
-    CommandDialer,
     Fault,
     Phase,
     last_line,
+    no_python,
 )
+from cluster_reconciler.executors.providers.remote.command_dialer import CommandDialer
 from cluster_reconciler.executors.providers.remote.host_names import host_text
 from cluster_reconciler.executors.providers.remote.ssh import Dialer
 
 Message = dict[str, Any]
 
-PING_S, PINGS_MAX = 2.0, 5
-"""A connection is broken when so many pings in a row get no answer."""
-PYTHON_S = 30.0
 HANG_UP_S = 10.0
 """In the foreground nodes stop so long after their connection was closed.  The reconciler is
 probably dead then; if it is not, this is enough to connect again."""
 FIRST_PAUSE_S, PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 0.1, 4.0, 300.0
 """Between two tries.  Hosts ban those who often fail to log in."""
+RELAYED_FIRST_PAUSE_S, RELAYED_PAUSE_MAX_S = 0.5, 15.0
+"""Each try is a request to a server that many people share."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
 LOGINS_MAX = 4
 """For downloads, at once.  By default sshd begins to drop logins when ten are under way."""
@@ -82,19 +83,25 @@ class Link:
     def __init__(
         self, address: Address, settings: Settings, changed: Callable[["Link"], None]
     ) -> None:
-        """`changed` is called when `fault` has.  Raises ProviderError if SSH is not installed."""
+        """`changed` is called when `fault` or `is_ending` has.  Raises ProviderError if SSH is not
+        installed."""
         self.address, self.settings, self._changed = address, settings, changed
         self.given_peer_host = ""
         """The `address` of an SSH host, which may change while it is connected."""
         self.heard = asyncio.Event()
         """Its sshd has answered once."""
         self._dialer: Dialer | CommandDialer
+        self.is_relayed = isinstance(address, CommandAddress) and address.is_relayed
+        self.is_ending = False
+        """Its machine has said that it is being ended.  It waits until the link is closed."""
         if isinstance(address, CommandAddress):
-            self.name, self._dialer = address.peer_host, CommandDialer(address.words)
+            self.name = address.name or address.peer_host
+            will = encoded(self._leave(settings.unattended or HANG_UP_S)).decode() * self.is_relayed
+            self._dialer = CommandDialer(address, settings.python, settings.ssh_config, will)
         else:
             self.name = host_text(address)
             self._dialer = Dialer(address, settings.ssh_config, self.heard.set)
-        self._python = f"exec {settings.python} {shlex.join(ARGUMENTS)}"
+        self._python = python_line(settings.python)
         self.logins = threading.Semaphore(LOGINS_MAX)
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
@@ -118,6 +125,8 @@ class Link:
         self._unanswered = 0
         self._last_words = self._greeting = b""
         self._task = asyncio.create_task(self._keep())
+        if isinstance(dialer := self._dialer, CommandDialer):
+            self._task.add_done_callback(lambda _task: dialer.close())
 
     @property
     def peer_host(self) -> str:
@@ -138,6 +147,13 @@ class Link:
     def trouble(self) -> str:
         """Why it is not up, with its name."""
         return f"{self.name}: {self.fault or 'connection: no answer yet'}"
+
+    def broken(self, cause: str, said: str) -> Fault:
+        """`said`: the last words of the program that made the connection."""
+        if not (isinstance(address := self.address, CommandAddress) and self.is_relayed):
+            return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
+        said = said or f"`{os.path.basename(''.join(address.words[:1]))}` gives no reason"
+        return Fault(Phase.CONNECTION, f"{cause} ({said}); it is tried again")
 
     async def ask(self, what: str, **fields: object) -> Message:
         """The agent's answer.  Raises Unreachable, or ProviderError if the agent has failed."""
@@ -175,9 +191,14 @@ class Link:
         """In the foreground this kills the nodes that still run."""
         self._changed = lambda _link: None
         self.listeners.clear()
-        self._send({"t": "leave", "seconds": self.settings.unattended})
+        self._send(self._leave(self.settings.unattended))
         self._task.cancel()
         await asyncio.wait([self._task])
+
+    def _leave(self, seconds: float) -> Message:
+        """For the certain end of this reconciler.  The nodes wait so long for the next one."""
+        machine = {"patience": self.settings.unattended or HANG_UP_S} if self.is_relayed else {}
+        return {"t": "leave", "seconds": seconds, **machine}
 
     def _send(self, message: Message) -> None:
         if self._channel is not None:
@@ -185,7 +206,10 @@ class Link:
                 self._channel.write(encoded(message))
 
     async def _keep(self) -> None:
-        pause = FIRST_PAUSE_S
+        pause = first_pause = RELAYED_FIRST_PAUSE_S if self.is_relayed else FIRST_PAUSE_S
+        pause_max = PAUSE_MAX_S
+        if self.is_relayed:  # Several tries must fit into the time for which nodes wait.
+            pause_max = max(PAUSE_MAX_S, min(RELAYED_PAUSE_MAX_S, self.settings.orphan_after / 10))
         while True:
             began = monotonic()
             try:
@@ -197,13 +221,13 @@ class Link:
                 fault = Fault(Phase.CONNECTION, f"it broke ({str(error) or repr(error)}); {_CHECK}")
             logger.debug("{}: {}", self.name, fault)
             if self.down_since > began + self.silence:
-                pause = FIRST_PAUSE_S
+                pause = first_pause
             self._note(fault)
             await self._dialer.pause(pause)
             # Nodes stop unless they are reached in time, and a broken VPN takes names away too.
             can_wait = fault.lasts and not self.listeners and fault.phase is not Phase.NAME
             pause = min(
-                max(pause * 2, 2.0 * can_wait), self.lasting_pause_max if can_wait else PAUSE_MAX_S
+                max(pause * 2, 2.0 * can_wait), self.lasting_pause_max if can_wait else pause_max
             )
 
     def _note(self, fault: Fault | None) -> None:
@@ -216,9 +240,10 @@ class Link:
         self._channel, self._last_words, self._greeting = channel, b"", b""
         with suppress(OSError):
             channel.write(agent_program())
+        hang_up = self.settings.orphan_after if self.is_relayed else self.settings.unattended
         self._send({
             "t": "begin", "id": 0, "state_dir": self.settings.state_dir, "silence": self.silence,
-            "after_hang_up": max(HANG_UP_S, self.settings.unattended),
+            "after_hang_up": max(HANG_UP_S, hang_up),
             "root": self.machine.get("root"), "alias": self.name,
             "known": sorted(self.known | self.abandoned)[:20],
             "shares_disk": self.settings.shares_disk, "patience": self.settings.orphan_after,
@@ -231,30 +256,28 @@ class Link:
                 reading.result()
             if not self.up.is_set():
                 await asyncio.wait([errors], timeout=0.5)
-                return self._no_python(has_ended=reading.done())
+                return self._no_agent(has_ended=reading.done())
             cause = "it was closed" if reading.done() else f"no answer for {self.silence:g} s"
-            self.fault = Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
+            if self.is_relayed and reading.done():
+                await asyncio.wait([errors], timeout=0.1)
+            self.fault = self.broken(cause, last_line(self._last_words, self.settings.secrets))
             return self.fault
         finally:
             for task in tasks:
                 task.cancel()
             self._went_down()
 
-    def _no_python(self, *, has_ended: bool) -> Fault:
+    def _no_agent(self, *, has_ended: bool) -> Fault:
         secrets = self.settings.secrets
         said = last_line(self._last_words, secrets) or last_line(self._greeting, secrets)
-        if not has_ended:
-            text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"
-            return Fault(Phase.PYTHON, text)
         # A program that reaches a machine also fails while that boots.
         lasts = not self.machine and not isinstance(self.address, CommandAddress)
-        if re.search(f"needs Python|{re.escape(os.path.basename(self.settings.python))}", said):
-            advice = "install Python 3.8 or later there, or set `python` to its path"
-            return Fault(Phase.PYTHON, f"{said}; {advice}", lasts=lasts)
-        advice = "check that the machine runs, and that this user can run commands there"
-        if said.startswith("SyntaxError"):
-            advice = "see whether a login script reads input"
-        return Fault(Phase.LOGIN, f"{said or 'it ended without a word'}; {advice}", lasts=lasts)
+        fault = no_python(said if has_ended else None, self.settings.python, lasts=lasts)
+        if not self.is_relayed or (has_ended and fault.phase is Phase.PYTHON):
+            return fault
+        return self.broken(
+            "it cannot be made" if has_ended else f"no answer for {PYTHON_S:g} s", said
+        )
 
     def _went_down(self) -> None:
         # If our end of this connection reaches the agent, it must not look like our death.
@@ -301,6 +324,9 @@ class Link:
     def _take(self, message: Message) -> None:
         if "node" in message:
             self.listeners[message["node"]](message)
+        elif message["id"] is None and message.get("t") == "ending":
+            self.is_ending = True
+            self._changed(self)
         elif message["id"] == 0 and "root" in message:
             self.machine = message
             self.up.set()

@@ -35,7 +35,9 @@ class Links:
         self.unread: UnreadSink | None = None
         """See `Commands.send_unread_to`."""
         self.broke: Callable[[], None] = lambda: None
-        """Called on the links' thread when a link that was up is down."""
+        """Called on the links' thread when a link that was up is down, or `Link.is_ending`."""
+        self.warns = True
+        """False: whoever hears `broke` says what is wrong, once for all links."""
         self.known: dict[str, set[str]] = defaultdict(set)
         """The `Link.known` of each host.  Any thread may add to it."""
         self._settings, self._are_booted = settings, are_booted
@@ -123,22 +125,25 @@ class Links:
 
     def _changed(self, link: Link) -> None:
         """One warning for each phase: during an outage the cause changes from try to try."""
-        if link.fault is None:
+        if link.is_ending:  # Nothing is wrong with the link, and the listing has the cause.
+            self.broke()
+        elif link.fault is None:
             if isinstance(link.abandoned, Abandoned):
                 link.abandoned.reload(link.machine)
-            if self._warned.pop(link, None):
+            if self._warned.pop(link, None) and self.warns:
                 self.notices.warn(f"link {id(link)}", None)
                 self.notices.progress(f"{link.name} answers again")
         elif not (self._are_booted or link.machine):
             is_late = monotonic() >= link.down_since + BOOT_S
-            if is_late and self._awaited.get(link) != link.fault.phase:
+            if is_late and self.warns and self._awaited.get(link) != link.fault.phase:
                 self._awaited[link] = link.fault.phase
                 self.notices.progress(f"no login yet to {link.trouble()}")
         elif self._warned.get(link) != link.fault.phase:
             if link not in self._warned:
                 self.broke()
             self._warned[link] = link.fault.phase
-            self.notices.warn(f"link {id(link)}", link.trouble())
+            if self.warns:
+                self.notices.warn(f"link {id(link)}", link.trouble())
 
     def _live(self) -> None:
         loop = self._loop

@@ -15,6 +15,11 @@ from cluster_reconciler.executors.providers.remote.channel import (
     environment_without,
     started,
 )
+from cluster_reconciler.executors.providers.remote.login_host import (
+    Login,
+    LoginHost,
+    MayHaveStarted,
+)
 from cluster_reconciler.messages import Disposition
 
 AT_ONCE = 4
@@ -53,6 +58,9 @@ class Programs:
         """For `login` and `unset` see `CommandAddress`.  With the same `python` and `ssh_config` as
         the provider, the links use the same connection.  It is made by the first call."""
         self._unset, self._turns = unset, threading.Semaphore(AT_ONCE)
+        self._login = login and Login(login, python, ssh_config)
+        self._host: LoginHost | None = None
+        self._lock = threading.Lock()
 
     def run(self, words: Sequence[str], *, input: str = "", seconds: float = 60.0) -> Finished:  # noqa: A002
         """Any exit code is returned.  Raises NotRun or NoAnswer."""
@@ -62,17 +70,29 @@ class Programs:
             return asyncio.run(self._run(words, input.encode("utf-8", "surrogateescape"), seconds))
 
     def close(self) -> None:
-        """Give the connection up."""
+        """Give the connection up.  Another call makes a new one."""
+        with self._lock:
+            host, self._host = self._host, None
+        if host is not None:
+            host.give_back()
 
     def _start(self, words: Sequence[str]) -> AbstractAsyncContextManager[Running]:
-        return started(words, environment_without(self._unset))
+        if self._login is None:
+            return started(words, environment_without(self._unset))
+        with self._lock:
+            self._host = self._host or LoginHost.take(self._login)
+            return self._host.started(words, self._unset)
 
     async def _run(self, words: Sequence[str], data: bytes, seconds: float) -> Finished:
         try:
             async with self._start(words) as program:
                 return await _finish(program, words[0], data, seconds)
+        except MayHaveStarted as fault:
+            raise _no_answer(words[0], fault) from fault
         except Fault as fault:
-            raise NotRun(fault.text, needs_user=fault.lasts) from fault
+            raise NotRun(
+                str(fault) if self._login else fault.text, needs_user=fault.lasts
+            ) from fault
 
 
 async def _finish(program: Running, name: str, data: bytes, seconds: float) -> Finished:
@@ -93,8 +113,12 @@ async def _finish(program: Running, name: str, data: bytes, seconds: float) -> F
         text = f"`{name}` has not answered within {seconds:g} s"
         raise NoAnswer(text, Disposition.AMBIGUOUS) from None
     except Fault as fault:
-        raise NoAnswer(f"`{name}` has not answered: {fault.text}", Disposition.AMBIGUOUS) from fault
+        raise _no_answer(name, fault) from fault
     finally:
         for reader in readers:
             reader.cancel()
     return Finished(code, *(one.decode("utf-8", "replace") for one in outputs))
+
+
+def _no_answer(name: str, fault: Fault) -> NoAnswer:
+    return NoAnswer(f"`{name}` has not answered: {fault.text}", Disposition.AMBIGUOUS)
