@@ -126,13 +126,22 @@ def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
 
 
 @pytest.mark.parametrize(
-    "retires",
-    [pytest.param(True, marks=pytest.mark.slow), pytest.param(False, marks=pytest.mark.proof)],
+    "retire",
+    [
+        pytest.param("together", marks=pytest.mark.slow),
+        pytest.param("in turn", marks=pytest.mark.proof),
+        pytest.param("not", marks=pytest.mark.proof),
+    ],
 )
-def test_scaling_down_computes_nothing_twice(example, port, tmp_path, up, retires):
+def test_scaling_down_computes_nothing_twice(example, port, tmp_path, up, retire):
     # Given three busy workers
     file, executions = tmp_path / "dask.toml", tmp_path / "job" / "executions"
-    example = example if retires else example.partition("\nbefore_stop =")[0]
+    if retire == "not":
+        example = example.partition("\nbefore_stop =")[0]
+    if retire == "in turn":  # One hands its results to the other, which still seems to stay.
+        example = example.replace(
+            "exec python3", "sleep $((CLUSTER_RECONCILER_INDEX * 3)); python3"
+        )
     file.write_text(example.replace("count = 2", "count = 3"))
     running = up("dask.toml", PATH=PATH, TMPDIR=str(tmp_path))
     running.wait_for("4 nodes are running")
@@ -150,10 +159,7 @@ def test_scaling_down_computes_nothing_twice(example, port, tmp_path, up, retire
         # Then the result is right, and only without before_stop is anything computed again
         job.wait_for(f"sum {sum(n * n for n in range(63))}\n")
         twice = {n for n, times in Counter(executions.read_text().split()).items() if times > 1}
-        if retires:
-            assert not twice
-        else:
-            assert len(twice) == 42
+        assert len(twice) == (42 if retire == "not" else 0), twice
 
         # And the end of the cluster waits for no task
         until(lambda: "-1" in executions.read_text().split())

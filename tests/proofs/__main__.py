@@ -119,6 +119,7 @@ PROOFS = {
         """tests.proofs.real_jobs training
         tests.proofs.real_jobs sweep --seed SEED""",
     ),
+    "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),
     "job-costs": Proof("what gangs, sweeps and their plans cost", "tests.proofs.job_costs"),
     "fetch-speed": Proof("a large fetch over SSH, compared with scp", "tests.proofs.fetch_speed"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),

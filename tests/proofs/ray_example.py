@@ -1,0 +1,130 @@
+"""examples/ray.toml with the real Ray: a job is right although a worker is killed.
+
+    python -m tests.proofs.ray_example [--venv FOLDER]
+
+Ray probes outside addresses, so the trial has its own network, without a route out.  It also has
+its own pid namespace, in which every process is one of the trial's.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import venv
+from pathlib import Path
+
+import psutil
+
+from tests.cli.process_kit import Command, until
+from tests.proofs.command_line import parser_of
+
+RAY = "ray==2.61.0"
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "ray.toml"
+TASKS = 20
+JOB = f"""
+import os, signal, time
+from pathlib import Path
+import ray
+
+ray.init("127.0.0.2:6379")
+
+@ray.remote
+def square(n, folder=Path.cwd()):
+    with open(folder / "executions", "a") as file:
+        print(n, file=file)
+    return n * n, bytes(200_000)  # So large a result stays on its worker.
+
+@ray.remote
+def total(*results, mark=Path.cwd() / "killed"):
+    if not mark.exists():
+        mark.touch()
+        for pid in os.getppid(), os.getpid():  # Its raylet, with the results that it holds.
+            os.kill(pid, signal.SIGKILL)
+    return sum(number for number, _ in results)
+
+def workers():
+    return {{node["NodeID"] for node in ray.nodes() if node["Alive"] and "CPU" in node["Resources"]}}
+
+before = workers()
+print("sum", ray.get(total.remote(*map(square.remote, range({TASKS})))), flush=True)
+while len(workers()) != 2 or workers() == before:
+    time.sleep(0.1)
+[new] = workers() - before
+there = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(new, soft=False)
+print("on the new worker", ray.get(square.options(scheduling_strategy=there).remote(7))[0])
+"""
+
+
+def install(folder):
+    venv.create(folder, symlinks=True)
+    pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "install"]
+    subprocess.run([*pip, "--quiet", "--no-compile", RAY], check=True)
+
+
+def others():
+    """The processes of the namespace that still run, without this one."""
+    found = psutil.process_iter(["status", "cmdline"])
+    return [one.info for one in found if one.pid != 1 and one.info["status"] != "zombie"]
+
+
+def trial(folder, programs):
+    # Given the example, with Ray's logs in the trial's folder
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    os.environ.update(HOME=str(folder), PATH=f"{programs}:{os.environ['PATH']}", TMPDIR=str(folder))
+    subprocess.run(["ray", "get-auth-token", "--generate"], check=True, capture_output=True)
+    text = EXAMPLE.read_text().replace("/tmp/ray-$CLUSTER_RECONCILER_RUN-", f"{folder}/")
+    # By default Ray takes 20 s to call a node dead.
+    sooner = "RAY_health_check_initial_delay_ms = 0, RAY_health_check_period_ms = 300"
+    (folder / "ray.toml").write_text(text.replace("env = { ", f"env = {{ {sooner}, "))
+    began = time.monotonic()
+    say = lambda what: print(f"{time.monotonic() - began:4.1f} s: {what}", flush=True)
+    running = Command(folder, "up", "ray.toml")
+    running.wait_for("3 nodes are running")
+    say("a head and two workers run")
+
+    # When a worker is killed in a job
+    job = subprocess.run(
+        ["python", "-c", JOB], cwd=folder, capture_output=True, text=True, timeout=180, check=False
+    )
+
+    # Then the result is right, and that worker is back
+    assert f"sum {sum(n * n for n in range(TASKS))}\n" in job.stdout, job
+    assert "on the new worker 49\n" in job.stdout, job
+    running.wait_for("running (restart 1)")
+    assert (running.out + running.errors).count("(restart 1 in") == 1, running.errors
+    again = len((folder / "executions").read_text().split()) - TASKS - 1
+    say(f"the sum is right, Ray has made {again} lost results again, and the worker is back")
+
+    # And nothing outlasts the cluster
+    running.send(signal.SIGINT)
+    assert running.wait() in (0, 130), running.errors
+    assert "WARNING" not in running.errors, running.errors
+    assert not running.leases()
+    until(lambda: not others(), others, 5)
+    say("nothing is left")
+
+
+def main():
+    parser = parser_of(".ray_example", __doc__)
+    parser.add_argument("--venv", type=Path, metavar="FOLDER", help="has Ray; default: install it")
+    parser.add_argument("--inside", type=Path, help="the trial's folder, in its namespaces")
+    options = parser.parse_args()
+    if options.inside:
+        assert os.getpid() == 1, "--inside is for the proof's own use"
+        return trial(options.inside, options.venv / "bin")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # Not in TMPDIR: the paths of Ray's sockets have room for only 44 more characters.
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        if (environment := options.venv) is None:
+            install(environment := Path(folder, "venv"))
+        unshare = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
+        unshare += ["--map-root-user"] * (os.getuid() != 0)
+        words = ["-m", __spec__.name, "--inside", folder, "--venv", environment.resolve()]
+        env = {**os.environ, "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
+        return subprocess.run([*unshare, sys.executable, *words], env=env, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())
