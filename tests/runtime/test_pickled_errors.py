@@ -68,6 +68,7 @@ def test_every_exception_survives():
         "DriverDied": ["why", LEFT],
         "Fault": ["login", "why"],
         "_OffersDialog": ["login", "why"],
+        "MayHaveStarted": ["connection", "why"],
         "NotReady": ["why", status],
         "RunFailed": ["why", status],
         "Refused": ["why", 404],
