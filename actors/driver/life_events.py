@@ -7,6 +7,7 @@ from cluster_reconciler.actors.driver.event_kinds import EventKind
 from cluster_reconciler.actors.driver.reasons import cause_of, failure_text
 from cluster_reconciler.actors.system.text import counted, listed
 from cluster_reconciler.decider import JobResult, Life, ManagedNode
+from cluster_reconciler.decider.life import Ending
 from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors.durations import format_duration
@@ -44,7 +45,7 @@ def life_events(
             yield EventKind.PROGRESS, "running its setup"
         elif was.has_run:
             yield EventKind.RESTARTED, f"restarting (restart {restarts})"
-    if now.end is not None and now.end != was.end:
+    if now.end is not None and now.end != was.end and not _is_told(was.end, now.end):
         yield from _end(node, now, at, restarts)
     if now.result is not was.result:
         if now.result is JobResult.SUCCEEDED:
@@ -53,6 +54,11 @@ def life_events(
             yield EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
     if now.fetch != was.fetch:
         yield from _fetch(now)
+
+
+def _is_told(was: Ending | None, now: Ending) -> bool:
+    """A stop may only add that the machine is used up."""
+    return bool(was and now.is_last and cause_of(was.reason).startswith(cause_of(now.reason)))
 
 
 def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator[News]:
@@ -65,6 +71,7 @@ def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator
         yield EventKind.PROGRESS, "stopping its command: its machine's wall time is near"
     elif life.next_at is not None or end.exit_code is not None:
         goes_on = is_live(node) and not is_exhausted(node, life)
+        goes_on = goes_on and (life.next_at or at) >= at  # A stop may outlast the backoff.
         yield (
             EventKind.FAILED,
             failure_text(end.reason, life.next_at if goes_on else None, at, restarts),

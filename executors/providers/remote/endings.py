@@ -53,7 +53,7 @@ from cluster_reconciler.messages.boot import KILL_TIME
 
 IDLE_S = 3 * BEAT_S
 """A place that has shown no life for so long is not in use."""
-AGAIN_S = 0.5
+AGAIN_S = 0.25
 
 
 class _Remains(Struct):
@@ -126,16 +126,17 @@ class Endings(Leases):
         return self._links.run(self._expired(identity, end, found)) if found["is_expired"] else end
 
     async def _end_on_disk(self, identity: AttemptIdentity, machine: str) -> LifeEnd | None:
-        rental = self._rentals.get(identity) or Rental()
-        listed = rental.listed
+        rental, until = self._rentals.get(identity) or Rental(), monotonic() + IDLE_S + BEAT_S
         try:
+            # It may be writing its last checkpoint.
+            while (is_busy := await self._may_be_in_use(identity, machine)) and monotonic() < until:
+                await asyncio.sleep(AGAIN_S)
             found = await self._outcome(identity, machine)
         except ProviderError as error:
             if not self._lifecycle(identity).is_job:
                 return None
             raise ProviderError(f"its result cannot be read: {error}", retry_after=0) from error
-        if not (found["is_quiet"] or (listed and listed.is_over) or found["idle"] > IDLE_S):
-            # It may be writing its last checkpoint.
+        if is_busy:
             text = "its command has not ended yet, and its machine does not answer"
             raise ProviderError(text, retry_after=0)
         await self._pass_on_lines(identity, machine)
@@ -146,7 +147,7 @@ class Endings(Leases):
             return end
         if found["is_expired"]:
             return await self._expired(identity, end, found)
-        if listed is not None and listed.alive and not rental.has_died:
+        if (listed := rental.listed) is not None and listed.alive and not rental.has_died:
             return end  # It is only silent.
         why = why_stopped(listed) if listed and not listed.alive else "its machine has ended"
         cause, follow, details = end.reason.partition(DETAILS)
@@ -309,6 +310,8 @@ class Endings(Leases):
     ) -> None:
         place = self._place_of(identity, machine)
         try:
+            if await self._may_be_in_use(identity, machine):
+                raise ProviderError("a command still works in it, although its machine is unlisted")
             await self._pass_on_lines(identity, machine)
             done = await disk.ask("clear", name=place, fetched=remains.fetched)
             (await disk.link()).warn_of_kept(done)
@@ -317,6 +320,18 @@ class Endings(Leases):
         if "left" in done:
             logger.warning("{}: {}; `gc` tries again after the run", identity.node, done["left"])
         self._lost_files.warn(identity, done.get("lost", ()))
+
+    async def _may_be_in_use(self, identity: AttemptIdentity, machine: str) -> bool:
+        """A listing that lacks a machine may be wrong, or that of another cluster."""
+        if self._is_listed_over(identity, machine):
+            return False
+        found = await self._outcome(identity, machine)
+        return not found["is_quiet"] and found["idle"] <= IDLE_S
+
+    def _is_listed_over(self, identity: AttemptIdentity, machine: str) -> bool:
+        listed = self._listing.newest(identity.run_id)
+        found = listed.find(identity, machine) if listed else None
+        return found is not None and found.id == machine and found.is_over
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """See `Provider`.  The first answer also has the folders that ended machines have left."""
