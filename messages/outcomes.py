@@ -35,6 +35,8 @@ class EndpointLookup(Struct, frozen=True, gc=False, tag=True):
     """The machine waits in a queue of its provider, so `endpoint_timeout` begins anew."""
     is_placed: bool = False
     """With `is_queued`: it has its resources already, and is being prepared."""
+    wait: timedelta | None = None
+    """Without an endpoint: when the provider will know more.  None: `endpoint_probe_interval`."""
 
 
 @final

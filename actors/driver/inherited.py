@@ -19,6 +19,7 @@ from cluster_reconciler.decider import (
     transitions,
 )
 from cluster_reconciler.decider.account import Account, Bill
+from cluster_reconciler.decider.lives.gathering import taken_over
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, Gathering, RetryState
@@ -94,8 +95,8 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
     driver.restarts.update(inherited.restarts)
     if driver.state.gatherings is not None:
         for name, gathering in inherited.gatherings.items():
-            since = gathering.since and min(gathering.since, now)
-            driver.state.gatherings[name] = replace(gathering, since=since)
+            if (group := driver.desired.lives.get(name)) is not None:
+                driver.state.gatherings[name] = taken_over(gathering, group, now)
 
 
 def _first_node(

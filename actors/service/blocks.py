@@ -9,6 +9,7 @@ from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.system.text import listed, one_line
+from cluster_reconciler.executors.queues import never_starts
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage
 
 GRACE_S = 2.0
@@ -48,7 +49,7 @@ class Blocks:
         """For those who wait for a run that goes on."""
         return _why(blocked) if self.goes_on and (blocked := self._blocked(status)) else None
 
-    def look(self, cluster: Cluster, warn: Callable[[str], None], *_hint: object) -> None:
+    def look(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
         """Call it often.  It sets `refusal`, or warns."""
         if not self._blocks or monotonic() < self._next_look or cluster.is_draining:
             return
@@ -98,7 +99,7 @@ def _why(blocked: dict[str, _Block]) -> str:
 def _has_machine(node: NodeStatus) -> bool:
     """A place in a provider's queue counts, so a node that is only queued never ends a run."""
     is_kept = node.intent is NodeIntent.ACTIVE and node.stage is not NodeStage.FAILED
-    return is_kept and node.lease_id is not None
+    return is_kept and node.lease_id is not None and not never_starts(node.waits_for)
 
 
 def _works(node: NodeStatus) -> bool:

@@ -206,6 +206,8 @@ def _endpoint_looked_up(
         return node
     if endpoint is not None:
         return _endpoint_known(node, endpoint)
+    if outcome.wait is not None:
+        retry = replace(retry, endpoint_probe_interval=max(outcome.wait, timedelta(0)))
     if outcome.is_queued:
         node = replace(node, progress=endpoint_progress(node, now, retry))
         if lifecycle_of(node).together:

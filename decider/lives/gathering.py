@@ -48,7 +48,21 @@ def next_moment(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | Non
     """When `advance` must be asked again if no member changes."""
     if gathering.since is None or gathering.released or gathering.is_overlong:
         return ends_at(gathering, group)
-    return later(gathering.since, min(NORMAL_START, limit_of(group) / 3))
+    return later(gathering.since, _normal_start(group))
+
+
+def _normal_start(group: RunNodeGroupSpec) -> timedelta:
+    return min(NORMAL_START, limit_of(group) / 3)
+
+
+def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> Gathering:
+    """The clock has run on, but the gang gets a moment for machines that have come meanwhile."""
+    if gathering.since is None:
+        return gathering
+    since = min(gathering.since, now)
+    if not gathering.released:
+        since = max(since, now - limit_of(group) + _normal_start(group))
+    return replace(gathering, since=since)
 
 
 def advance(

@@ -20,11 +20,8 @@ from cluster_reconciler.messages import EndpointLookup
 from cluster_reconciler.messages.money import IS_FREE
 from tests.decider.lives_kit import World
 
-SLOW_LOOKS = replace(
-    NO_JITTER,
-    endpoint_probe_interval=timedelta(seconds=20),
-    max_delay=timedelta(seconds=120),
-    initial_delay=timedelta(seconds=10),
+SLOW_RETRIES = replace(
+    NO_JITTER, max_delay=timedelta(seconds=120), initial_delay=timedelta(seconds=10)
 )
 
 
@@ -51,7 +48,7 @@ class Scheduler(MemoryProvider):
     def lookup_endpoint(self, identity, lease):
         is_placed = identity in self.placed
         if identity in self.world.live and (identity.node in self.pulling or not is_placed):
-            return EndpointLookup(is_queued=True, is_placed=is_placed)
+            return EndpointLookup(is_queued=True, is_placed=is_placed, wait=timedelta(seconds=20))
         return super().lookup_endpoint(identity, lease)
 
 
@@ -62,7 +59,7 @@ class Queue(World):
             scheduler.first += first
             return [scheduler]
 
-        super().__init__(*groups, providers=providers, retry=SLOW_LOOKS)
+        super().__init__(*groups, providers=providers, retry=SLOW_RETRIES)
 
     @property
     def placed(self):
@@ -84,8 +81,10 @@ class Queue(World):
         )
         self.executors.inherited = first.leases
         cluster._overheard.__init__(_WayOut(self))
-        driver = Driver(shape, SLOW_LOOKS, first_attempt=first.first_attempt, check_invariants=True)
-        inherit(driver, first.inherited, self.now, SLOW_LOOKS)
+        driver = Driver(
+            shape, SLOW_RETRIES, first_attempt=first.first_attempt, check_invariants=True
+        )
+        inherit(driver, first.inherited, self.now, SLOW_RETRIES)
         actor = DriverActor(system, driver, cluster._world, cluster._after)
         cluster._driver, cluster._actor = driver, actor
         cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None

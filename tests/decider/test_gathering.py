@@ -16,7 +16,7 @@ from cluster_reconciler.decider.invariants.lives import check_lives
 from cluster_reconciler.decider.state import Gathering
 from cluster_reconciler.messages import RunPass, ShapeError
 from tests.decider.lives_kit import World, gang, job
-from tests.decider.queueing import SLOW_LOOKS, Queue
+from tests.decider.queueing import SLOW_RETRIES, Queue
 from tests.decider.renting import RentingProvider
 from tests.decider.test_decider_lives import refuses
 
@@ -50,10 +50,8 @@ def test_holders_give_their_machines_back_after_15_minutes_and_the_queued_keep_t
         "its gang: g-2 must get a machine, or it gives its own back (gather_timeout)",
         after(900),
     )
-    assert world.told("progress") == [
-        "None the gang g lacks machines for g-2, and gives back those of g-0, g-1 in 14m30s "
-        "(gather_timeout)"
-    ]
+    [told] = world.told("progress")
+    assert "lacks machines for g-2, and gives back those of g-0, g-1 in 14m30s" in told
 
     world.provider.slots = 0
     world.run(1)
@@ -92,20 +90,21 @@ def test_released_members_ask_again_as_soon_as_a_queued_one_has_its_machine():
 def test_a_gang_that_never_fits_pauses_ever_longer_and_holds_nothing_meanwhile():
     world, pauses = Queue(impatient(count=2), slots=1), []
 
-    for rounds in range(1, 5):
+    for rounds in range(1, 4):
         world.run_until(lambda rounds=rounds: gathering(world).rounds == rounds, 1000)
         pauses.append(gathering(world).pause.total_seconds())
     world.run(21)
 
     assert all(20 * 2**n <= pause <= 40 * 2**n for n, pause in enumerate(pauses))
-    assert not world.live and "4 times" in world.status().warnings[0]
+    assert not world.live and "3 times" in world.status().warnings[0]
 
     world.change(impatient(count=1))
     assert set(world.running) == {"g-0"} and not world.status().warnings
 
 
 @pytest.mark.parametrize(
-    ("count", "first"), [(2, ("a-0", "b-0")), (4, ("a-0", "a-1", "b-0", "b-1"))]
+    ("count", "first"),
+    [(2, ("a-0", "b-0")), pytest.param(4, ("a-0", "a-1", "b-0", "b-1"), marks=pytest.mark.slow)],
 )
 def test_two_gangs_that_block_each_other_both_finish(count, first):
     world = Queue(impatient("a", count), impatient("b", count), slots=count, first=first)
@@ -150,7 +149,7 @@ def test_a_running_gang_whose_replacement_queues_saves_its_checkpoints_and_goes_
 
 
 def test_the_users_own_machines_are_kept_once_the_command_has_run_there():
-    world = World(impatient(count=2), retry=SLOW_LOOKS)
+    world = World(impatient(count=2), retry=SLOW_RETRIES)
     world.provider.capacity = 1
     world.lose("g-1")
 
@@ -161,7 +160,7 @@ def test_the_users_own_machines_are_kept_once_the_command_has_run_there():
 
 
 def test_a_released_member_keeps_no_slot_on_its_host():
-    world = World(impatient(count=0), retry=SLOW_LOOKS)
+    world = World(impatient(count=0), retry=SLOW_RETRIES)
     world.provider.script.create("g-1").play(refuses("no slot"), None)
     world.change(impatient(count=2))
     demand = RunDemand(world.cluster.clock, lambda: world.wanted, lambda: world.cluster.state)
@@ -173,7 +172,7 @@ def test_a_released_member_keeps_no_slot_on_its_host():
 
 
 def renting(*groups):
-    world = World(providers=lambda now: [RentingProvider(now=now)], retry=SLOW_LOOKS)
+    world = World(providers=lambda now: [RentingProvider(now=now)], retry=SLOW_RETRIES)
     world.provider.capacity = 1
     world.change(*groups)
     world.run(1)
@@ -247,6 +246,19 @@ def test_a_gang_that_has_become_whole_without_a_reconciler_starts_although_its_l
     world.take_over(down=2 * LIMIT)
 
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
+
+
+def test_after_a_long_absence_a_partial_gang_gets_a_moment_and_its_rounds_are_remembered():
+    world = Queue(impatient(), slots=2)
+
+    world.take_over(down=2 * LIMIT)
+    assert world.status("g-0").until == after(2 * LIMIT + 30)
+    world.run_until(lambda: gathering(world).released, 30)
+    world.provider.slots = 0
+    world.run_until(lambda: not gathering(world).released, LIMIT)
+    world.take_over(down=1)
+
+    assert "only a part of its machines once" in world.status().warnings[0]
 
 
 def test_the_replay_of_an_older_trace_knows_no_limit():

@@ -6,6 +6,7 @@ from functools import partial
 from cluster_reconciler import messages as msg
 from cluster_reconciler.executors.providers.memory_lives import MemoryLives
 from cluster_reconciler.executors.providers.memory_world import CallKind
+from cluster_reconciler.messages.money import IS_FREE
 from tests.proofs.simulation import faults
 from tests.proofs.simulation.provider import FaultyScript, SimulatedProvider
 
@@ -65,7 +66,7 @@ class WatchedLives(MemoryLives):
 class JobsProvider(SimulatedProvider):
     def __init__(self, draw, now, world):
         super().__init__(draw, now, world)
-        self._laws = world.laws
+        self._laws, self._is_shared = world.laws, world.life.seed % 2 == 0
         self.script = JobsScript(world, self)
         self.lives = WatchedLives(now, self.world, world)
 
@@ -76,6 +77,8 @@ class JobsProvider(SimulatedProvider):
     def _make(self, identity, spec):
         created = super()._make(identity, spec)
         self._laws.created(identity, spec)
+        if self._is_shared:
+            created.lease.provider_metadata[IS_FREE] = "true"
         return created
 
     def _play(self, kind, identity, argument, effect):

@@ -25,6 +25,7 @@ KINDS = (
 )  # fmt: skip
 EDITS = ("in place", "command", "command", "setup", "machine", "count", "count", "keys", "kind")
 VERBS = ("restart", "restart", "rerun", "update", "stop", "stop", "start")
+GATHER_TIMEOUTS = timedelta(seconds=1), timedelta(seconds=20)
 RATES = ("calls", "fates", "replies", "news", "submissions", "listings")
 
 
@@ -98,6 +99,7 @@ def _group(chance, key, name, among):
         ),
         max_unavailable=pick("most", None, 1) if kind in ("service", "released") else None,
         parallel=pick("parallel", 1, 1, 2) if kind == "sweep" else None,
+        gather_timeout=pick("gather", None, *GATHER_TIMEOUTS) if lifecycle.together else None,
     )
 
 
