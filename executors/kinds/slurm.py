@@ -44,7 +44,8 @@ class GroupKeys(scheduler.GroupKeys, total=False):
     account: Annotated[str | None, _option("account", "The account that Slurm charges.")]
     qos: Annotated[str | None, _option("qos", "The quality of service.")]
     time: Annotated[
-        str | None, _option("time", 'The wall time of each job, such as "4h" or "2-00:00:00".')
+        str | int | None,  # A number is refused, with the advice to add its unit.
+        _option("time", 'The wall time of each job, such as "4h" or "2-00:00:00".'),
     ]
     sbatch: Annotated[
         Texts | str | None, _option("sbatch", 'Further options, such as "--constraint=ib".')

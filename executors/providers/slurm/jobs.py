@@ -6,6 +6,7 @@ import time
 from typing import NamedTuple, Self
 
 from cluster_reconciler.executors.machines import Address, Machine
+from cluster_reconciler.executors.providers.common.first_process import cause_of_exit
 from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
 
 _FIELDS = (
@@ -148,13 +149,15 @@ class Job(NamedTuple):
         if state not in _ENDS:
             return ""
         text = _ENDS[state].format(time_limit=self.time_limit)
-        if state in {"FAILED", "COMPLETED"} and self.note:
-            return f"its batch script on {self.host} has ended: {self.note}"
-        if state == "FAILED" and self.wait_status.isdecimal():
-            code, signal = divmod(int(self.wait_status), 256)
-            how = f"exit code {code}" if code else f"signal {signal}"
-            return f"{text} with {how} ({state}, {self.reason})"
-        return f"{text} ({state})"
+        return self._failure() if state == "FAILED" else f"{text} ({state})"
+
+    def _failure(self) -> str:
+        code, signal = divmod(int(self.wait_status) if self.wait_status.isdecimal() else 0, 256)
+        if self.note:
+            advice = "; set `python` to a Python 3.8 or later of the compute nodes"
+            return f"its batch script has failed on {self.host}: {self.note}{advice}"
+        how = f" with exit code {code}" if code else f" with signal {signal}" if signal else ""
+        return cause_of_exit(code) or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason})"
 
     def _left(self) -> float | None:
         if self.preempted_at.isdecimal() and self.end.isdecimal():  # It is in its grace time.

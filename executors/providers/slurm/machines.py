@@ -9,7 +9,7 @@ from time import monotonic
 from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import (
-    TERMINATED,
+    UNATTENDED,
     first_command,
     handover_words,
 )
@@ -25,18 +25,16 @@ HOSTS_S = 60.0
 
 _SCRIPT = """#!/bin/sh
 cd 2>/dev/null
-trap : TERM INT HUP USR1 USR2
-said=$(exec {first} 2>&1 >/dev/null)
+said=$({trial} 2>&1)
 code=$?
-[ $code = {terminated} ] && exit $code
+[ $code = {unattended} ] && exec {first}
 said=$(printf '%s\\n' "$said" | tail -n 1 | cut -c -300)
-[ $code = 126 ] || [ $code = 127 ] && said="$said; set \\`python\\` to a Python 3.8 or later there"
-[ -z "$said" ] || scontrol update JobId="$SLURM_JOB_ID" Comment={comment}"$said"
+scontrol update JobId="$SLURM_JOB_ID" Comment={comment}"$said"
 exit $code
 """
-"""The job has no output file, which would be litter and needs a folder.  So its last words go into
-its comment, where each listing finds them.  The trap keeps the job until the first process, which
-gets the same signals, has stopped the command."""
+"""Slurm sends TERM only to this process, so the first process replaces it.  The job has no output
+file, which would be litter and needs a folder.  Instead a first process without patience is tried,
+and if that fails, its last words go into the comment, where each listing finds them."""
 
 
 class SlurmMachines:
@@ -63,7 +61,8 @@ class SlurmMachines:
         comment = json.dumps(dict(tags), separators=(",", ":"))
         script = _SCRIPT.format(
             first=shlex.join(first_command(self._python, name, self._patience)),
-            terminated=TERMINATED, comment=shlex.quote(comment + jobs.NOTE),
+            trial=shlex.join(first_command(self._python, f"{name}-trial", 0)),
+            unattended=UNATTENDED, comment=shlex.quote(comment + jobs.NOTE),
         )  # fmt: skip
         own = f"--job-name={name}", f"--comment={comment}"
         job = self._clients.submit((*own, *self._options(shape)), script)
