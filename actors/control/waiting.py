@@ -28,6 +28,7 @@ from cluster_reconciler.actors.control.jobs import (
 from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.queues import is_queued
 from cluster_reconciler.executors.text import some
 
 WAIT = timedelta(minutes=10)
@@ -183,7 +184,9 @@ def _warn(run: Connection, texts: set[str], timeout: timedelta | None) -> set[st
 
 
 def _has_own_limit(node: NodeView) -> bool:
-    """A setup and a fetch may take far longer than a start."""
+    """A setup, a fetch and a scheduler's queue may take far longer than a start."""
+    if is_queued(node.waits_for):
+        return True
     is_fetched = (node.waits_for or "").startswith("the fetch of its outputs: ") and not node.error
     return is_fetched or (node.state == "setup" and not node.last_failure)
 

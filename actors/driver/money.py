@@ -58,7 +58,7 @@ def why_blocked(old: ManagedNode, new: ManagedNode, cause: NodeObservation | Non
     if new.failed_rentals > old.failed_rentals >= RENTALS_MAX - 1 and not lifecycle_of(new).is_job:
         again = f"the next is rented in an hour, or after `restart {new.record.logical_node_id}`"
         return f"{new.record.failed_reason}; {again}"
-    is_new = new.retry.last_error != old.retry.last_error and new.record.lease is None
+    is_new = new.retry.last_error != old.retry.last_error and new.record.connection is None
     if type(cause) is OperationFailed and cause.error.needs_user and is_new and is_live(old):
         return cause.error.reason
     return None

@@ -157,7 +157,7 @@ class Assembly:
             one.identity: one for one in takeover.leftovers if one.state is LeaseState.DEAD
         }
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
-        self.notices = ProviderNotices(self.clock, self._warn, self.host.happened)
+        self.notices = ProviderNotices(self.clock, self._warn, self.host.happened, self.lost)
         self.hosts = HostCare(providers, self.driver, self.state, self.actor.tell, self._warn)
 
     def _open_trace(self, shape: ClusterShape, now: datetime) -> TraceWriter | None:

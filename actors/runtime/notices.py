@@ -1,6 +1,6 @@
 """Shows what providers say about their nodes' waits, in the status and as events.
 
-Nothing is decided by it, so it does not pass through the driver.
+Only a loss passes through the driver: nothing is decided by the rest.
 """
 
 import threading
@@ -28,8 +28,10 @@ class ProviderNotices:
         clock: Clock,
         warn: Callable[[str, str | None], None],
         publish: Callable[[ClusterEvent], None],
+        lost: Callable[[AttemptIdentity, str], None] = lambda _identity, _reason: None,
     ) -> None:
-        self._clock, self._warn, self._publish = clock, warn, publish
+        """`lost`: see `HearsLosses`."""
+        self._clock, self._warn, self._publish, self.lost = clock, warn, publish, lost
         self._lock = threading.Lock()
         self._waits: dict[AttemptIdentity, tuple[Wait, datetime]] = {}
 

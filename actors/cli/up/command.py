@@ -30,7 +30,7 @@ from cluster_reconciler.actors.cli.up.detached import once_timeout
 from cluster_reconciler.actors.cli.up.drain import Drain
 from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.cli.up.start import Start
-from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job
+from cluster_reconciler.actors.cli.up.waits import JobLimit, is_job, wait_beyond_queue
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError, RequestRefused
 from cluster_reconciler.actors.control.giving_up import Failures
 from cluster_reconciler.actors.control.jobs import (
@@ -213,7 +213,8 @@ class UpSession:
     def _end_if_cut_short(self) -> None:
         desired = self._desired
         assert desired is not None, "the loop begins after the start"
-        desired.blocks.look(desired.cluster, self._service.warn, self._service.hint)
+        desired.blocks.look(desired.cluster, self._service.warn)
+        self._job_limit.look(desired.cluster)
         if desired.blocks.refusal is not None:
             self._drains = True
             self._account.failed(desired.blocks.refusal)
@@ -274,7 +275,8 @@ class UpSession:
             self._converging = self._limit = None
             return
         self._job_limit = JobLimit(None, is_default=True)
-        self._converging = self._begin(self._converged, cluster.wait_converged, self._limit)
+        waits = partial(wait_beyond_queue, cluster) if self._gives_up else cluster.wait_converged
+        self._converging = self._begin(self._converged, waits, self._limit)
 
     def _jobs_may_be_gone(self, cluster: Cluster) -> None:
         """After `apply` or `scale` has removed the last job, `--once` ends as for services."""

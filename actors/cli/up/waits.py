@@ -1,13 +1,38 @@
-"""The limits of `up` for a run that has jobs."""
+"""The limits of `up` for a run that has jobs, or nodes in a queue."""
 
 from datetime import timedelta
 from time import monotonic
 
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.driver.status import TO_BE_RUNNING, ClusterStatus
+from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.errors import NotConverged
 from cluster_reconciler.executors.providers.common.gpu import is_shortage
+from cluster_reconciler.executors.queues import is_queued
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.addresses import group_of
+
+LOOK_S = 5.0
+
+
+def wait_beyond_queue(cluster: Cluster, limit: timedelta | None) -> ClusterStatus:
+    """`Cluster.wait_converged`, with a limit that begins anew while a node is in a queue."""
+    if limit is None:
+        return cluster.wait_converged()
+    seconds = limit.total_seconds()
+    deadline = monotonic() + seconds
+    while True:
+        try:
+            return cluster.wait_converged(min(LOOK_S, seconds / 2, deadline - monotonic()))
+        except NotConverged as late:
+            if _has_queue(late.status):
+                deadline = monotonic() + seconds
+            elif monotonic() >= deadline:
+                raise
+
+
+def _has_queue(status: ClusterStatus) -> bool:
+    return any(is_queued(node.waits_for) for node in status.nodes if not node.is_job)
 
 
 def is_job(node: str | None, shape: ClusterShape) -> bool:
@@ -25,6 +50,14 @@ class JobLimit:
         self._deadline = None if limit is None else monotonic() + limit.total_seconds()
         self.is_default = is_default
         self._started: set[str | None] = set()
+        self._limit, self._next_look = limit, 0.0
+
+    def look(self, cluster: Cluster) -> None:
+        """Call it often.  The default limit begins anew while a service is in a queue."""
+        if self.is_default and self._deadline and self._limit and monotonic() >= self._next_look:
+            self._next_look = min(monotonic() + LOOK_S, self._deadline)
+            if _has_queue(cluster.status(details=False)):
+                self._deadline = monotonic() + self._limit.total_seconds()
 
     def hear(self, event: ClusterEvent) -> None:
         """Any event of the cluster."""

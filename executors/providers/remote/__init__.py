@@ -6,6 +6,8 @@
                   placement.py hands those out
     orders.py     renting: turns.py says when, market.py which offer; rental.py is the record
     listing.py    one listing for all nodes; lookout.py draws the conclusions
+    queued.py     what differs for a scheduler: queue_lookout.py says when queue_listing.py lists,
+                  held_ends.py waits for causes, refusals.py for quotas; queue_news.py tells people
     addresses.py  the addresses of machines that boot; logins.py waits for their logins
     checked_machines.py  calls the plug-in, at the pace that pacing.py keeps
     timers.py     the deadlines at which machines destroy themselves

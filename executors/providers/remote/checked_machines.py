@@ -62,8 +62,8 @@ class CheckedMachines:
         getattr(self._machines, "close", lambda: None)()
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """See `Machines`."""
-        with self.pacers["create"].turn(CREATE_PATIENCE_S):
+        """See `Machines`.  A scheduler's refusal may concern only this shape; see `Refusals`."""
+        with self.pacers["create"].turn(CREATE_PATIENCE_S, is_shared=not self.traits.lists_ends):
             return self._id("create", self._call("create", name, dict(tags), shape))
 
     def rent(self, order: Order) -> str:
@@ -115,10 +115,14 @@ class CheckedMachines:
     def destroy(self, machine: str) -> bool:
         """See `Machines`.  Also False if the rate limit has prevented the call."""
         try:
-            with self.pacers["destroy"].turn(PATIENCE_S):
-                found = self._call("destroy", machine)
+            return self.destroy_now(machine)
         except Throttled:
             return False
+
+    def destroy_now(self, machine: str) -> bool:
+        """See `Machines`."""
+        with self.pacers["destroy"].turn(PATIENCE_S):
+            found = self._call("destroy", machine)
         return found if isinstance(found, bool) else self._wrong("destroy", "True or False", found)
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:

@@ -6,6 +6,7 @@ from concurrent.futures import wait
 from functools import partial
 
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.host_pool import HostPool
 from cluster_reconciler.executors.providers.remote.link import Link, happens
@@ -46,7 +47,7 @@ async def findings_of_hosts(
     counted = (
         group.count
         for group, names in groups
-        if not group.shape.options.get("gpu") or all(map(pool.written_slots, names))
+        if not enabled(group.shape.options, "gpu") or all(map(pool.written_slots, names))
     )
     if (nodes := sum(counted)) > (places := sum(map(pool.slots_of, pool.listed))):
         text = f"the groups have {nodes} nodes, but the hosts have places for {places}"

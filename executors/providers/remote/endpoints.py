@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 
-from cluster_reconciler.executors.machines import Address, SshAddress
+from cluster_reconciler.executors.machines import Address, Machine, SshAddress
 from cluster_reconciler.executors.provider import (
     ProviderError,
     Wait,
@@ -26,6 +26,7 @@ from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_s
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node
 from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.remote.resumption import Resumptions
+from cluster_reconciler.executors.queues import NEVER_STARTS
 from cluster_reconciler.messages import (
     DEFAULT_STOP_TIME,
     AttemptIdentity,
@@ -108,21 +109,46 @@ class Endpoints(Commands):
             if found is None:
                 waits(identity, Wait("a listing that has any machine", unreachable=True))
                 return LeaseAbsent(conclusive=False)
+        if found is not None and found.never_starts and not rental.has_had_login:
+            return self._never_starts(identity, rental, found)
         if found is not None and not found.alive:
-            if found.is_offline and (seconds := self._lookout.patience(identity, rental)):
-                what = f"an answer of its machine, although {found.cause or 'it is offline'}"
-                waits(identity, Wait(what, seconds, unreachable=True))
-                return EndpointLookup(is_queued=True)
-            if found.is_offline and node is not None and node.link.up.is_set():
-                return EndpointLookup()  # It has answered during the listing.
-            self._lookout.give_up(identity, rental, why_stopped(found))
-            raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
+            return self._not_alive(identity, rental, node, found)
         if node is None or node.session is None:
             wait = wait_for_login(node.link, rental) if node else None
             if found is not None and found.waiting:
                 wait = Wait(f"its machine: {found.waiting}", found.waits_at_most)
             waits(identity, wait)
-        return EndpointLookup(is_queued=found is not None and found.is_queued)
+        if found is None or not found.is_queued:
+            return EndpointLookup()
+        return EndpointLookup(is_queued=True, is_placed=found.is_placed)
+
+    def _not_alive(
+        self, identity: AttemptIdentity, rental: Rental, node: Node | None, found: Machine
+    ) -> EndpointLookup | LeaseAbsent:
+        if found.is_over and identity not in self._rentals:
+            return LeaseAbsent()
+        if found.is_offline and (seconds := self._lookout.patience(identity, rental)):
+            what = f"an answer of its machine, although {found.cause or 'it is offline'}"
+            self._links.notices.waits(identity, Wait(what, seconds, unreachable=True))
+            return EndpointLookup(is_queued=True)
+        if found.is_offline and node is not None and node.link.up.is_set():
+            return EndpointLookup()  # It has answered during the listing.
+        self._lookout.give_up(identity, rental, why_stopped(found))
+        raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
+
+    def _never_starts(
+        self, identity: AttemptIdentity, rental: Rental, found: Machine
+    ) -> EndpointLookup:
+        """Raises ProviderError, once.  The machine is kept: a new one would fare no better, and
+        this one starts as soon as somebody has removed the cause."""
+        why = (
+            (found.waiting if found.alive else found.cause) or found.waiting or "no reason is given"
+        )
+        self._links.notices.waits(identity, Wait(NEVER_STARTS + why))
+        if not rental.shown.startswith(NEVER_STARTS):
+            rental.shown = NEVER_STARTS
+            raise ProviderError(f"its machine cannot start: {why}", needs_user=True)
+        return EndpointLookup(is_queued=True)
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
@@ -221,7 +247,7 @@ class Endpoints(Commands):
             if node is not None and address is None and is_rented and node.link.machine:
                 return node
             address = address or self._last_address(identity, rental, machine)
-            if node is None or node.link.address != address:
+            if address != (node and node.link.address):
                 self._forget(identity)
                 if address is not None:
                     rental.machine, rental.was_seen = rental.machine or machine, True

@@ -33,6 +33,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     RunId,
 )
+from cluster_reconciler.messages.money import IS_FREE
 
 CONNECT_S = 5.0
 
@@ -115,6 +116,8 @@ class Leases(Endpoints):
         """See `Provider`."""
         listed, rental = self._fresh(identity.run_id), self._rentals.get(identity) or Rental()
         found = listed.find(identity, rental.machine)
+        if found is not None and found.is_over:
+            return None
         if found is not None or listed.began >= rental.settled_at:
             rental.is_in_doubt = False
         if found is None:
@@ -134,16 +137,12 @@ class Leases(Endpoints):
         if not rental.is_ending:
             with rental.lock:
                 self._release(identity, rental, machine)
-        # "No such machine" proves nothing about one that has never been seen.
-        if not rental.was_seen and monotonic() < rental.settled_at:
-            self._listing.refresh(identity.run_id)
-        is_hidden = not rental.was_seen and monotonic() < rental.settled_at
+        is_hidden = self._is_hidden(identity, rental)
         listed = self._listing.newest(identity.run_id)
         is_ours = rental.spec is not None or rental.was_looked_up  # Else its twin may be adopted.
         twins = self._lookout.twins(identity, rental, listed) if is_ours else []
         rental.twins = {one for one in (*rental.twins, *twins) if not self._machines.destroy(one)}
-        is_gone = self._machines.destroy(machine)
-        self._listing.forget(identity)
+        is_gone = self._destroy(identity, rental, machine)
         if not is_gone or is_hidden or rental.twins:
             return False
         self._rentals.pop(identity, None)
@@ -151,6 +150,17 @@ class Leases(Endpoints):
         if rental.offer is not None and rental.machine == machine:
             self._orders.market.give_back(rental.offer)
         return True
+
+    def _is_hidden(self, identity: AttemptIdentity, rental: Rental) -> bool:
+        """The answer "no such machine" proves nothing about one that has never been seen."""
+        if not rental.was_seen and monotonic() < rental.settled_at:
+            self._listing.refresh(identity.run_id)
+        return not rental.was_seen and monotonic() < rental.settled_at
+
+    def _destroy(self, identity: AttemptIdentity, rental: Rental, machine: str) -> bool:  # noqa: ARG002
+        is_gone = self._machines.destroy(machine)
+        self._listing.forget(identity)
+        return is_gone
 
     def _release(self, identity: AttemptIdentity, rental: Rental, machine: str) -> None:
         self._fetches.cancel(identity)
@@ -162,6 +172,7 @@ class Leases(Endpoints):
                 rental.has_died |= bool(node.link.machine) and not node.link.up.is_set()
                 lost = self._links.run(node.remove())
                 self._lost_files.warn(identity, [one for one in lost if one not in rental.rescued])
+            rental.is_quiet = True
         except Exception:
             if self._slots is not None:  # A rented machine must go, whatever happens on it.
                 raise
@@ -196,5 +207,5 @@ class Leases(Endpoints):
         return listed
 
     def _lease(self, machine: str, rental: Rental) -> LeaseFacts:
-        metadata = {} if self.machine_prices == "free" else rental.metadata()
+        metadata = {IS_FREE: "true"} if self.machine_prices == "free" else rental.metadata()
         return LeaseFacts(self.kind, machine, provider_metadata=metadata)

@@ -7,10 +7,11 @@ from functools import partial
 from time import monotonic
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.ownership import Ownership
+from cluster_reconciler.executors.providers.common.ownership import OWNER, Ownership
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, Allowance, in_background
 from cluster_reconciler.messages import AttemptIdentity, RunId
@@ -31,14 +32,19 @@ class Listed(Struct, frozen=True):
     began: float
     """It says nothing about what has happened since."""
     machines: Mapping[AttemptIdentity, Sequence[Machine]]
+    ended: Mapping[str, Machine] = {}
+    """By id, those with `Machine.is_over`.  An earlier start may have had the same attempts."""
 
     def find(self, identity: AttemptIdentity, machine: str | None = None) -> Machine | None:
-        """The machine of this attempt.  Of several: the one with this id, or else a live one."""
+        """The machine of this attempt.  Of several: the one with this id, or else a live one.  One
+        that is over is found only by its id."""
         found = self.machines.get(identity, ())
+        if machine in self.ended and all(one.id != machine for one in found):
+            return self.ended[machine]
         return max(found, key=lambda one: (one.id == machine, one.alive), default=None)
 
 
-class _Calls(Struct):
+class Calls(Struct):
     """For one run."""
 
     next: Future[Listed] | None = None
@@ -48,6 +54,8 @@ class _Calls(Struct):
     ended: float = 0.0
     took: float = 0.0
     newest: Listed | None = None
+    error: str = ""
+    """Of the call that has ended last."""
 
 
 class Listing:
@@ -58,23 +66,36 @@ class Listing:
     ) -> None:
         """`seen` gets each answer before anybody else, unless a newer one has overtaken it."""
         self._machines, self._ownership, self._seen = machines, ownership, seen
-        self._lock, self._telling = threading.Lock(), threading.Lock()
-        self._runs: dict[RunId, _Calls] = {}
+        self._lock, self._telling = threading.RLock(), threading.Lock()
+        self._runs: dict[RunId, Calls] = {}
         self._allowance = Allowance(GAP_S, AT_ONCE)
 
     def alone(self, run_id: RunId) -> Listed:
         """A call of its own, in this thread."""
         began = monotonic()
+        return self._sorted(run_id, began, self._machines.list(self._ownership.tags_of_run(run_id)))
+
+    def of_owner(self) -> Sequence[Machine]:
+        """The machines of all runs that are not over, by a call of its own."""
+        return [
+            one for one in self._machines.list({OWNER: self._ownership.owner}) if not one.is_over
+        ]
+
+    def _sorted(self, run_id: RunId, began: float, found: Sequence[Machine]) -> Listed:
         machines: dict[AttemptIdentity, list[Machine]] = {}
-        for machine in self._machines.list(self._ownership.tags_of_run(run_id)):
-            if (identity := self._ownership.identity(machine.tags)) is not None:
-                machines.setdefault(identity, []).append(machine)
-        return Listed(run_id, began, machines)
+        ended = {}
+        for machine in found:
+            if (identity := self._ownership.identity(machine.tags)) and identity.run_id == run_id:
+                if machine.is_over:
+                    ended[machine.id] = replace(machine, alive=False)
+                else:
+                    machines.setdefault(identity, []).append(machine)
+        return Listed(run_id, began, machines, ended)
 
     def ask(self, run_id: RunId) -> Future[Listed]:
         """A listing that begins after this call."""
         with self._lock:
-            calls = self._runs.setdefault(run_id, _Calls())
+            calls = self._runs.setdefault(run_id, Calls())
             if calls.next is None:
                 calls.next = in_background("listing", partial(self._list, run_id, calls))
             return calls.next
@@ -92,7 +113,7 @@ class Listing:
     def recent(self, run_id: RunId) -> Listed | None:
         """The newest answer that can be had soon, or its error.  None: there is none so far."""
         with self._lock:
-            calls = self._runs.setdefault(run_id, _Calls())
+            calls = self._runs.setdefault(run_id, Calls())
             answer, now = calls.last, monotonic()
             if answer is not None and calls.ended >= calls.began:
                 answer = answer if now < calls.ended + AGE_S else None
@@ -116,7 +137,7 @@ class Listing:
             if (calls := self._runs.get(identity.run_id)) and calls.ended >= calls.began:
                 calls.last = None
 
-    def _list(self, run_id: RunId, calls: _Calls) -> Listed:
+    def _list(self, run_id: RunId, calls: Calls) -> Listed:
         if calls.last is not None:
             wait([calls.last], calls.began + HANGS_S + 3 * calls.took - monotonic())
         with self._lock:
@@ -126,6 +147,7 @@ class Listing:
         with self._lock:
             calls.last, calls.next = calls.next, None
             calls.began = began = monotonic()
+        error = ""
         try:
             if is_closed:
                 raise ProviderError(CLOSED)
@@ -134,8 +156,11 @@ class Listing:
                 if calls.newest is None or calls.newest.began <= listed.began:
                     calls.newest, calls.took = listed, monotonic() - began
                     self._seen(listed)
-            return listed
+        except ProviderError as raised:
+            error = str(raised)
+            raise
         finally:
             with self._lock:
                 if calls.began == began:
-                    calls.ended = monotonic()
+                    calls.ended, calls.error = monotonic(), error
+        return listed

@@ -1,7 +1,7 @@
 """Draws the conclusions from each listing: rates, dead and vanished machines, and second ones."""
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -28,6 +28,8 @@ MISSES_MIN = 2
 class Lookout:
     """For any thread.  A machine that answers counts more than any listing."""
 
+    _listing_type = Listing
+
     def __init__(
         self,
         kind: str,
@@ -39,8 +41,9 @@ class Lookout:
     ) -> None:
         """`known` are the provider's own tables."""
         self._lost_after = lost_after
-        self.listing = Listing(machines, ownership, self._take)
+        self.listing = self._listing_type(machines, ownership, self._take)
         self.spending: Spending = NoSpending()
+        self.on_listing: Callable[[Listed], None] = lambda _listed: None
         self._kind, self._machines, self._links = kind, machines, links
         self._rentals, self._nodes = known
         self._lock, self._woken = threading.Lock(), threading.Event()
@@ -91,9 +94,10 @@ class Lookout:
         return node is not None and bool(node.link.machine) and not node.link.up.is_set()
 
     def _take(self, listed: Listed) -> None:
+        self.on_listing(listed)
         rentals = [one for one in self._rentals.copy().items() if one[0].run_id == listed.run_id]
         with self._lock:
-            if listed.machines:
+            if listed.machines or listed.ended:
                 self._doubt.end()
             self._doubt.spared &= self._held().keys()
             self._warn_of_doubt()
@@ -101,11 +105,17 @@ class Lookout:
             if (found := listed.find(identity, rental.machine)) is not None:
                 self.note(identity, rental, found)
                 self._end_twins(identity, rental, listed)
-                if not found.alive and not self.patience(identity, rental):
-                    self.give_up(identity, rental, why_stopped(found))
-            elif self._is_missed(identity, rental, listed) and self.believes(identity, listed):
-                reason = f"is gone: provider {self._kind} does not list it any more"
-                self.give_up(identity, rental, f"its machine {rental.machine} {reason}")
+            self._judge(identity, rental, listed, found)
+
+    def _judge(
+        self, identity: AttemptIdentity, rental: Rental, listed: Listed, found: Machine | None
+    ) -> None:
+        if found is not None:
+            if not found.alive and not self.patience(identity, rental):
+                self.give_up(identity, rental, why_stopped(found))
+        elif self._is_missed(identity, rental, listed) and self.believes(identity, listed):
+            reason = f"is gone: provider {self._kind} does not list it any more"
+            self.give_up(identity, rental, f"its machine {rental.machine} {reason}")
 
     def note(self, identity: AttemptIdentity, rental: Rental, found: Machine) -> None:
         """A listing has it."""
@@ -148,7 +158,7 @@ class Lookout:
         """Whether a listing that lacks this machine is trusted.  An empty one is suspect, and is
         certainly wrong while a machine of the run answers."""
         with self._lock:
-            if listed.machines:
+            if listed.machines or listed.ended:
                 return True
             if is_wrong := self.is_refuted(listed):
                 self._doubt.spared.add(identity)

@@ -14,7 +14,8 @@ from cluster_reconciler.executors.providers.remote.checked_machines import (
 )
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.market import Market
-from cluster_reconciler.executors.providers.remote.pacing import CLOSED
+from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NO_TURN
+from cluster_reconciler.executors.providers.remote.refusals import Refusals
 from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.remote.turns import Turns
@@ -37,6 +38,7 @@ class Orders:
         self._machines, self._links, self._timers = machines, links, timers
         self._lock = threading.Lock()
         self._turns = Turns(machines.pacers["create"])
+        self.refusals = Refusals()
         self._granted: dict[AttemptIdentity, Offer | None] = {}
 
     def prepare(
@@ -69,6 +71,8 @@ class Orders:
             with self._lock:
                 if offer is not None and self.market.is_taken(offer):
                     continue
+                if (refusal := self.refusals.ask(identity)) is not None:
+                    return CreateDeferred(refusal[0], price), refusal[1]
                 if (later := self._turns.ask(identity)) is not None:
                     seconds, ahead = later
                     what = "its turn under the provider's rate limit"
@@ -77,6 +81,7 @@ class Orders:
                 if offer is not None:
                     self.market.take(offer, spec.shape)
                 self._granted[identity] = offer
+                self.refusals.tries(identity)
                 return None, None
 
     def place(
@@ -122,10 +127,18 @@ class Orders:
                 self.market.give_back(offer, str(error) if isinstance(error, OfferGone) else None)
             if not is_refused or error.error.needs_user:
                 raise
+            if (
+                isinstance(error, Throttled)
+                and machines.traits.lists_ends
+                and str(error) != NO_TURN
+            ):
+                self._links.notices.waits(identity, self.refusals.note(identity, error))
+                raise Throttled(str(error), retry_after=0) from None
             what = "another offer" if isinstance(error, OfferGone) else "the provider's rate limit"
             self._links.notices.waits(identity, Wait(f"{what}: {error}"))
             raise Throttled(str(error), retry_after=0) from None  # `prepare` knows the time.
         finally:
+            self.refusals.has_tried(identity, has_machine=rental.machine is not None)
             rental.settled_at = monotonic() + machines.settle_time.total_seconds()
 
     def end(self, rental: Rental) -> None:

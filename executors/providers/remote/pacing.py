@@ -17,6 +17,7 @@ MARGIN = 1.02
 """The service measures between arrivals, and requests travel at different speeds."""
 THROTTLED_S = 2.0
 """The least pause after a refusal that names none."""
+NO_TURN = "the service's rate limit allows no call now"
 CLOSED = "the provider is closed: make another one"
 
 
@@ -34,15 +35,16 @@ class Pacer:
         self._fastest = math.inf
 
     @contextmanager
-    def turn(self, patience: float) -> Iterator[None]:
-        """Wait for the turn of one call.  Raises Throttled at once if that takes longer."""
+    def turn(self, patience: float, *, is_shared: bool = True) -> Iterator[None]:
+        """Wait for the turn of one call.  Raises Throttled at once if that takes longer.
+        `is_shared`: a refusal of this call holds up the others too."""
         began = self._wait(patience)
         try:
             yield
         except Throttled as refusal:
             after = refusal.error.retry_after
             pause = max(self.seconds, THROTTLED_S) if after is None else after.total_seconds()
-            self._hold_until(monotonic() + pause)
+            self._hold_until(monotonic() + pause * is_shared)
             raise
         finally:
             # A request that was slow, as on a new connection, may have arrived late.
@@ -72,8 +74,7 @@ class Pacer:
 
     def _refuse_after(self, turn_at: float, deadline: float) -> None:
         if turn_at > deadline:
-            reason = "the service's rate limit allows no call now"
-            raise Throttled(reason, retry_after=max(0.0, turn_at - monotonic()))
+            raise Throttled(NO_TURN, retry_after=max(0.0, turn_at - monotonic()))
 
     def _hold_until(self, at: float) -> None:
         with self._lock:

@@ -24,11 +24,12 @@ from cluster_reconciler.executors.providers.remote.checked_machines import Check
 from cluster_reconciler.executors.providers.remote.commands import full_path
 from cluster_reconciler.executors.providers.remote.diagnosis import findings_of
 from cluster_reconciler.executors.providers.remote.last_addresses import LastAddresses
-from cluster_reconciler.executors.providers.remote.leases import Leases
 from cluster_reconciler.executors.providers.remote.link import Settings
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.lookout import Lookout
 from cluster_reconciler.executors.providers.remote.orders import Orders
+from cluster_reconciler.executors.providers.remote.queue_lookout import QueueLookout
+from cluster_reconciler.executors.providers.remote.queued import Queued
 from cluster_reconciler.executors.providers.remote.resumption import Resumptions
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
@@ -46,7 +47,7 @@ from cluster_reconciler.messages.addresses import group_of
 LOST_AFTER = timedelta(minutes=2)
 
 
-class MachinesProvider(Leases):
+class MachinesProvider(Queued):
     """See `executors.provider.Provider`.  Safe for threads: calls for one attempt never overlap."""
 
     def __init__(
@@ -82,6 +83,7 @@ class MachinesProvider(Leases):
             duration("lost_after", lost_after, above=timedelta(0)).total_seconds(),
             self.unattended.total_seconds(),
             tuple(secrets),
+            shares_disk=self._machines.traits.shared_disk is not None,
         )
         self._ownership = Ownership(self.kind, owner)
         traits = self._machines.traits
@@ -98,10 +100,11 @@ class MachinesProvider(Leases):
         self._addresses = Addresses(self._machines)
         self._last_addresses = LastAddresses(self._ownership)
         known = self._rentals, self._nodes
-        self._lookout = Lookout(
+        self._lookout = (QueueLookout if traits.lists_ends else Lookout)(
             self.kind, self._machines, self._ownership, links, known, self._settings.lost_after
         )
         self._listing = self._lookout.listing
+        self._watch_endings()
         if self._slots is None:
             self._links.broke = self._lookout.wake
 
@@ -132,7 +135,7 @@ class MachinesProvider(Leases):
 
     def list_runs(self) -> Sequence[RunId]:
         """See `ListsRuns`."""
-        machines = self._machines.list({OWNER: self._ownership.owner})
+        machines = [*self._listing.of_owner(), *self._left_on_disk()]
         return self._ownership.runs(machine.tags for machine in machines)
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
@@ -140,11 +143,14 @@ class MachinesProvider(Leases):
         groups = {group.group_id for group in shape.groups if group.provider == self.kind}
         if self._slots is not None or self.machine_prices == "free" or not groups:
             return []
+        if self._queue is not None and self._queue.listing.is_slow:
+            return []  # The nodes need the next turn more.
         wanted, found = self._name_tag if self._run_name else {RUN: str(shape.run_id)}, []
         for one in self._machines.list(wanted):
             node, run = one.tags.get(NODE, ""), one.tags.get(RUN, "")
             is_foreign = one.tags.get(OWNER) not in {None, self._ownership.owner}
-            if is_foreign and run.isdecimal() and (self._name_tag or group_of(node) in groups):
+            is_alike = run.isdecimal() and (self._name_tag or group_of(node) in groups)
+            if is_foreign and is_alike and not one.is_over:
                 found.append(Namesake(one.id, node, int(run), one.alive))
         return found
 

@@ -4,6 +4,7 @@ import math
 import threading
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from time import monotonic
 
 from msgspec import Struct, field
 
@@ -36,10 +37,21 @@ class Rental(Struct):
     refused_since: float | None = None
     """Since when its login fails."""
     shown: str = ""
-    """The cause of that, if it has been raised already."""
+    """The cause of that, or why it never starts, if that has been raised already."""
     misses: int = 0
     """How many listings in a row lack it while its link is down."""
     has_died: bool = False
+    cause: str = ""
+    """Why a scheduler's machine is lost, once its node has been told."""
+    dead_since: float | None = None
+    """Since when a scheduler lists it as not alive."""
+    changed_at: float = field(default_factory=monotonic)
+    """The latest event after which a listing may soon have news of it."""
+    destroyed_at: float | None = None
+    """When a scheduler has first accepted its destroy."""
+    destroy_again_at: float = -math.inf
+    was_queued: bool = False
+    """At the latest look-up."""
     offline_since: float | None = None
     """Since when it is listed as offline and does not answer."""
     can_resume: bool = False
@@ -49,6 +61,8 @@ class Rental(Struct):
     rescued: Sequence[str] = ()
     is_ending: bool = False
     """Its node is removed, and only the machine is left to destroy."""
+    is_quiet: bool = False
+    """With `is_ending`: certainly no command runs there."""
     twins: set[str] = set()
     """Further machines of the attempt whose end is not confirmed yet."""
     lock: "threading.RLock" = field(default_factory=threading.RLock)
