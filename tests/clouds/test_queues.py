@@ -232,7 +232,7 @@ def test_the_listings_for_200_queued_nodes_are_no_more_than_for_2(tmp_path):
         assert scheduler.held() == []
         return scheduler.calls["list"]
 
-    assert listings(200) <= listings(2) + 1  # The last may fall on either side of the drain.
+    assert listings(200) <= listings(2)
 
 
 # -- causes ---------------------------------------------------------------------------------------

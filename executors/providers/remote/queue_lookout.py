@@ -68,7 +68,9 @@ class QueueLookout(Lookout):
         self._due: dict[RunId, float] = {}
         """When each watched run is listed next."""
         self._began = self._urged_at = self._changed_at = -math.inf
-        self._changing = self._waiting = 0
+        self._changing = 0
+        self._least = 0.0
+        """The time in which all nodes that wait can be looked up.  More listings would be wasted."""
         self._judged: dict[RunId, float] = {}
         """When the latest listing began from which all conclusions are drawn."""
 
@@ -139,18 +141,30 @@ class QueueLookout(Lookout):
             for identity, rental in watched.items()
             if identity.run_id == run_id and not self._is_calm(identity, rental)
         ]
-        self._waiting, last = len(changes), max(calls.began, calls.ended)
-        due = last + (_gap(calls.began - max(changes)) if changes else IDLE_S)
+        least = self._least = min(LOOKUP_S * len(changes), GAP_MAX_S)
+        last = max(calls.began, calls.ended)
+        due = last + (max(_gap(calls.began - max(changes)), least) if changes else IDLE_S)
         if self._urged_at > calls.began:
             due = calls.began + GAP_MIN_S / 2
         elif self._changing or self._changed_at > calls.began:
-            quiet = max(QUIET_S, 2 * self._machines.pacers["create"].seconds)
+            quiet = max(QUIET_S, least, 2 * self._machines.pacers["create"].seconds)
             ends = math.inf if self._changing else max(self._changed_at + quiet, last + QUIET_S)
             due = min(ends, max(last, self._began) + GAP_MAX_S)
         return max(due, self.listing.turn_at(run_id))
 
+    def has_ended(self, identity: AttemptIdentity, rental: Rental, machine: str | None) -> bool:
+        """Whether a listing confirms its destroy."""
+        listed = self.listing.newest(identity.run_id)
+        if rental.destroyed_at is None or listed is None:
+            return False
+        if any(one.id == machine for one in listed.machines.get(identity, ())):
+            return False
+        return listed.began > rental.destroyed_at or machine in listed.ended or bool(rental.cause)
+
     def _is_calm(self, identity: AttemptIdentity, rental: Rental) -> bool:
         node = self._nodes.get(identity)
+        if rental.is_ending:
+            return self.has_ended(identity, rental, rental.machine)
         if node is None or not node.link.up.is_set() or node.link.is_ending:
             return False
         return rental.dead_since is None and identity not in self.ends.held
@@ -164,7 +178,7 @@ class QueueLookout(Lookout):
         now, run_id = monotonic(), identity.run_id
         gap, took = _gap(now - rental.changed_at), self.listing.calls(run_id).took
         listed_at = max(self._due.get(run_id, now), now) + took + 0.05
-        seconds = max(min(gap, listed_at - now), gap / 3, min(LOOKUP_S * self._waiting, GAP_MAX_S))
+        seconds = max(min(gap, listed_at - now), gap / 3, self._least)
         if identity not in self._nodes:  # Only a listing can bring its address.
             seconds = max(seconds, min(self.listing.turn_at(run_id) - now, LOOKUP_MAX_S))
         return seconds

@@ -230,7 +230,8 @@ class Queued(Endings):
     def _destroy(self, identity: AttemptIdentity, rental: Rental, machine: str) -> bool:
         if (queue := self._queue) is None:
             return super()._destroy(identity, rental, machine)
-        is_gone = self._has_ended(identity, rental, machine)
+        rental.machine = rental.machine or machine
+        is_gone = queue.has_ended(identity, rental, machine)
         if not is_gone and monotonic() >= rental.destroy_again_at:
             is_gone = self._request_end(queue, identity, rental, machine)
         if is_gone:
@@ -256,7 +257,7 @@ class Queued(Endings):
             return False
         rental.destroyed_at = rental.destroyed_at or monotonic()
         rental.destroy_again_at = monotonic() + DESTROY_AGAIN_S
-        has_ended = partial(self._has_ended, identity, rental, machine)
+        has_ended = partial(queue.has_ended, identity, rental, machine)
         if queue.listing.is_slow:
             # Nothing runs there, and the scheduler has promised its end.  A wait for the listing
             # would only hold up `down`, or the node's replacement, for minutes.
@@ -269,14 +270,6 @@ class Queued(Endings):
             with queue.listed:
                 queue.listed.wait_for(has_ended, CONFIRM_S)
         return has_ended()
-
-    def _has_ended(self, identity: AttemptIdentity, rental: Rental, machine: str) -> bool:
-        listed = self._listing.newest(identity.run_id)
-        if rental.destroyed_at is None or listed is None:
-            return False
-        if any(one.id == machine for one in listed.machines.get(identity, ())):
-            return False
-        return listed.began > rental.destroyed_at or machine in listed.ended or bool(rental.cause)
 
     # -- listings ---------------------------------------------------------------------------------
 
