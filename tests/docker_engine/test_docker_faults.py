@@ -151,7 +151,7 @@ def test_a_start_that_was_cut_off_is_finished_once(make, tmp_path, monkeypatch, 
     first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"
     checks = ("echo >>/t/starts; echo checks; until [ -e /t/go ]; do sleep 0.05; done",)
     if last == "made":
-        monkeypatch.setattr(first, "_start", lambda identity: None)
+        monkeypatch.setattr(first._leases, "start", lambda identity: None)
     node = Node(first, command, verify_commands=checks)
     if last == "verifying":
         node.start().prints("checks")

@@ -6,16 +6,12 @@ image is pulled, a lease exists only in memory and has no endpoint, so no call w
 A container with lives outlasts its commands.  If it has stopped, it is started again when needed.
 """
 
-import json
 import shlex
 import socket
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import timedelta
-from functools import cache
 from time import monotonic
-from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -26,7 +22,6 @@ from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.files import may_be_mistyped
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
-    LeaseState,
     ListedLease,
     NoNotices,
     Notices,
@@ -40,12 +35,12 @@ from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import checks, containers, lives, record
 from cluster_reconciler.executors.providers.docker.configuration import locate
 from cluster_reconciler.executors.providers.docker.disk import Disk
-from cluster_reconciler.executors.providers.docker.engine import Engine, Json, NoAnswer, Refused
+from cluster_reconciler.executors.providers.docker.engine import Engine, Json, Refused
 from cluster_reconciler.executors.providers.docker.gpus import DockerGpus, as_checked
 from cluster_reconciler.executors.providers.docker.inside import Visits
+from cluster_reconciler.executors.providers.docker.leases import Leases
 from cluster_reconciler.executors.providers.docker.life_session import LifeSession
 from cluster_reconciler.executors.providers.docker.making import Making
-from cluster_reconciler.executors.providers.docker.output import has_exited
 from cluster_reconciler.executors.providers.docker.outputs import Outputs, is_glob
 from cluster_reconciler.executors.providers.docker.sessions import session_for
 from cluster_reconciler.executors.providers.docker.settings import check
@@ -120,17 +115,20 @@ class DockerProvider:
         silence = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
         self._unattended = duration("unattended", unattended).total_seconds()
         require("docker")
-        self._kind, self._address, self._run_name = ProviderKind(kind), address, run_name
+        self._kind, self._run_name = ProviderKind(kind), run_name
         self._settings = values, tuple(mounts), {key: tuple(one) for key, one in lists.items()}
         self._ownership = Ownership(kind, owner)
         self._engine = Engine(locate(host), self._heard)
-        self._engine_host = cache(self._engine.location.host)
         self._notices: Notices = NoNotices()
         self._lock = threading.Lock()
         self._fault: str | None = None
         self._making = Making(self._engine, self._ownership, lambda: self._notices)
         self._visits = Visits(self._engine)
         self._watches = Watches(self._engine, silence, self._unattended, self._waits)
+        self._leases = Leases(
+            self._kind, self._engine, self._ownership, self._making, self._watches,
+            address=address, is_unattended=self._unattended > 0,
+        )  # fmt: skip
         self._gpus = DockerGpus(
             kind, run_name, self._engine, self._ownership, self._making, lambda: self._notices
         )
@@ -226,68 +224,15 @@ class DockerProvider:
         def undo() -> None:
             self._stop(identity)
             self._watches.forget(identity)
-            self._remove(identity)
+            self._leases.remove(identity)
 
         with self._gpus.given_to(identity, spec, request, undo) as with_gpus:
-            return self._create(identity, with_gpus)
-
-    def _create(self, identity: AttemptIdentity, request: Json) -> LeaseCreated:
-        if not self._making.has_image(request):
-            self._making.pull(identity, request)
-            return LeaseCreated(self._lease(identity))
-        try:
-            if not self._making.make(identity, request):
-                return LeaseCreated(self._lease(identity))
-            return LeaseCreated(self._lease(identity), self._start(identity))
-        except NoAnswer as error:
-            raise ProviderError(str(error), Disposition.AMBIGUOUS) from error
-        except Refused as refused:
-            outcome = Disposition.AMBIGUOUS
-            with suppress(ProviderError):
-                outcome = Disposition.DEFINITE if self._remove(identity) else outcome
-            raise ProviderError(containers.why_refused(str(refused)), outcome) from refused
-
-    def _start(self, identity: AttemptIdentity) -> HostEndpoint | None:
-        """Start the container if it is new, and keep it running.  None: it does not exist."""
-        found = self._inspect(identity)
-        if found and found["State"]["Status"] in containers.NOT_STARTED:
-            if containers.has_lives(found):
-                lives.prepare(Disk(self._engine, found))
-            self._engine.call(f"POST /containers/{found['Id']}/start")
-            found = self._inspect(identity)
-        elif found and containers.has_lives(found) and identity not in self._watches:
-            with suppress(ProviderError):  # Its record and its files can be read all the same.
-                found = self._revived(found)
-        if found is None:
-            return None
-        self._watches.watch(identity, found)
-        machine = self._engine.location.name()  # A lease that version 0.2.0 stored lacks it.
-        return HostEndpoint(self._host_of(found), machine, containers.published_ports(found))
-
-    def _revived(self, found: Json, if_refused: Disposition = Disposition.ATTEMPT_ENDING) -> Json:
-        """Start a container with lives again if it has stopped.  That runs no command."""
-        if containers.runs(found):
-            return found
-        try:
-            self._engine.call(f"POST /containers/{found['Id']}/start")
-        except Refused as refused:
-            raise ProviderError(containers.why_refused(str(refused)), if_refused) from refused
-        return self._engine.inspect(found["Id"]) or found
-
-    def _host_of(self, found: Json) -> str:
-        return self._address or containers.own_address(found) or self._engine_host()
-
-    def _inspect(self, identity: AttemptIdentity) -> Json | None:
-        return self._engine.inspect(self._ownership.name(identity))
-
-    def _lease(self, identity: AttemptIdentity) -> LeaseFacts:
-        metadata = {"host": self._engine.location.name()}
-        return LeaseFacts(self._kind, self._ownership.name(identity), provider_metadata=metadata)
+            return self._leases.create(identity, with_gpus)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Without an endpoint, so that `lookup_endpoint` finishes a start that was interrupted."""
-        exists = identity in self._making.pending() or self._inspect(identity)
-        return LeaseCreated(self._lease(identity)) if exists else None
+        exists = identity in self._making.pending() or self._leases.inspect(identity)
+        return LeaseCreated(self._leases.facts(identity)) if exists else None
 
     def lookup_endpoint(
         self,
@@ -298,7 +243,7 @@ class DockerProvider:
         try:
             if not self._making.go_on(identity):
                 return EndpointLookup()
-            endpoint = self._start(identity)
+            endpoint = self._leases.start(identity)
         except Refused as refused:
             reason = containers.why_refused(str(refused))
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from refused
@@ -314,7 +259,7 @@ class DockerProvider:
         self._making.cancel(identity)
         self._visits.end(identity)
         self._outputs.cancel(identity)
-        found, kept, left = self._inspect(identity), None, []
+        found, kept, left = self._leases.inspect(identity), None, []
         if found and containers.has_lives(found) and found["State"]["Status"] != "removing":
             disk = Disk(self._engine, found)
             self._watches.halt(identity, disk, 0)
@@ -329,52 +274,16 @@ class DockerProvider:
         self._watches.forget(identity)
         if kept:
             lives.keep(kept, identity.node)
-        is_gone = self._remove(identity)
+        is_gone = self._leases.remove(identity)
         self._outputs.forget(identity)
         self._lost_files.warn(identity, left)
         if is_gone:
             self._gpus.release(identity)
         return is_gone
 
-    def _remove(self, identity: AttemptIdentity) -> bool:
-        try:
-            self._engine.call(f"DELETE /containers/{self._ownership.name(identity)}?force=1&v=1")
-        except Refused as refused:
-            if refused.status not in {404, 409}:  # 409: it is being removed.
-                raise
-            return refused.status == 404
-        return True
-
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """The run's containers, and the leases that wait for an image."""
-        listed = {
-            identity: self._listed(identity, request, LeaseState.LIVE, "it has no container yet")
-            for identity, request in self._making.pending().items()
-            if identity.run_id == run_id
-        }
-        labels = [f"{key}={value}" for key, value in self._ownership.tags_of_run(run_id).items()]
-        request = f"GET /containers/json?all=1&filters={quote(json.dumps({'label': labels}))}"
-        for one in self._engine.call(request):
-            if (identity := self._ownership.identity(one["Labels"])) and not lives.is_kept(one):
-                is_dead = one["State"] in containers.ENDED | containers.NOT_STARTED
-                is_dead = is_dead and not self._has_an_end_to_tell(identity, one)
-                state = LeaseState.DEAD if is_dead else LeaseState.LIVE
-                detail = f"a container at {self._engine.location.url}, {one['Status']}"
-                listed[identity] = self._listed(identity, one, state, detail)
-        return list(listed.values())
-
-    def _has_an_end_to_tell(self, identity: AttemptIdentity, one: Json) -> bool:
-        """Such a container is listed as live, so that the next start reports its end."""
-        if one["State"] in {"removing", "dead"}:
-            return False
-        if containers.LIVES in one["Labels"]:
-            found = self._engine.inspect(one["Id"])
-            return found is not None and record.read(Disk(self._engine, found)) is not None
-        is_unseen = self._unattended and self._watches.session(identity) is None
-        return bool(is_unseen) and has_exited(self._engine, one["Id"])
-
-    def _listed(self, who: AttemptIdentity, one: Json, state: LeaseState, text: str) -> ListedLease:
-        return ListedLease(who, self._lease(who), state, text, one["Labels"].get(DIGEST, ""))
+        return self._leases.of_run(run_id)
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """See `DescribesNodes`."""
@@ -396,7 +305,7 @@ class DockerProvider:
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
         """Start the command, or attach to it if it runs."""
         identity = context.identity
-        if (found := self._inspect(identity)) is None:
+        if (found := self._leases.inspect(identity)) is None:
             raise ProviderError("its container was removed", Disposition.ATTEMPT_ENDING)
         if (session.life is not None) != containers.has_lives(found):
             raise ProviderError(
@@ -407,10 +316,10 @@ class DockerProvider:
             found = self._for_life(identity, found, session)
         elif self._watches.session(identity) is not None:
             found = self._start_again(identity, found)
-            if self._start(identity) != session.endpoint:
+            if self._leases.start(identity) != session.endpoint:
                 raise ProviderError("its address has changed", Disposition.ATTEMPT_ENDING)
         self._making.tags.adopt(identity, found)
-        disk, host = Disk(self._engine, found), self._host_of(found)
+        disk, host = Disk(self._engine, found), self._leases.host_of(found)
         self._watches.watch(identity, found).begin(
             session_for(disk, session, context, self._run_name, host)
         )
@@ -427,9 +336,9 @@ class DockerProvider:
         latest = record.read(Disk(self._engine, found))
         if new.life.number <= (latest.number if latest else 0):
             return found
-        found = self._revived(found)
+        found = self._leases.revived(found)
         was = new.endpoint.host if isinstance(new.endpoint, HostEndpoint) else None
-        if containers.runs(found) and self._host_of(found) != was:
+        if containers.runs(found) and self._leases.host_of(found) != was:
             reason = "its container had stopped, and has another address now"
             raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
         return found
@@ -441,7 +350,7 @@ class DockerProvider:
         self._stop(identity)
         self._watches.forget(identity)
         self._engine.call(f"POST /containers/{found['Id']}/start")
-        return self._inspect(identity) or found
+        return self._leases.inspect(identity) or found
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
         """Only sessions of this object.  `start_bootstrap` attaches to those of another."""
@@ -463,7 +372,7 @@ class DockerProvider:
             if session.life is None:
                 self._stop(identity)
             else:
-                self.stop_command(identity, self._lease(identity), session.life)
+                self.stop_command(identity, self._leases.facts(identity), session.life)
 
     def stop_command(
         self,
@@ -474,7 +383,7 @@ class DockerProvider:
         """See `RunsLives`."""
         self._visits.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.
-        found = self._inspect(identity)
+        found = self._leases.inspect(identity)
         if found is None or found["State"]["Status"] == "removing":
             return None
         if not containers.has_lives(found):
@@ -499,9 +408,9 @@ class DockerProvider:
         """See `FetchesOutputs`."""
 
         def find() -> Disk | None:
-            found = self._inspect(identity)
+            found = self._leases.inspect(identity)
             if found and containers.has_lives(found) and any(map(is_glob, paths)):
-                found = self._revived(found, Disposition.DEFINITE)
+                found = self._leases.revived(found, Disposition.DEFINITE)
                 self._watches.watch(identity, found)
             return Disk(self._engine, found) if found else None
 

@@ -20,44 +20,30 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.inside import Request
 from cluster_reconciler.executors.node.files import has_unfetched, left_behind
-from cluster_reconciler.executors.node.gpus import uuids_in
-from cluster_reconciler.executors.node.life import LIFE_FILE, read_life
-from cluster_reconciler.executors.node.machine import own_pid
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
-    LeaseState,
     ListedLease,
     NoNotices,
     Notices,
     ProviderError,
 )
 from cluster_reconciler.executors.providers.common.gpu_checks import gpu_findings
-from cluster_reconciler.executors.providers.common.gpu_choice import wish_in
-from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue, with_variables
+from cluster_reconciler.executors.providers.common.gpu_queue import GpuQueue
 from cluster_reconciler.executors.providers.common.gpu_sites import ThisMachine
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
-from cluster_reconciler.executors.providers.common.opt_in import enabled
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import checks, kept
+from cluster_reconciler.executors.providers.process.gpus import with_gpus
 from cluster_reconciler.executors.providers.process.inside import Visits
-from cluster_reconciler.executors.providers.process.leases import (
-    LeaseDirectories,
-    LeaseRecord,
-)
+from cluster_reconciler.executors.providers.process.leases import LeaseDirectories, LeaseRecord
+from cluster_reconciler.executors.providers.process.listing import OPEN_INSTANCES, is_held, listed
 from cluster_reconciler.executors.providers.process.lives import Lives, do_not_end
 from cluster_reconciler.executors.providers.process.node_spec import local_spec
 from cluster_reconciler.executors.providers.process.open_files import FILES_A_KEPT_NODE, OPEN_FILES
-from cluster_reconciler.executors.providers.process.processes import (
-    boot_id,
-    is_alive,
-    kill_lease,
-)
+from cluster_reconciler.executors.providers.process.processes import boot_id, kill_lease
 from cluster_reconciler.executors.providers.process.sessions import Sessions
-from cluster_reconciler.executors.providers.process.spawning import (
-    Containment,
-    Launcher,
-)
+from cluster_reconciler.executors.providers.process.spawning import Containment, Launcher
 from cluster_reconciler.executors.providers.process.stopping import KILL_SECONDS
 from cluster_reconciler.executors.providers.process.working_folder import WorkingFolder
 from cluster_reconciler.executors.providers.run_lock import RunLock
@@ -87,9 +73,6 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import LOOPBACK, is_host
-
-_open_instances: set[str] = set()
-"""The providers of this process that are not closed."""
 
 
 class ProcessProvider:
@@ -138,7 +121,7 @@ class ProcessProvider:
         self._address = address
         self._kind = ProviderKind(kind)
         self._instance = uuid.uuid4().hex
-        _open_instances.add(self._instance)
+        OPEN_INSTANCES.add(self._instance)
         # The real path, because it marks the processes and the next start may use another link.
         self._leases = LeaseDirectories(Path(os.path.realpath(root)), self._instance)
         self._join_after = join_after
@@ -289,23 +272,13 @@ class ProcessProvider:
         A lease is dead if the provider that made it has ended or was closed, no keeper has
         outlived that, and no life has begun there: its result and its files are still needed.
         """
-        return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
-
-    def _listed(self, path: Path, record: LeaseRecord) -> ListedLease:
-        detail = f"{path}, made by process {record.owner.pid} at {record.created_at:%F %T} UTC"
-        detail += f" on {record.machine}" * record.is_elsewhere
-        session = self._sessions.get(record.identity)
-        is_live = (session is not None and not session.ended.is_set()) or _is_held(record)
-        is_live = is_live or os.path.lexists(path / LIFE_FILE)
-        if not is_live and (start := kept.read_start(path)) and not (is_live := start.runs()):
-            detail = f"{kept.why_ended(path, start)}; {detail}"
-            # The takeover attaches to it, so that the exit is reported and counted.
-            is_live = bool(self._unattended) and kept.has_exited(path)
-        state = LeaseState.LIVE if is_live else LeaseState.DEAD
-        lease = self._created(path).lease
-        return ListedLease(
-            record.identity, lease, state, detail, record.digest, record.is_elsewhere
-        )
+        return [
+            listed(
+                path, record, self._created(path).lease, self._sessions.get(record.identity),
+                is_unattended=bool(self._unattended),
+            )
+            for path, record in self._leases.listing(run_id)
+        ]  # fmt: skip
 
     def list_runs(self) -> Sequence[RunId]:
         """See `ListsRuns`."""
@@ -360,7 +333,7 @@ class ProcessProvider:
         self._refuse_if_elsewhere(context.identity, Disposition.ATTEMPT_ENDING)
         if session.life is None:
             self._refuse_a_second(context.identity)
-        context = self._with_gpus(session, context, record)
+        context = with_gpus(self._gpus, self._machine, path, record, session, context)
         address, folder = self._address or LOOPBACK, WorkingFolder(path, record.options)
         try:
             spec = local_spec(
@@ -381,23 +354,6 @@ class ProcessProvider:
         except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error
 
-    def _with_gpus(
-        self, session: BootstrapSessionSpec, context: BootstrapContext, record: LeaseRecord
-    ) -> BootstrapContext:
-        if not enabled(record.options, "gpu"):
-            return context
-        identity, folder = context.identity, str(self._leases.path(context.identity))
-        self._gpus.note(identity, self._machine, uuids_in(folder))
-        # A command that runs, or has a result, is not given up for what has changed meanwhile.
-        last = latest["number"] if (latest := read_life(folder)) else 0
-        is_new = session.life is not None and session.life.number > last
-        if not is_new and self._gpus.site_of(identity) is None:
-            return context  # An earlier release has started it, and has ignored `gpu`.
-        if session.life is not None and not is_new:
-            return with_variables(context, self._gpus.resumed(identity))
-        wish = wish_in(record.options, session.boot.env) if is_new else None
-        return with_variables(context, self._gpus.variables(identity, wish))
-
     def _take_over(self, record: LeaseRecord, context: BootstrapContext, order: kept.Order) -> bool:
         """False: no command of an earlier provider runs there, or will."""
         identity, path = record.identity, self._leases.path(record.identity)
@@ -407,7 +363,7 @@ class ProcessProvider:
         start = kept.read_start(path)
         if start and self._sessions.attach(path, context, start, start.misfit(order)):
             return True
-        if not _is_held(record) and not kill_lease(str(path), KILL_SECONDS):
+        if not is_held(record) and not kill_lease(str(path), KILL_SECONDS):
             raise do_not_end(str(path))
         return False
 
@@ -493,18 +449,9 @@ class ProcessProvider:
 
     def close(self) -> None:
         """Release threads and files.  Nodes that still run are killed, or go on `unattended`."""
-        _open_instances.discard(self._instance)
+        OPEN_INSTANCES.discard(self._instance)
         self._fetches.close()
         self._visits.close(ends_nodes=not self._unattended)
         self._sessions.close()
         self._gpus.close()
         OPEN_FILES.release_all(self._instance)
-
-
-def _is_held(record: LeaseRecord) -> bool:
-    """Whether the provider that made the lease may still exist."""
-    if record.is_elsewhere:
-        return True
-    if record.owner.pid == own_pid() and record.instance not in _open_instances:
-        return False
-    return is_alive(record.owner)
