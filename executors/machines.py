@@ -131,8 +131,9 @@ class Traits(Struct, frozen=True):
     """With `sells`: a shell command line with which a machine destroys itself.  It runs as root,
     in the environment of `Order.script`, and is repeated while the machine exists."""
     lists_ends: bool = False
-    """`destroy` need not look: after a False, the machine is gone once `list` lacks it or has it as
-    `Machine.is_over`.  Many machines then cost one listing."""
+    """The machines come from a scheduler, whose listing is believed; see docs/machines.md.
+    `destroy` need not look: False says that the request was accepted, and the machine is gone once
+    `list` lacks it or has it as `Machine.is_over`.  Many machines then cost one listing."""
     shared_disk: Address | None = None
     """Where the state directory of its machines may be reached after their end, as on the login
     node of a cluster with a shared home.  Outputs and results are read there, then removed."""
@@ -157,7 +158,8 @@ class OfferGone(ProviderError):
 
 class Throttled(ProviderError):
     """Raise this from any method, with `retry_after`: the service has refused the call because of
-    its rate limit.  It is repeated later, and counts as no failure."""
+    its rate limit.  It is repeated later, and counts as no failure.  With `Traits.lists_ends`,
+    `create` also raises it for a full quota, and only that group waits."""
 
 
 class Machines(Protocol):
