@@ -112,12 +112,12 @@ def test_a_model_that_the_partition_lacks_is_refused_with_those_that_it_has():
 
 
 def machine(state, reason="None", *, left="1:00", start="N/A", preempted="N/A", status=0, more=""):
-    line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|{reason}|cr|{{"a":"|"}}{more}|'
+    line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|p|{reason}|cr|{{"a":"|"}}{more}|'
     return Job.read(line).machine(ADDRESS)
 
 
 def test_other_lines_are_no_jobs():
-    fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|None|name|"
+    fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|None|name|"
     lines = "CLUSTER: a", "", f"{fields}(null)|", f"{fields}{{broken|", f"7_[1-3]{fields[1:]}{{}}|"
     assert [Job.read(line) for line in lines] == [None] * 5
 
@@ -148,6 +148,12 @@ def test_only_limits_on_one_job_mean_that_it_never_starts():
         "JobHeldAdmin", "PartitionDown", "ReqNodeNotAvail, UnavailableNodes:n[1-2]",
     }  # fmt: skip
     assert {code for code in never | passing if machine("PENDING", code).never_starts} == never
+
+
+def test_a_job_may_still_start_in_another_of_its_partitions():
+    job = Job.read("7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|PartitionTimeLimit|cr|{}|")
+    assert not job.machine(ADDRESS).never_starts
+    assert "PartitionTimeLimit" in job.machine(ADDRESS).waiting
 
 
 @pytest.mark.parametrize(

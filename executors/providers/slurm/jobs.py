@@ -11,7 +11,7 @@ from cluster_reconciler.executors.providers.slurm.request import seconds_on_cloc
 
 _FIELDS = (
     "JobID", "State", "BatchHost", "TimeLeft", "TimeLimit", "StartTime", "EndTime", "PreemptTime",
-    "RestartCnt", "exit_code", "Reason", "Name", "Comment",
+    "RestartCnt", "exit_code", "Partition", "Reason", "Name", "Comment",
 )  # fmt: skip
 FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
 """Without a width, no field is cut off."""
@@ -19,7 +19,7 @@ FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
 _NEVER = {
     "PartitionTimeLimit": "its time is above the partition's limit; lower `time`",
     "PartitionConfig|PartitionM..Nodes|BadConstraints": (
-        "no host of the partition fits it; check `partition`, `time`, `cpus`, `memory` and `gpu`"
+        "it does not fit its partition; check `time`, `cpus`, `memory`, `gpu` and `partition`"
     ),
     "MaxMemPerLimit": "its memory is above the partition's limit; lower `memory`",
     r"\w+MaxWallDurationPerJob\w*": "its time is above a limit of its QoS or account; lower `time`",
@@ -87,6 +87,7 @@ class Job(NamedTuple):
     preempted_at: str
     restarts: str
     wait_status: str
+    partitions: str
     reason: str
     name: str
     tags: dict[str, str]
@@ -118,13 +119,15 @@ class Job(NamedTuple):
         never = _words(_NEVER, self.reason) if self.state == "PENDING" else None
         return Machine(
             self.id, self.name, self.tags, waiting=f"Slurm job {self.id} {self._wait(never)}",
-            is_queued=True, never_starts=bool(never), is_placed=self.state == "CONFIGURING",
+            is_queued=True, is_placed=self.state == "CONFIGURING",
+            # Of several partitions, Slurm gives the reason of the one that it has tried last.
+            never_starts=bool(never) and "," not in self.partitions,
         )  # fmt: skip
 
     def _wait(self, never: str | None) -> str:
         if never:
             cause, _, advice = never.partition("; ")
-            return f"cannot start: {cause} ({self.reason}); {advice}"
+            return f"is queued, but {cause} ({self.reason}); {advice}"
         if self.state != "PENDING":
             return f"{_PAUSES.get(self.state, 'does not run')} ({self.state})"
         words = _words(_WAITS, self.reason)
