@@ -15,15 +15,20 @@ import signal
 import struct
 import subprocess
 import time
+from collections import deque
 from contextlib import suppress
 from enum import IntEnum
-from typing import IO, Iterator, NoReturn
+from typing import IO, Callable, Iterator, NoReturn
 
 GREETING = b"\ncluster-reconciler relays\n"
 """Frames follow it.  Login scripts print before it."""
 HEADER = struct.Struct("!IBI")
 """The program's number, the `Frame`, and the length of the data."""
 PIECE_BYTES = 64 * 1024
+TURN_BYTES = 16 * 1024
+"""While the connection is full, each program may send so much in its turn."""
+GATHER_S = 0.002
+"""The pause after a small piece.  `srun` writes 1 kB at a time, and each frame costs CPU time."""
 SILENCE_S, END_S = 60.0, 1.0
 
 
@@ -44,6 +49,7 @@ class Frame(IntEnum):
     STDOUT = 6
     STDERR = 7
     EXIT = 8
+    """It comes behind all of STDOUT, so that a break cannot pass for the end of that."""
 
 
 def framed(number: int, kind: Frame, data: bytes = b"") -> bytes:
@@ -79,30 +85,37 @@ class _Writer:
     """Writes to a pipe without waiting."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, pipe: IO[bytes]) -> None:
-        self._loop, self._pipe, self._unsent, self._closes = loop, pipe, bytearray(), False
+        self._loop, self._pipe, self.unsent, self._closes = loop, pipe, bytearray(), False
+        self.waiting: deque[Callable[[], None]] = deque()
+        """Each is called in its turn, when nothing is unsent."""
         os.set_blocking(pipe.fileno(), False)
 
     def write(self, data: bytes = b"") -> None:
         if self._pipe.closed:
             return
-        self._unsent += data
+        self.unsent += data
         try:
-            del self._unsent[: os.write(self._pipe.fileno(), self._unsent)]
+            del self.unsent[: os.write(self._pipe.fileno(), self.unsent)]
         except BlockingIOError:
             pass
         except OSError:
-            self._unsent.clear()
-        if self._unsent:
-            self._loop.add_writer(self._pipe, self.write)
-        else:
-            self._loop.remove_writer(self._pipe)
-            if self._closes:
-                self._pipe.close()
+            self.unsent.clear()
+        if self.unsent:
+            self._loop.add_writer(self._pipe.fileno(), self._go_on)
+        elif self._closes:
+            self._loop.remove_writer(self._pipe.fileno())
+            self._pipe.close()
+
+    def _go_on(self) -> None:
+        self._loop.remove_writer(self._pipe.fileno())
+        self.write()
+        while self.waiting and not self.unsent:
+            self.waiting.popleft()()
 
     def close(self, *, at_once: bool) -> None:
         self._closes = True
         if at_once:
-            self._unsent.clear()
+            self.unsent.clear()
         self.write()
 
 
@@ -119,38 +132,58 @@ class _Program:
         )
         assert process.stdin and process.stdout and process.stderr, "they are pipes"  # noqa: PT018
         self._loop, self._up, self._number, self._room = loop, up, number, 0
-        self._outputs = {Frame.STDOUT: process.stdout, Frame.STDERR: process.stderr}
-        self.input = _Writer(loop, process.stdin)
-        loop.add_reader(process.stderr, self._pass_on, Frame.STDERR)
+        self._stdout, self._stderr = process.stdout, process.stderr
+        self.input, self._is_paused = _Writer(loop, process.stdin), False
+        loop.add_reader(self._stderr.fileno(), self._pass_on, self._stderr, PIECE_BYTES)
         self.add_room(order["room"])
 
     def add_room(self, size: int) -> None:
         self._room += size
-        if pipe := self._outputs.get(Frame.STDOUT):
-            if self._room > 0:
-                self._loop.add_reader(pipe, self._pass_on, Frame.STDOUT)
-            else:
-                self._loop.remove_reader(pipe)
+        if self._room > 0 and not (self._is_paused or self._stdout.closed):
+            self._loop.add_reader(self._stdout.fileno(), self._has_printed)
 
     def kill(self) -> None:
         if self.process.returncode is None:
             with suppress(OSError):
                 os.killpg(self.process.pid, signal.SIGKILL)
         self.input.close(at_once=True)
-        for kind in [*self._outputs]:
-            self._close(kind)
+        self._close(self._stdout)
+        self._close(self._stderr)
 
-    def _pass_on(self, kind: Frame) -> None:
-        data = os.read(self._outputs[kind].fileno(), PIECE_BYTES)
+    def report_end(self) -> None:
+        if self.process.returncode is not None and self._stdout.closed:
+            self._up.write(framed(self._number, Frame.EXIT, b"%d" % self.process.returncode))
+
+    def _has_printed(self) -> None:
+        self._loop.remove_reader(self._stdout.fileno())
+        self._is_paused = True
+        if self._up.unsent or self._up.waiting:
+            self._up.waiting.append(lambda: self._take_turn(TURN_BYTES))
+        else:
+            self._take_turn(PIECE_BYTES)
+
+    def _take_turn(self, size: int) -> None:
+        if not self._stdout.closed:
+            self._room -= (taken := self._pass_on(self._stdout, size))
+            self._loop.call_later(GATHER_S * (taken < TURN_BYTES), self._resume)
+
+    def _resume(self) -> None:
+        self._is_paused = False
+        self.add_room(0)
+
+    def _pass_on(self, pipe: IO[bytes], size: int) -> int:
+        data = os.read(pipe.fileno(), size)
+        kind = Frame.STDOUT if pipe is self._stdout else Frame.STDERR
         self._up.write(framed(self._number, kind, data))
         if not data:
-            self._close(kind)
-        elif kind is Frame.STDOUT:
-            self.add_room(-len(data))
+            self._close(pipe)
+            self.report_end()
+        return len(data)
 
-    def _close(self, kind: Frame) -> None:
-        with self._outputs.pop(kind) as pipe:
-            self._loop.remove_reader(pipe)
+    def _close(self, pipe: IO[bytes]) -> None:
+        if not pipe.closed:
+            self._loop.remove_reader(pipe.fileno())
+            pipe.close()
 
 
 class Relay:
@@ -159,7 +192,7 @@ class Relay:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop, self._up = loop, _Writer(loop, open(1, "wb", 0))  # noqa: SIM115
         self._programs: dict[int, _Program] = {}
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._running: set[_Program] = set()
         self._unread, self._same_input = bytearray(), b""
         self._silence = loop.call_later(SILENCE_S, loop.stop)
         loop.add_signal_handler(signal.SIGCHLD, self._collect)
@@ -215,11 +248,10 @@ class Relay:
         except OSError as error:
             self._up.write(framed(number, Frame.START, str(error.errno).encode()))
         else:
-            self._running[number] = self._programs[number].process
+            self._running.add(self._programs[number])
             self._up.write(framed(number, Frame.START))
 
     def _collect(self) -> None:
-        for number, process in [*self._running.items()]:
-            if (code := process.poll()) is not None:
-                del self._running[number]
-                self._up.write(framed(number, Frame.EXIT, b"%d" % code))
+        for program in [one for one in self._running if one.process.poll() is not None]:
+            self._running.remove(program)
+            program.report_end()

@@ -57,6 +57,12 @@ def test_arguments_stay_text_and_unwanted_variables_are_dropped(programs):
     assert done == Finished(3, "é" * 1_000_000, f"{text} 2")
 
 
+def test_output_that_comes_after_the_exit_is_not_cut_off(programs):
+    done = programs.run(["sh", "-c", "(while kill -0 $$; do :; done 2>&-; echo last) & echo first"])
+
+    assert done == Finished(0, "first\nlast\n", "")
+
+
 def test_a_missing_program_has_certainly_not_run(programs):
     with pytest.raises(NotRun, match=r"`nothing` cannot be started.*: No such file") as raised:
         programs.run(["nothing"])

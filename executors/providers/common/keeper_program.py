@@ -38,6 +38,8 @@ ARGUMENTS = ("-I", "-S", "-c", "exec(eval(open(0,'rb',0,closefd=False).readline(
 """They read one line byte by byte, and run it.  The last word is for people who read `ps`."""
 
 _LOADER = """
+import gc
+gc.disable()
 import marshal, os, sys
 if sys.version_info < (3, 8):
     sys.exit("a node needs Python 3.8 or later, found " + sys.version.split()[0])
@@ -56,8 +58,11 @@ for name, code in data:
     sys.modules[name] = module = type(sys)(name)
     exec(compile(code, name, "exec") if isinstance(code, str) else code, vars(module))
 del data
+gc.freeze()
+gc.enable()
 module.main()
 """
+"""Collections would take an eighth of the start, and find nothing."""
 
 
 def python_line(python: str) -> str:

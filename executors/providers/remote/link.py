@@ -148,10 +148,10 @@ class Link:
         """Why it is not up, with its name."""
         return f"{self.name}: {self.fault or 'connection: no answer yet'}"
 
-    def broken(self, cause: str, said: str) -> Fault:
+    def broken(self, cause: str, said: str = "") -> Fault:
         """`said`: the last words of the program that made the connection."""
         if not (isinstance(address := self.address, CommandAddress) and self.is_relayed):
-            return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
+            return Fault(Phase.CONNECTION, f"{cause}{f' ({said})' * bool(said)}; {_CHECK}")
         said = said or f"`{os.path.basename(''.join(address.words[:1]))}` gives no reason"
         return Fault(Phase.CONNECTION, f"{cause} ({said}); it is tried again")
 
@@ -260,7 +260,8 @@ class Link:
             cause = "it was closed" if reading.done() else f"no answer for {self.silence:g} s"
             if self.is_relayed and reading.done():
                 await asyncio.wait([errors], timeout=0.1)
-            self.fault = self.broken(cause, last_line(self._last_words, self.settings.secrets))
+            said = last_line(self._last_words, self.settings.secrets) if self.is_relayed else ""
+            self.fault = self.broken(cause, said)
             return self.fault
         finally:
             for task in tasks:

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, ExitStack
 
 from msgspec import Struct
 
@@ -13,6 +13,7 @@ from cluster_reconciler.executors.providers.remote.channel import (
     Fault,
     Running,
     environment_without,
+    not_started,
     started,
 )
 from cluster_reconciler.executors.providers.remote.login_host import (
@@ -23,8 +24,8 @@ from cluster_reconciler.executors.providers.remote.login_host import (
 from cluster_reconciler.messages import Disposition
 
 AT_ONCE = 4
-OUTPUT_S = 0.5
-"""After a program's end, for the rest of its output.  A child of it may hold the pipes open."""
+ERRORS_S = 2.0
+"""After a program's end, for the rest of standard error.  A child of it may hold that open."""
 
 
 class Finished(Struct, frozen=True):
@@ -66,8 +67,12 @@ class Programs:
         """Any exit code is returned.  Raises NotRun or NoAnswer."""
         if any("\0" in word for word in words):
             raise NotRun(f"an argument of `{words[0]}` has a 0 byte; remove it", needs_user=True)
-        with self._turns:
-            return asyncio.run(self._run(words, input.encode("utf-8", "surrogateescape"), seconds))
+        with self._turns, ExitStack() as opened:
+            try:
+                runner = opened.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
+            except OSError as error:
+                raise NotRun(not_started(words[0], error.errno or 0).text) from error
+            return runner.run(self._run(words, input.encode("utf-8", "surrogateescape"), seconds))
 
     def close(self) -> None:
         """Give the connection up.  Another call makes a new one."""
@@ -107,8 +112,9 @@ async def _finish(program: Running, name: str, data: bytes, seconds: float) -> F
     program.close_input()
     try:
         async with asyncio.timeout(seconds):
+            await readers[0]  # Half a listing would say that machines are gone.
             code = await program.exit_code()
-        await asyncio.wait(readers, timeout=OUTPUT_S)
+        await asyncio.wait(readers, timeout=ERRORS_S)
     except TimeoutError:
         text = f"`{name}` has not answered within {seconds:g} s"
         raise NoAnswer(text, Disposition.AMBIGUOUS) from None
