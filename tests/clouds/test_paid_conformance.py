@@ -34,8 +34,9 @@ def project(tmp_path):
 
 @contextmanager
 def started(project, *words, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT):
+    env = {**project.env, "TMPDIR": str(project.folder)}  # A kill leaves the folder of a law.
     with subprocess.Popen(
-        [*PROGRAM, *KIT, *words], cwd=project.folder, env=project.env, text=True, stdin=stdin,
+        [*PROGRAM, *KIT, *words], cwd=project.folder, env=env, text=True, stdin=stdin,
         stdout=subprocess.PIPE, stderr=stderr, start_new_session=True,
     ) as process:  # fmt: skip
         try:

@@ -91,8 +91,12 @@ def test_the_streams_of_process_1_are_shown_and_it_adds_nothing(make, engine, sh
     for life in (1, 2):
         assert node.live(life, command).end().exit_code == 3
 
-    logged = engine.api.logs(node.name).decode().splitlines()
-    assert sorted(line for line in logged if line[0] != "[") == ["a", "a", "b", "b"]
+    def logged():
+        lines = engine.api.logs(node.name).decode().splitlines()
+        return sorted(line for line in lines if line[0] != "[")
+
+    until(lambda: len(logged()) >= 4)  # The engine reads each stream by itself.
+    assert logged() == ["a", "a", "b", "b"]
 
 
 def test_the_health_check_of_an_image_does_not_run(make, engine):

@@ -61,10 +61,10 @@ def test_a_remote_engine_tells_its_devices_through_a_container(bench, machine):
     [running], [waiting] = run.await_nodes(running=1, waiting=1)
 
     assert f"(GPU 0: 9000 MiB in use; GPU 1,2: {running['node']} of run a)" in waiting["waits_for"]
-    assert bench.starts() == [(f"a/{running['node']}", ["1", "2"])]
+    assert until(bench.starts) == [(f"a/{running['node']}", ["1", "2"])]
     assert "1,2 (NVIDIA A100-SXM4-80GB)" in bench.cli("status", "a")
     run.down()
-    assert not bench.engine.containers()
+    until(lambda: not bench.engine.containers())  # The engine removes the one for nvidia-smi.
 
 
 def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(bench, monkeypatch):
@@ -96,6 +96,7 @@ def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
     machine.set(0, **{"memory.used": 9000})
     with started(bench, ProcessProvider(), gpu=1, restart_on="same-machine") as cluster:
         cluster.wait_converged(60)
+        until(bench.starts)
         machine.set(0, **{"memory.used": 0})
         kill(*bench.commands())
         until(lambda: len(bench.starts()) == 2)
@@ -216,12 +217,14 @@ def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, m
     monkeypatch.setattr(link, "PING_S", 0.3)
     with started(bench, on_hosts(bench), 1, gpu=1) as one:
         one.wait_converged(60)
+        until(bench.starts)
         before = bench.commands()
         bench.machine.set(fault="hang")
         with started(bench, on_hosts(bench), 2, gpu=1) as two:
             until(lambda: "h0 has not listed its GPUs yet" in waits(two))
             bench.machine.set(fault="")
             two.wait_converged(60)
+            until(lambda: len(bench.starts()) == 2)
 
         assert (bench.commands(), bench.lab.hosts[0].logins()) == (before, 2)
         assert [devices for _, devices in bench.starts()] == [["0"], ["1"]]

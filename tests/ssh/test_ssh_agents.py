@@ -14,7 +14,7 @@ from cluster_reconciler.executors.providers.remote import link
 from tests.process.process_kit import wait_until
 from tests.ssh.agents import agent_with
 from tests.ssh.hosts import new_key
-from tests.ssh.ssh_kit import assert_clean, restarts, states, workers
+from tests.ssh.ssh_kit import assert_clean, await_commands, restarts, states, workers
 
 FILE = """name = "train"
 [providers.ssh]
@@ -61,6 +61,7 @@ def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb
     with agent_with(key) as old:
         typed("up", "-d", agent=old)
     [host] = lab.hosts
+    await_commands([host], [1])
     node = host.processes("sleep")
     host.hang_up()
     wait_until(lambda: f"the ssh-agent at {old.path} has ended" in warnings(), "it is named")

@@ -134,6 +134,7 @@ def test_a_mark_that_is_set_without_a_reconciler_lets_down_end(user, lab):
 @pytest.mark.slow
 def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
     hosts = up(user, lab, 3, {"early": workers(1), "safe": workers(1)}, "slots = 2")
+    await_commands(hosts, [1, 1, 0])
     before = [host.processes("sleep") for host in hosts]
     write_project(
         user.folder, lab, {"early": workers(1, replace_after="1s"), "safe": workers(1)}, "slots = 2"

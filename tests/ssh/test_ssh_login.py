@@ -12,7 +12,7 @@ from cluster_reconciler.executors.providers.remote.host_names import host_text, 
 from tests.process.process_kit import wait_until
 from tests.ssh.agents import agent_with
 from tests.ssh.hosts import free_port, new_key, run
-from tests.ssh.ssh_kit import first, restarts, workers
+from tests.ssh.ssh_kit import await_commands, first, restarts, workers
 from tests.variants import proofs
 
 NO_NAME = "gpu..lab"
@@ -155,6 +155,7 @@ def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, impatient)
     host, tries, settings = lab.host(), lab.folder / "tries", lab.config.read_text()
     cluster = start(workers(1))
     cluster.wait_converged(30)
+    await_commands([host], [1])
     tries.touch()
     lab.configure_first(f'Match exec "echo >>{tries}"\nHostName {NO_NAME}')
 

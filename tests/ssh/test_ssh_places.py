@@ -48,6 +48,9 @@ def kept(*hosts):
 def kill_all(cluster, *hosts):
     """The nodes then wait for an hour, without a lease."""
     cluster.update_retry(LONG)
+    names = {host.name for host in hosts}
+    count = sum(node.host in names for node in cluster.status().nodes)
+    wait_until(lambda: sum(len(host.processes("sleep")) for host in hosts) == count, "all run")
     pids = [pid for host in hosts for pid in host.processes("sleep")]
     for pid in pids:
         os.kill(pid, signal.SIGKILL)

@@ -34,7 +34,7 @@ def test_settings_for_the_users_own_sessions_have_no_effect(lab, start):
 
     start(workers(1)).wait_converged(30)
 
-    assert len(host.processes("sleep")) == 1
+    await_commands([host], [1])
     assert not ran.exists() and not (lab.folder / "master").exists()
     socket.create_server(("127.0.0.1", port)).close()
 
