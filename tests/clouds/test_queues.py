@@ -12,6 +12,7 @@ from cluster_reconciler import Cluster, EventKind, MachinesProvider, ProviderErr
 from cluster_reconciler.actors.cli.up import waits as up_waits
 from cluster_reconciler.actors.runtime.errors import JobsFailed
 from cluster_reconciler.actors.service import blocks
+from cluster_reconciler.executors.conformance import ProviderLaws, Subject
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.providers.remote import (
     link,
@@ -22,6 +23,7 @@ from cluster_reconciler.executors.providers.remote import (
     queued,
     refusals,
 )
+from cluster_reconciler.executors.queues import is_queued, never_starts
 from cluster_reconciler.messages import Lifecycle
 from tests.clouds.machines_kit import Told, attempt, failures, providing, spec
 from tests.clouds.queue_kit import HASTY, Scheduler, running, waits
@@ -41,6 +43,7 @@ def hasty(monkeypatch):
     for name in "GAP_MIN_S", "GAP_MAX_S", "IDLE_S", "QUIET_S", "TICK_S":
         monkeypatch.setattr(queue_lookout, name, 0.03)
     monkeypatch.setattr(listing, "GAP_S", 0.01)
+    monkeypatch.setattr(link, "PAUSE_MAX_S", 0.1)
     monkeypatch.setattr(queue_news, "WORTH_S", 0)
     monkeypatch.setattr(refusals, "ASK_MIN_S", 0.02)
 
@@ -102,21 +105,34 @@ def test_the_default_limit_of_up_does_not_run_in_a_queue(tmp_path, hasty):
 def test_a_machine_that_never_starts_ends_up_and_is_not_ordered_again(tmp_path, hasty, monkeypatch):
     monkeypatch.setattr(blocks, "GRACE_S", 0)
     scheduler, stuck = Scheduler(tmp_path, is_full=True), blocks.Blocks()
-    with running(scheduler, workers(1)) as cluster:
-        wait_until(scheduler.held, "it is ordered")
+    with running(scheduler, workers(3)) as cluster:
+        wait_until(lambda: waits(cluster) == IN_QUEUE, "they are queued")
 
-        scheduler.change("j0", never_starts=True, waiting="PartitionTimeLimit; lower `time`")
+        for job in scheduler.jobs:
+            scheduler.change(job, never_starts=True, waiting="PartitionTimeLimit; lower `time`")
+        wait_until(lambda: all(map(never_starts, waits(cluster))), "it shows")
         stuck.hear(
             next(e for e in cluster.events(past=True) if e.kind is EventKind.BLOCKED), cluster
         )
         stuck.look(cluster, print)
 
-        assert stuck.refusal == (
-            "w-0 gets no machine: its machine cannot start: PartitionTimeLimit; lower `time`"
-        )
-        scheduler.change("j0", never_starts=False, waiting="Resources")
+        assert stuck.refusal.endswith("its machine cannot start: PartitionTimeLimit; lower `time`")
+        assert len(failures(cluster)) == 1
+        for job in scheduler.jobs:
+            scheduler.change(job, never_starts=False, waiting="Resources")
         wait_until(lambda: waits(cluster) == IN_QUEUE, "it is in the queue again")
-        assert (scheduler.calls["create"], scheduler.calls["destroy"]) == (1, 0)
+        assert (scheduler.calls["create"], scheduler.calls["destroy"]) == (3, 0)
+
+
+def test_an_edit_cancels_a_queued_node_without_waiting_for_its_next_look_up(tmp_path, monkeypatch):
+    monkeypatch.setattr(queue_lookout.QueueLookout, "news_in", lambda *_: 3600)
+    scheduler = Scheduler(tmp_path, is_full=True)
+    with running(scheduler, workers(2)) as cluster:
+        wait_until(lambda: all(is_queued(one) for one in waits(cluster)), "they are looked up")
+
+        cluster.update_desired(workers(1))
+
+        wait_until(lambda: len(scheduler.held()) == 1, "one is cancelled")
 
 
 def test_a_refused_group_tries_with_one_node_and_holds_up_no_other(tmp_path, monkeypatch):
@@ -158,7 +174,7 @@ def test_nodes_beyond_a_submit_limit_get_machines_when_there_is_room(tmp_path, h
 
 
 def test_orders_and_destroys_that_follow_each_other_cost_no_listing(tmp_path, monkeypatch):
-    for name in "QUIET_S", "GAP_MAX_S":  # However slow this machine is, they count as one series.
+    for name in "QUIET_S", "GAP_MAX_S", "IDLE_S":  # They are one series on any machine.
         monkeypatch.setattr(queue_lookout, name, 600)
     scheduler = Scheduler(tmp_path, is_full=True)
     monkeypatch.setattr(queued, "CONFIRM_S", 0)
@@ -235,6 +251,14 @@ def test_the_listings_for_200_queued_nodes_are_no_more_than_for_2(tmp_path):
     assert listings(200) <= listings(2)
 
 
+@pytest.mark.proof
+class TestLaws(ProviderLaws):
+    @pytest.fixture
+    def subject(self, tmp_path):
+        scheduler = Scheduler(tmp_path)
+        return Subject(lambda: MachinesProvider(scheduler, unattended=60), quiet_time=0.2)
+
+
 # -- causes ---------------------------------------------------------------------------------------
 
 
@@ -273,7 +297,7 @@ def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
             wait_until(lambda: "the cause" in str(waits(cluster)), "the end is heard")
             scheduler.change("j0", alive=False, cause="it was preempted")
 
-        with pytest.raises(JobsFailed, match="w-0: its machine j0 has stopped: it was preempted"):
+        with pytest.raises(JobsFailed, match="its machine j0 has stopped: it was preempted"):
             cluster.wait_finished(30)
 
 
@@ -342,7 +366,6 @@ def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty)
 def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypatch):
     scheduler, ahead = Scheduler(tmp_path), [0.0]
     monkeypatch.setattr(node, "monotonic", lambda: monotonic() + ahead[0])
-    monkeypatch.setattr(link, "PAUSE_MAX_S", 0.1)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(30)
         scheduler.change("j0", waiting="it is suspended", is_queued=True)

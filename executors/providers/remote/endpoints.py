@@ -1,5 +1,6 @@
 """The part of `MachinesProvider` that reaches a machine, or says why that is not possible."""
 
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -41,11 +42,13 @@ from cluster_reconciler.messages import (
     ProviderKind,
     RunId,
 )
+from cluster_reconciler.messages.addresses import group_of
 
 WITNESS_S = 15.0
 """How long the first login to a machine that no listing has is waited for."""
 LOGIN_PAUSE_MAX_S = 10.0
 """Between two refused logins to a machine that boots."""
+_TELLING = threading.Lock()
 
 
 class Endpoints(Commands):
@@ -139,14 +142,21 @@ class Endpoints(Commands):
     def _never_starts(
         self, identity: AttemptIdentity, rental: Rental, found: Machine
     ) -> EndpointLookup:
-        """Raises ProviderError, once.  The machine is kept: a new one would fare no better, and
-        this one starts as soon as somebody has removed the cause."""
+        """Raises ProviderError, once for a group.  The machine is kept: a new one would fare no
+        better, and this one starts as soon as somebody has removed the cause."""
         why = (
             (found.waiting if found.alive else found.cause) or found.waiting or "no reason is given"
         )
         self._links.notices.waits(identity, Wait(NEVER_STARTS + why))
-        if not rental.shown.startswith(NEVER_STARTS):
-            rental.shown = NEVER_STARTS
+        group, rentals = group_of(identity.node), self._rentals.copy().items()
+        with _TELLING:
+            is_told = rental.shown == NEVER_STARTS or any(
+                one.shown == NEVER_STARTS and not one.is_ending and group_of(key.node) == group
+                for key, one in rentals
+            )
+            if not is_told:
+                rental.shown = NEVER_STARTS
+        if not is_told:
             raise ProviderError(f"its machine cannot start: {why}", needs_user=True)
         return EndpointLookup(is_queued=True)
 

@@ -104,6 +104,11 @@ class HeldEnds:
                 context.lost(reason)
             return context is not None
 
+    def was_told_to_end(self, identity: AttemptIdentity) -> bool:
+        """Whether the scheduler's TERM reaches its keeper, which is unknown on a silent host."""
+        held = self.held.get(identity)
+        return identity in self._doubted or (held is not None and held.is_odd)
+
     def is_doubtful(self, identity: AttemptIdentity, end: LifeEnd) -> bool:
         """Whether the command has exited when its machine was being ended.  It may have got TERM
         before its keeper, and then its exit code says nothing about its work."""

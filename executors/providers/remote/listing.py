@@ -39,7 +39,11 @@ class Listed(Struct, frozen=True):
         """The machine of this attempt.  Of several: the one with this id, or else a live one.  One
         that is over is found only by its id."""
         found = self.machines.get(identity, ())
-        if machine in self.ended and all(one.id != machine for one in found):
+        if (
+            machine is not None
+            and machine in self.ended
+            and all(one.id != machine for one in found)
+        ):
             return self.ended[machine]
         return max(found, key=lambda one: (one.id == machine, one.alive), default=None)
 
@@ -145,6 +149,8 @@ class Listing:
             self._allowance.use()
         is_closed = self._machines.closed.wait(pause)
         with self._lock:
+            if calls.ended < calls.began:
+                calls.error = f"{self._machines.name}.list does not return"
             calls.last, calls.next = calls.next, None
             calls.began = began = monotonic()
         error = ""

@@ -70,7 +70,7 @@ class QueueLookout(Lookout):
         self._began = self._urged_at = self._changed_at = -math.inf
         self._changing = 0
         self._least = 0.0
-        """The time in which all nodes that wait can be looked up.  More listings would be wasted."""
+        """All nodes that wait are looked up within this time.  More listings would be wasted."""
         self._judged: dict[RunId, float] = {}
         """When the latest listing began from which all conclusions are drawn."""
 

@@ -44,6 +44,7 @@ from cluster_reconciler.messages import (
 )
 
 AWAY = "an answer of its server"
+UNLISTED = "a listing that has its machine"
 AWAY_PAUSE = timedelta(seconds=2)
 DESTROY_AGAIN_S = 10.0
 CONFIRM_S, CONFIRM_MOST = 1.5, 16
@@ -60,7 +61,7 @@ class Queued(Endings):
 
     def _waits(self, queue: QueueLookout, identity: AttemptIdentity, what: str) -> None:
         self._links.notices.waits(identity, Wait(QUEUED + what))
-        if what != AWAY:  # That has a warning.
+        if what not in {AWAY, UNLISTED}:  # The first has a warning, and the second is brief.
             queue.news.waits(identity, QUEUED + what)
 
     # -- orders -----------------------------------------------------------------------------------
@@ -104,11 +105,10 @@ class Queued(Endings):
             return super().find_lease(identity)
         if rental.machine is not None:
             listed = queue.listing.newest(identity.run_id)
-            found = listed and listed.find(identity, rental.machine)
-            is_gone = rental.has_died and (not found or found.is_over)
+            is_gone = rental.has_died and not (listed and identity in listed.machines)
             return None if is_gone else LeaseCreated(self._lease(rental.machine, rental))
         listed = queue.listing.recent(identity.run_id)
-        if (found := listed and listed.find(identity)) is not None:
+        if listed is not None and (found := listed.find(identity)) is not None:
             rental.machine, rental.is_in_doubt = found.id, False
             queue.note(identity, rental, found)
             return LeaseCreated(self._lease(found.id, rental))
@@ -189,7 +189,7 @@ class Queued(Endings):
             self._waits(queue, identity, found.waiting or "its turn")
         elif found is None or (node is None and queue.listing.is_slow):
             is_slow = queue.listing.is_slow
-            self._waits(queue, identity, NEXT_LISTING if is_slow else "a listing that has it")
+            self._waits(queue, identity, NEXT_LISTING if is_slow else UNLISTED)
         else:
             wait = wait_for_login(node.link, rental) if node and node.session is None else None
             if found.waiting:
@@ -207,8 +207,10 @@ class Queued(Endings):
 
     def _node_unless_gone(self, identity: AttemptIdentity, lease: LeaseFacts) -> Node | None:
         node, rental = super()._node_unless_gone(identity, lease), self._rentals.get(identity)
-        if node is not None and rental is not None and rental.cause:
-            self._links.run(node.machine_has_stopped())  # Its link may have outlived the listing.
+        if node is None or rental is None or self._queue is None:
+            return node
+        if rental.cause or self._queue.ends.was_told_to_end(identity):
+            self._links.run(node.machine_has_stopped())  # Its link may have outlived that news.
         return node
 
     def stop_command(
@@ -253,15 +255,18 @@ class Queued(Endings):
             with queue.changing(identity) if is_first else nullcontext():
                 if self._machines.destroy_now(machine):
                     return True
-        except Throttled:
-            return False
+        except ProviderError as error:
+            if isinstance(error, Throttled) or queue.listing.trouble(identity.run_id):
+                return False  # An absent server has one warning for all nodes.
+            raise
         rental.destroyed_at = rental.destroyed_at or monotonic()
         rental.destroy_again_at = monotonic() + DESTROY_AGAIN_S
         has_ended = partial(queue.has_ended, identity, rental, machine)
         if queue.listing.is_slow:
             # Nothing runs there, and the scheduler has promised its end.  A wait for the listing
             # would only hold up `down`, or the node's replacement, for minutes.
-            return has_ended() or (rental.is_quiet and not rental.has_died)
+            is_unheard = rental.has_died and not queue.ends.was_told_to_end(identity)
+            return has_ended() or (rental.is_quiet and not (is_unheard and rental.has_had_login))
         if (
             is_first
             and len(self._rentals) <= CONFIRM_MOST
