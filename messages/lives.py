@@ -72,7 +72,7 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
     another may.  The node goes there, and loses no try."""
     is_last: bool = False
     """The machine is about to end, as at a wall time, or has ended.  Its outputs are fetched, and
-    the node goes on on another.  As ever, the cause says whether that uses up a try."""
+    the node moves to another.  As ever, the cause says whether that uses up a try."""
 
     @property
     def is_success(self) -> bool:

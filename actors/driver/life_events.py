@@ -69,7 +69,7 @@ def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator
             yield EventKind.PROGRESS, f"its setup is done{_after(end.ran)}"
     elif end.reason.removeprefix("`setup` ").startswith(REASON) and not end.is_last:
         yield EventKind.PROGRESS, "stopping its command: its machine's wall time is near"
-    elif life.next_at is not None or end.exit_code is not None:
+    elif life.next_at is not None or end.exit_code is not None or end.is_last:
         goes_on = is_live(node) and not is_exhausted(node, life)
         goes_on = goes_on and (life.next_at or at) >= at  # A stop may outlast the backoff.
         yield (

@@ -94,6 +94,8 @@ class RunService:
         self._search: Search | None = None
         self._readers: set[str] = set()
         """The providers that read a node's last output before they remove it."""
+        self._late_readers: set[str] = set()
+        """Those of them that can do so after its machine's end."""
         self.repeats: str | None = None
         """Set by `start` before the cluster starts: why that needs the user's explicit yes."""
         self.machines_last: float | None = None
@@ -146,7 +148,8 @@ class RunService:
         if cluster.found:
             self._say(str(cluster.found))
         for one in cluster.leftovers:
-            if self._finishes and one.lease.provider in self._readers:
+            is_read = one.lease.provider in self._late_readers and one.state is LeaseState.DEAD
+            if is_read or (self._finishes and one.lease.provider in self._readers):
                 handler.unread.add(one.identity)
             elif one.state is LeaseState.DEAD or self._finishes:
                 handler.note_unread(one.identity)
@@ -160,6 +163,8 @@ class RunService:
             if self._handler and (send_to := getattr(provider, "send_unread_to", None)):
                 send_to(self._handler.take_unread)
                 self._readers.add(provider.kind)
+                if getattr(provider, "reads_ended_machines", False):
+                    self._late_readers.add(provider.kind)
 
     def _to_start(self, run: StoredRun, loaded: LoadedShape) -> tuple[LoadedShape, LoadedShape]:
         settings, earlier = self._settings, None

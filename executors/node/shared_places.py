@@ -28,6 +28,8 @@ MACHINES = "machines"
 SKEW_S = 2.0
 """The members of a gang stop at nearly the same time, and one may crash on losing another."""
 LAST_LINES = 200
+NOTE = b"[keeper] "
+"""Begins the line about a life's end, which is in the log but has no number."""
 
 
 class SharedPlaces(Places):
@@ -104,17 +106,18 @@ def outcome(places: Places, name: str, outputs: Sequence[str]) -> dict[str, Any]
 def last_output(places: Places, name: str) -> list[dict[str, Any]]:
     """The stream, first number and text of a node's last lines."""
     folder = places.folder(name)
-    if places.read(name, STATE_FILE).get("stage") == "ended":
-        return unread_output(folder)
-    # Its keeper was killed, and has left only the logs.
+    if reports := unread_output(folder):
+        return reports
+    # Its keeper was killed, or has given them to an agent whose connection was cut.
+    has_ended = places.read(name, STATE_FILE).get("stage") == "ended"
     counts = dict(zip(STREAMS, map(int, _content(os.path.join(folder, COUNTS_FILE)).split())))
-    reports = []
     for stream in STREAMS:
         log = os.path.join(folder, f"{stream}.log")
         lines = (_content(f"{log}.1") + _content(log)).split(b"\n")[:-1]
+        if has_ended and lines and lines[-1].startswith(NOTE):
+            lines.pop()
         total, last = counts.get(stream, len(lines)), lines[-LAST_LINES:]
-        # A note about the end of an earlier life is in the log, but has no number.
-        notes = [at for at, line in enumerate(last, 1) if line.startswith(b"[keeper] ")]
+        notes = [at for at, line in enumerate(last, 1) if line.startswith(NOTE)]
         if last := last[max([0, len(last) - total, *notes]) :]:
             text = b"\n".join(line[:4096] for line in last).decode("utf-8", "replace")
             reports.append({"stream": stream, "number": total - len(last) + 1, "text": text})

@@ -15,6 +15,8 @@ from cluster_reconciler.executors.node.logs import replace_file, write_file
 STOP_FILE, BEAT_FILE = "stop_at", "beat"
 REASON = "was stopped before its machine's wall time"
 LOOK_S, BEAT_S = 1.0, 10.0
+THAW_S = 15.0
+"""After a longer pause, as of a suspended job, a reconciler gets so long to move the stop."""
 
 
 class WallTime:
@@ -22,18 +24,21 @@ class WallTime:
 
     def __init__(self, folder: str) -> None:
         self.is_near = False
-        self._folder, self._look_at, self._beat_at = folder, 0.0, 0.0
+        self._folder = folder
+        self._look_at = self._beat_at = time.monotonic()
 
     def tick(self, now: float) -> float:
         """See `Loop.ticks`."""
         if now >= self._beat_at:
             self._beat_at = now + BEAT_S
             beat(self._folder)
-        if now >= self._look_at:
+        if now > self._look_at + THAW_S:
+            self._look_at = now + THAW_S
+        elif now >= self._look_at:
             left = stop_in(self._folder)
             self.is_near = left is not None and left <= 0
             self._look_at = now + (LOOK_S if left is None or left <= 0 else min(left, LOOK_S))
-        return self._look_at - now
+        return min(self._look_at, self._beat_at) - now
 
 
 def stop_in(folder: str) -> float | None:

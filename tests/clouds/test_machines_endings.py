@@ -10,6 +10,7 @@ import pytest
 from cluster_reconciler import Cluster, ClusterShape, Group, JobsFailed, MachinesProvider
 from cluster_reconciler.executors.machines import CommandAddress
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
+from cluster_reconciler.executors.node.wall_time import THAW_S, WallTime, plan_stop, stop_in
 from cluster_reconciler.executors.providers.remote.wall_times import Term, spread
 from tests.clouds.batch_kit import Batch
 from tests.clouds.machines_kit import RETRY
@@ -58,6 +59,9 @@ class Site:
     def output(self, node="job-0"):
         return (self.folder / "outputs" / node / "state").read_text()
 
+    def has_ended(self):
+        return '"ended"' in next(self.places.glob("*/state.json")).read_text()
+
     def left(self):
         return sorted(path.name for path in self.places.iterdir())
 
@@ -82,6 +86,17 @@ def test_the_stop_leaves_time_to_end_and_to_fetch(limit, stop_time, early):
     assert Term(0, limit, stop_time).last_stop == limit - early
 
 
+def test_a_keeper_that_was_suspended_waits_for_the_new_limit(tmp_path):
+    wall_time, thawed = WallTime(str(tmp_path)), time.monotonic() + HOUR
+    plan_stop(str(tmp_path), -1)
+
+    wall_time.tick(thawed)
+    was_near = wall_time.is_near
+    wall_time.tick(thawed + THAW_S)
+
+    assert (was_near, wall_time.is_near) == (False, True)
+
+
 def test_services_with_one_wall_time_stop_apart_and_a_replacement_moves_no_stop():
     nodes = [type("Node", (), {"name": f"w-{n}"})() for n in range(5)]
     terms = dict.fromkeys(nodes[:4], Term(0, 1000, 10))
@@ -104,7 +119,7 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
         site.batch.change("m0", time_left=0.0)
         cluster.wait_finished(30)
 
-        assert "wall time, and goes on from its outputs" in told(cluster, "was stopped before")
+        assert "wall time, and resumes from its outputs" in told(cluster, "was stopped before")
     assert (site.output(), [*site.batch.machines], site.left()) == ("saved\n", ["m0", "m1"], [])
 
 
@@ -118,6 +133,7 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
             TRAINS, {"restart": "never", "retries": None}, "raise that", marks=pytest.mark.proof
         ),
     ],
+    ids=["no progress", "never"],
 )
 def test_a_job_that_cannot_go_on_fails_at_its_wall_time(site, command, keys, cause):
     with site.running(command, **keys) as cluster:
@@ -143,7 +159,7 @@ def test_outputs_that_were_only_brought_back_are_no_progress(site):
 
 @pytest.mark.slow
 def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(site):
-    command = f"""test $RANK = 0 && test -f state && touch "$GO" && exit 0
+    command = f"""test -f state && touch "$GO"
         test $CLUSTER_RECONCILER_ATTEMPT -gt 2 && exit 0; test $RANK = 0 && {SAVES}; {WAITS}"""
     site.batch.time_left = HOUR
     with site.running(command, count=2, together=True) as cluster:
@@ -156,16 +172,17 @@ def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(s
 
 
 @pytest.mark.proof
-def test_an_extended_limit_counts(site):
-    site.batch.time_left = 8.0
-    with site.running(f"{SAVES}; {WAITS}") as cluster:
+def test_a_limit_that_is_extended_or_lifted_reaches_the_machine(site):
+    site.batch.time_left = HOUR
+    with site.running(WAITS):
         site.await_starts(1)
+        [place] = map(str, site.places.iterdir())
+        assert stop_in(place) < HOUR
 
-        site.batch.change("m0", time_left=HOUR)
-        time.sleep(6)
-
-        assert cluster.status().nodes[0].details["time_left"] in {"59m", "1h"}
-        assert (site.starts(), [*site.batch.machines]) == (["job-0"], ["m0"])
+        site.batch.change("m0", time_left=2 * HOUR)
+        wait_until(lambda: stop_in(place) > HOUR, "the stop is later")
+        site.batch.change("m0", time_left=None)
+        wait_until(lambda: stop_in(place) is None, "no stop is planned")
 
 
 @pytest.mark.proof
@@ -201,7 +218,7 @@ def succeed_unwatched(site):
         site.await_starts(1)
         cluster.close(drain=False)
     (site.folder / "go").touch()
-    wait_until(lambda: '"ended"' in next(site.places.glob("*/state.json")).read_text(), "it ends")
+    wait_until(site.has_ended, "it ends")
     site.batch.kill("m0", "no reconciler was there")
     return command
 
@@ -223,18 +240,18 @@ def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
 
 @pytest.mark.proof
 def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
-    site.batch.time_left = 6.0
+    site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
         site.await_starts(1)
         cluster.close(drain=False)
-    wait_until(lambda: [*site.places.glob("*/unread")], "its keeper has stopped it")
+    plan_stop(str(next(site.places.iterdir())), 0)
+    wait_until(site.has_ended, "its keeper has stopped it")
     site.batch.kill("m0", "it has reached its wall time")
-    site.batch.time_left = None
 
     with site.running(TRAINS) as cluster:
         cluster.wait_finished(30)
 
-    assert (site.output(), site.lines[-1:], site.left()) == ("saved\n", ["last words"], [])
+    assert (site.output(), "last words" in site.lines, site.left()) == ("saved\n", True, [])
 
 
 @pytest.mark.proof

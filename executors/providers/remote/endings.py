@@ -73,6 +73,8 @@ class Endings(Leases):
     def _watch_endings(self) -> None:
         address = self._machines.traits.shared_disk
         self._disk = None if address is None else SharedDisk(self._links, address)
+        self.reads_ended_machines = address is not None
+        """Whether the sink of `send_unread_to` gets the last lines of a machine that has ended."""
         self._wall_times = WallTimes(self._rentals, self._nodes, self._listing.ask)
         self._lookout.on_listing = self._take_limits
         self._has_limits = False
@@ -128,17 +130,15 @@ class Endings(Leases):
     async def _end_on_disk(self, identity: AttemptIdentity, machine: str) -> LifeEnd | None:
         rental, until = self._rentals.get(identity) or Rental(), monotonic() + IDLE_S + BEAT_S
         try:
-            # It may be writing its last checkpoint.
-            while (is_busy := await self._may_be_in_use(identity, machine)) and monotonic() < until:
+            while await self._may_be_in_use(identity, machine):  # It may write a last checkpoint.
+                if monotonic() > until:
+                    raise ProviderError("its command still runs, but its machine does not answer")
                 await asyncio.sleep(AGAIN_S)
             found = await self._outcome(identity, machine)
         except ProviderError as error:
             if not self._lifecycle(identity).is_job:
                 return None
             raise ProviderError(f"its result cannot be read: {error}", retry_after=0) from error
-        if is_busy:
-            text = "its command has not ended yet, and its machine does not answer"
-            raise ProviderError(text, retry_after=0)
         await self._pass_on_lines(identity, machine)
         if found["end"] is None:
             return None
@@ -158,11 +158,11 @@ class Endings(Leases):
         """The end of a life that has run into the stop before a wall time."""
         lifecycle, cause, why = self._lifecycle(identity), EndCause.STOPPED, ""
         if not lifecycle.is_job or end.ran is None:
-            why = ", and goes on on a new one"
+            why = ", and moves to a new machine"
         elif lifecycle.restart == "never":
             cause, why = EndCause.TIME_LIMIT, '; raise that limit, or set restart = "on-failure"'
         elif await self._has_gang_progress(identity, end.life) or found["has_progress"]:
-            why = ", and goes on from its outputs on a new one"
+            why = ", and resumes from its outputs on a new machine"
         else:
             cause = EndCause.TIME_LIMIT
             why = (
