@@ -10,6 +10,7 @@ import pytest
 from cluster_reconciler import ProviderError, ProviderMount, ReadyCheck
 from tests.docker_engine.docker_kit import IDLE, Lives, Node, seconds
 from tests.docker_engine.engines import root_files, until
+from tests.variants import proofs
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +59,7 @@ def test_ports_that_the_engine_discards_give_one_warning(make, told):
     assert warning.startswith("web: ") and "ports" in warning and "host" in warning
 
 
-@pytest.mark.parametrize("shell", ["busybox", "sh", "bash"])
+@pytest.mark.parametrize("shell", ["sh", *proofs("busybox", "bash")])
 def test_variables_that_a_shell_would_drop_arrive(make, engine, tmp_path, shell):
     changes = ["ENV of.image=1", "ENV both.set=image", 'CMD ["env"]']
     image = engine.add_image(f"localhost/odd:{shell}", root_files(shell), changes)
@@ -82,7 +83,7 @@ def test_variables_that_a_shell_would_drop_arrive(make, engine, tmp_path, shell)
         assert "no_proxy=own" in node.lines
 
 
-@pytest.mark.parametrize("shell", ["busybox", "sh", "bash"])
+@pytest.mark.parametrize("shell", ["busybox", *proofs("sh", "bash")])
 def test_the_streams_of_process_1_are_shown_and_it_adds_nothing(make, engine, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     command = "echo a >/proc/1/fd/2; echo b >/proc/1/fd/1; sleep 1000 & exit 3"

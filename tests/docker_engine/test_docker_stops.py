@@ -9,6 +9,7 @@ from cluster_reconciler import ReadyCheck
 from cluster_reconciler.executors.providers.docker.scripts import linux_signal
 from tests.docker_engine.docker_kit import Lives, Node, free_port, seconds
 from tests.docker_engine.engines import root_files, until
+from tests.variants import proofs
 
 LONG = seconds(600)
 SERVER = """
@@ -38,7 +39,7 @@ def test_a_signal_has_its_number_on_linux(text, found):
     [
         ("busybox", "", "QUIT", "/t/server"),
         ("sh", "SIGINT", "INT", "cd /t && ./server; echo goes on"),
-        ("bash", "usr1", "USR1", "/t/server | cat"),
+        *proofs(("bash", "usr1", "USR1", "/t/server | cat")),
     ],
 )
 def test_the_main_process_ends_first(make, engine, tmp_path, shell, own, name, command):

@@ -24,6 +24,7 @@ from cluster_reconciler.executors.providers.process.files import mounts_at, remo
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseFacts, LocalEndpoint
 from tests.process.process_kit import KIND, Ground
+from tests.variants import proofs
 
 
 @pytest.fixture
@@ -157,7 +158,7 @@ def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
     assert (kept / "stdout.log").read_text() == "hello"
 
 
-@pytest.mark.parametrize(("bytes_max", "lives"), [(1000, 5), (10, 2), (1, 1)])
+@pytest.mark.parametrize(("bytes_max", "lives"), [(10, 2), *proofs((1000, 5), (1, 1))])
 @pytest.mark.slow
 def test_a_node_that_crashes_in_a_loop_pushes_out_only_its_own_logs(
     ground, monkeypatch, bytes_max, lives

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.providers.memory import CallKind
+from tests.variants import proofs
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -57,7 +58,7 @@ class Throttled(SteppingWorld):
 @pytest.mark.parametrize(
     ("retry", "retry_after", "has_short_waits"),
     [
-        (RetryPolicy(seed=16), None, False),
+        *proofs((RetryPolicy(seed=16), None, False)),
         (RetryPolicy(seed=16, jitter=1.0), timedelta(seconds=7), False),
         (RetryPolicy(seed=16, jitter=1.0, max_delay=timedelta(seconds=10)), None, True),
     ],
