@@ -218,8 +218,10 @@ class Relay:
             return
         except OSError:
             data = b""
+        if not data:
+            self._loop.stop()
         self._silence.cancel()
-        self._silence = self._loop.call_later(SILENCE_S if data else 0, self._loop.stop)
+        self._silence = self._loop.call_later(SILENCE_S, self._loop.stop)
         self._unread += data
         for frame in take_frames(self._unread):
             self._carry_out(*frame)

@@ -112,6 +112,7 @@ def test_calls_share_a_login_and_a_break_leaves_the_result_open(lab, remote, tmp
 
         with pytest.raises(NoAnswer, match="the connection to login host h0 was closed"):
             running.result()
+    wait_until(lambda: not host.processes(), "the relay and its program end")
     wait_until(lambda: works(remote), "a new login")
     assert host.logins() == logins + 1
 
@@ -146,3 +147,12 @@ def test_a_login_host_without_python_says_so(lab):
 
     assert str(raised.value).startswith("Python: login host h0: ")
     assert str(raised.value).endswith("or set `python` to its path")
+
+
+@pytest.mark.slow
+def test_nothing_stays_on_the_login_host_after_a_close(lab):
+    host = lab.host()
+    with closing(Programs(SshAddress(host.name), ssh_config=str(lab.config))) as programs:
+        programs.run(["true"])
+
+    wait_until(lambda: not host.processes(), "the relay ends")

@@ -32,7 +32,8 @@ class CommandDialer:
         """`will`: a line that the link's agent gets if this process dies.  A login host cannot
         tell that from a broken network, so it passes none on."""
         self._address, self._will = address, will
-        self._host = address.login and LoginHost.take(Login(address.login, python, ssh_config))
+        login = address.login
+        self._host = LoginHost.take(Login(login, python, ssh_config)) if login else None
 
     def host_key(self) -> str | None:
         """There is none."""

@@ -59,7 +59,7 @@ class Programs:
         """For `login` and `unset` see `CommandAddress`.  With the same `python` and `ssh_config` as
         the provider, the links use the same connection.  It is made by the first call."""
         self._unset, self._turns = unset, threading.Semaphore(AT_ONCE)
-        self._login = login and Login(login, python, ssh_config)
+        self._login = Login(login, python, ssh_config) if login else None
         self._host: LoginHost | None = None
         self._lock = threading.Lock()
 
