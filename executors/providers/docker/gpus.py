@@ -7,6 +7,7 @@ labels, so each new container is compared with the others before its command sta
 import json
 import shutil
 import socket
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -54,6 +55,13 @@ class EngineSite(ThisMachine):
         self._engine, url = engine, engine.location.url
         self._socket = url.removeprefix("unix://") if url.startswith("unix://") else ""
         self._answers: dict[str, tuple[float, str]] = {}
+        self._probing, self._is_closed = threading.Lock(), False
+
+    def close(self) -> None:
+        """Let a container for `nvidia-smi` end.  One that is made and never started would stay."""
+        self._is_closed = True
+        if self._probing.acquire(timeout=ANSWERS_S):
+            self._probing.release()
 
     def is_here(self) -> bool:
         """Whether `nvidia-smi` of this machine shows its devices.  A socket may lead elsewhere."""
@@ -103,7 +111,8 @@ class EngineSite(ThisMachine):
     def _ask(self, query: str) -> str:
         if query not in self._answers or monotonic() > self._answers[query][0]:
             try:
-                answer = self._run(query)
+                with self._probing:
+                    answer = self._run(query)
             except Refused as refused:
                 why = containers.why_refused(str(refused))
                 raise ProviderError(f"nvidia-smi cannot be run: {why}", needs_user=True) from None
@@ -112,6 +121,8 @@ class EngineSite(ThisMachine):
 
     def _run(self, query: str) -> str:
         """NVIDIA's runtime adds the program to any image that gets GPUs."""
+        if self._is_closed:
+            raise ProviderError("the provider is closed")
         if not self.image:
             raise ProviderError("no image is known yet in which nvidia-smi could run")
         request = {

@@ -431,6 +431,7 @@ class DockerProvider:
     def close(self) -> None:
         """Release threads and connections.  Without `unattended`, running containers are killed."""
         self._watches.close()
+        self._gpus.site.close()
         self._engine.close()
         self._outputs.close()
         self._gpus.close()
