@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Sequence
 
-from cluster_reconciler.executors.node.files import has_new_outputs
+from cluster_reconciler.executors.node.files import has_new_outputs, match_outputs, parts_of
 from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.life import end_of, read_life, unread_output
 from cluster_reconciler.executors.node.logs import COUNTS_FILE, STREAMS
@@ -92,6 +92,7 @@ def outcome(places: Places, name: str, outputs: Sequence[str]) -> dict[str, Any]
     time.  `has_progress`: it has written some of `outputs` there.
     """
     folder = places.folder(name)
+    _refresh(places, name, outputs)
     record, left = read_life(folder), stop_in(folder)
     end = record["end"] if record else None
     return {
@@ -124,9 +125,26 @@ def last_output(places: Places, name: str) -> list[dict[str, Any]]:
     return reports
 
 
+def _refresh(places: Places, name: str, outputs: Sequence[str]) -> None:
+    """NFS remembers names and sizes for a minute, unless a file or folder is opened.  With an old
+    size, only a part of a checkpoint would be fetched."""
+
+    def reopen(*parts: str) -> None:
+        with suppress(OSError):
+            os.close(os.open(os.path.join(places.root, *parts), os.O_RDONLY | os.O_NONBLOCK))
+
+    for path in ("", *outputs):
+        parts = [name, "work", *parts_of(path)]
+        for depth in range(len(parts) + 1):
+            reopen(*parts[:depth])
+    with suppress(OSError):
+        for entry in match_outputs(places.work(name), outputs).entries:
+            reopen(name, "work", entry.path)
+
+
 def _idle(folder: str) -> float:
     for name in (BEAT_FILE, ""):
-        with suppress(OSError):  # NFS may answer from its cache unless the file is opened.
+        with suppress(OSError):  # It is opened; see `_refresh`.
             descriptor = os.open(os.path.join(folder, name), os.O_RDONLY | os.O_NONBLOCK)
             try:
                 return time.time() - os.fstat(descriptor).st_mtime

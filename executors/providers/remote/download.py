@@ -17,8 +17,14 @@ from cluster_reconciler.executors.node.logs import encoded
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import agent_program
 from cluster_reconciler.executors.providers.common.outputs import Transfer
-from cluster_reconciler.executors.providers.remote.channel import Channel, Fault, Phase, last_line
-from cluster_reconciler.executors.providers.remote.link import LINE_BYTES_MAX, PYTHON_S, Link
+from cluster_reconciler.executors.providers.remote.channel import (
+    PYTHON_S,
+    Channel,
+    Fault,
+    Phase,
+    last_line,
+)
+from cluster_reconciler.executors.providers.remote.link import LINE_BYTES_MAX, Link
 
 READ_BYTES = 1024 * 1024
 LOOK_S = 0.2
@@ -106,15 +112,15 @@ class Download:
             except TimeoutError:
                 continue
             except Exception as error:  # Each way to a machine has its own errors.
-                raise _broken(f"it broke ({str(error) or repr(error)})") from error
+                raise self._link.broken(f"it broke ({str(error) or repr(error)})") from error
             if data:
                 return data
             said = await self._last_words(channel)
             if said.startswith(FAILED):
                 cause = f"the outputs cannot be read: {said.removeprefix(FAILED)}"
                 raise ProviderError(f"{self._link.name}: {cause}; correct that there")
-            raise _broken(f"it was closed ({said})" if said else "it was closed")
-        raise _broken(f"no data for {seconds:g} s")
+            raise self._link.broken("it was closed", said)
+        raise self._link.broken(f"no data for {seconds:g} s")
 
     async def _last_words(self, channel: Channel) -> str:
         said = b""
@@ -127,7 +133,3 @@ class Download:
     def _raise_if_cancelled(self) -> None:
         if self._transfer.cancelled.is_set():
             raise ProviderError("the fetch of the outputs was cancelled")
-
-
-def _broken(cause: str) -> Fault:
-    return Fault(Phase.CONNECTION, f"{cause}; check the machine and its network")

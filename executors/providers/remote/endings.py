@@ -268,7 +268,7 @@ class Endings(Leases):
         link = self._links.run(disk.link())
         if not remains.reads_disk:
             self._fetches.cancel(identity)
-            if not self._links.run(disk.ask("outcome", name=place, outputs=()))["exists"]:
+            if not self._links.run(disk.ask("outcome", name=place, outputs=paths))["exists"]:
                 path = f"{link.machine['root']}/{place}"
                 return NotFetched(
                     f"its machine has ended, and its folder {path} is not on {link.name}; "

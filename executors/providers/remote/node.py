@@ -394,7 +394,9 @@ class Node:
             self.waits(Wait(excuse, unreachable=True))
             return 1.0
         since = max(link.down_since, self._excused_at)
-        until = self._lost_at() if self._may_run else since + link.silence
+        # A server that is away must not cost a machine that has waited in a queue.
+        patience = link.settings.lost_after if link.is_relayed else link.silence
+        until = self._lost_at() if self._may_run else since + patience
         if (seconds := until - monotonic()) <= 0:
             silent = f"{link.name} has not answered for {_time(monotonic() - link.down_since)}"
             if self._given_up_outage == link.down_since:
