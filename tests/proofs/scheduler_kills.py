@@ -145,15 +145,15 @@ class Trial:
 
     def finish(self):
         up, until = self.up(), self.alice.cluster.until
-        while len(self.released) < self.tasks:
-            self.release(until(self.waiting))
-        until(lambda: self.is_changed() and len(self.results()) == self.tasks)
-        until(lambda: len(self.alice.machines()) == 4)
+        while len(self.released) < self.tasks - 1:
+            self.release(until(self.waiting)[:1])
+        until(lambda: self.is_changed() and self.waiting() and len(self.alice.machines()) == 5)
         steady = len(self.witness.versions("steady"))
-        assert up.interrupt() == 130
-        marks, starts = self.witness.marks, self.witness.starts
+        self.release(self.waiting())  # The run ends with its last job.
+        assert up.outer.wait(120) == 0
+        marks, starts, results = self.witness.marks, self.witness.starts, self.results()
         return {
-            "lost": [name for name, mark in self.results().items() if marks[name] != mark]
+            "lost": [name for name in self.released if results.get(name) != marks[name]]
             + ["a steady node"] * (2 - steady),
             "doubled": self.witness.doubles,
             "started again": [f"{name}@{v}" for (name, v), times in starts.items() if times > 1],
