@@ -128,8 +128,8 @@ def _judge_unread(document: Document, path: Path, group: GroupTable, kind: Kind)
     if kind.opt_in:
         read.append(OPTIONS + ENABLE)
     for name in group.ignored:
-        text = f"this kind of provider ignores this; to use it, write {name} in the group itself"
-        document.caution((*path, "shape", "options", name), text)
+        said = f"this kind of provider ignores this; to use it, write {name} in the group itself"
+        document.caution((*path, "shape", "options", name), said)
     for part in given:
         if part not in read and (text := kind.unread(part)):
             options = [each.removeprefix(OPTIONS) for each in read if each.startswith(OPTIONS)]
