@@ -16,6 +16,9 @@ SETUP_TIME = timedelta(hours=1)
 FETCH_TIMEOUT = timedelta(hours=1)
 GATHER_TIMEOUT = timedelta(minutes=15)
 RETRIES = 3
+ALL_MADE = ".cluster-reconciler-made*"
+"""Among the paths of a fetch it stands for the other files that the command has made.  For a
+provider that does not know it, it is a glob that matches nothing."""
 GANG_MAX = 2_000
 """Each member gets the addresses of all in one variable, and Linux limits that to 128 KiB."""
 

@@ -53,7 +53,8 @@ class Gangs:
         gatherings, desired = state.gatherings, self._desired
         if gatherings is None or not (self._gangs or gatherings):
             return []
-        groups, news = planning.groups(state, desired, now), []
+        groups = planning.groups(state, desired, now)
+        news: list[News] = []
         names = self._gangs | gatherings.keys() if self._is_new else self._gangs & groups.changed
         self._is_new = False
         while (moment := self.wake_at()) is not None and moment <= now:
@@ -119,8 +120,13 @@ def _news(
             f"{_names(holding)} in {_about(end - now)} (gather_timeout)"
         )
         if groups.count(name, Standing.HAS_FILES):
-            lost = "files there that `outputs` does not name are lost then"
-            yield EventKind.WARNING, f"{text}; {lost}, so raise gather_timeout if you need them"
+            lifecycle = group.boot.lifecycle
+            lost = (
+                "besides `outputs`, only 2 GB of the files there move to the next machines"
+                if lifecycle and lifecycle.outputs
+                else "it has no `outputs`, so the files there are lost then"
+            )
+            yield EventKind.WARNING, f"{text}; {lost}; raise gather_timeout if you need them all"
         else:
             yield EventKind.PROGRESS, text
 

@@ -4,7 +4,7 @@
     asks -> partial ---------------------> gives them back ---------------------> pauses -> asks
 
 Before each pass the driver stores what `advance` returns, and `rules.py` only reads
-`Gathering.released`.  See "Gangs that lack machines" in docs/design.md.
+`Gathering.released`.  See "Lives and jobs" in docs/design.md.
 """
 
 from datetime import datetime, timedelta

@@ -132,6 +132,12 @@ def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
     return life.is_misplaced or is_used_up or is_evicted(node, desired.shape)
 
 
+def is_borrowed(node: ManagedNode) -> bool:
+    """Whether its machine is rented or comes from a scheduler, and is not the user's own."""
+    marks = node.record.lease.provider_metadata if node.record.lease else {}
+    return node.bill is not None or RENTED_AT in marks or IS_FREE in marks
+
+
 def is_exhausted(node: ManagedNode, life: Life) -> bool:
     """Whether a job has no try left."""
     lifecycle = lifecycle_of(node)
@@ -335,10 +341,9 @@ def _holding(node: ManagedNode, has_machine: bool) -> list[Standing]:
         return [Standing.MAY_HOLD if is_sought else Standing.LACKS]
     if not (node.record.connection or node.bill or node.in_queue is InQueue.PLACED):
         return [Standing.LACKS if node.in_queue else Standing.MAY_HOLD]
-    marks = lease.provider_metadata
-    pays = node.bill is not None or (RENTED_AT in marks and IS_FREE not in marks)
-    if life.has_run and not (pays or IS_FREE in marks):
+    if life.has_run and not is_borrowed(node):
         return [Standing.KEEPS]
+    pays = is_borrowed(node) and IS_FREE not in lease.provider_metadata
     return [Standing.HOLDS, *[Standing.PAYS] * pays, *[Standing.HAS_FILES] * life.has_run]
 
 

@@ -23,6 +23,7 @@ from cluster_reconciler.decider.life import Ending, JobResult, Life
 from cluster_reconciler.decider.lives.groups import (
     GangStep,
     Groups,
+    is_borrowed,
     is_exhausted,
     is_kept,
     is_outdated,
@@ -60,6 +61,7 @@ from cluster_reconciler.messages import (
     NodeGroupId,
     StopCommand,
 )
+from cluster_reconciler.messages.lifecycle import ALL_MADE
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 WAITS = NodeDecision()
@@ -171,7 +173,7 @@ class LifeRules:
             if life.may_run and not steps.cancel_gave_way(node, now):
                 return steps.dispatch(node, StopCommand(lease, life.number))
             if owes_outputs(node):
-                paths = lifecycle_of(node).outputs
+                paths = lifecycle_of(node).outputs + (ALL_MADE,) * self._was_to_stay(node, life)
                 return steps.dispatch(node, FetchOutputs(lease, paths, outputs_folder(node)))
         return self._by_the_table(node)
 
@@ -224,6 +226,18 @@ class LifeRules:
 
     def _by_the_table(self, node: ManagedNode) -> NodeDecision:
         return reconcile_node(node, node.record.desired, self._now)
+
+    def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
+        """Whether it gives back a sound machine, on which its command expects to find its files.
+
+        This does not ask `is_released`, which may end before the fetch begins.
+        """
+        spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
+        if spec is None or self._observed.gatherings is None or not is_borrowed(node):
+            return False
+        stays = lifecycle.together and lifecycle.restart_on == "same-machine"
+        has_ended = life.result or steps.has_failed(node) or must_leave(node, life, self._desired)
+        return stays and not (has_ended or self._is_unfit(node, spec))
 
     def _is_unfit(self, node: ManagedNode, spec: LogicalNodeSpec) -> bool:
         """Whether its machine cannot run its next life."""

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER
 from cluster_reconciler.actors.testing.world import _WayOut
 from cluster_reconciler.executors import Executors, MemoryProvider
 from cluster_reconciler.executors.provider import ListedLease
-from cluster_reconciler.messages import EndpointLookup
+from cluster_reconciler.messages import EndpointLookup, FetchOutputs
 from cluster_reconciler.messages.money import IS_FREE
 from tests.decider.lives_kit import World
 
@@ -59,7 +59,13 @@ class Queue(World):
             scheduler.first += first
             return [scheduler]
 
+        self.fetches = {}
         super().__init__(*groups, providers=providers, retry=SLOW_RETRIES)
+
+    def submit(self, effect):
+        if type(effect.command) is FetchOutputs:
+            self.fetches[effect.node] = effect.command.paths
+        return super().submit(effect)
 
     @property
     def placed(self):

@@ -1,5 +1,6 @@
 """A gang that has only a part of its machines."""
 
+import os
 from datetime import timedelta
 from functools import cache
 
@@ -14,7 +15,9 @@ from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group, shape
 from cluster_reconciler.decider import BeginDelete, ReconcilePlan, Restart
 from cluster_reconciler.decider.invariants.lives import check_lives
 from cluster_reconciler.decider.state import Gathering
+from cluster_reconciler.executors.node import files
 from cluster_reconciler.messages import RunPass, ShapeError
+from cluster_reconciler.messages.lifecycle import ALL_MADE
 from tests.decider.lives_kit import World, gang, job
 from tests.decider.queueing import SLOW_RETRIES, Queue
 from tests.decider.renting import RentingProvider
@@ -139,13 +142,32 @@ def test_a_running_gang_whose_replacement_queues_saves_its_checkpoints_and_goes_
 
     world.run(LIMIT - 1)
     assert machines(world)["g-0"] == 1
-    assert "`outputs` does not name are lost then" in world.told("warning")[-1]
+    assert "besides `outputs`, only 2 GB of the files there move" in world.told("warning")[-1]
     world.run(1)
     assert "g-0" not in machines(world)
+    assert world.fetches == {"g-0": ("ckpt", ALL_MADE), "g-1": ("ckpt",)}
     world.provider.slots = 2
     world.run_until(lambda: len(world.running) == 2, LIMIT)
 
     assert world.node("g-0").life.resumes == "/results/g-0" and world.node("g-0").life.tries == 1
+
+
+def test_a_node_carries_the_newest_files_that_its_command_made_or_got_back(tmp_path, monkeypatch):
+    work = tmp_path / "work"
+    work.mkdir()
+    (tmp_path / "code.list").write_text("train.py\0")
+    (tmp_path / "inputs.list").write_text("restored\0")
+    files.note_start(str(tmp_path), ["model.pt"])
+    for age, (name, size) in enumerate({"train.py": 1, "new": 6, "old": 6, "restored": 1}.items()):
+        (work / name).write_bytes(bytes(size))
+        os.utime(work / name, (0, 2**32 - age))
+    monkeypatch.setattr(files, "CARRIED_MAX", 10)
+
+    paths = files.with_made(str(tmp_path), str(work), ["model.pt", ALL_MADE])
+    files.note_fetched(str(tmp_path), ["model.pt", ALL_MADE])
+
+    assert paths == ["model.pt", "new", "restored"]
+    assert files.left_behind(str(tmp_path), str(work)) == ["old"]
 
 
 def test_the_users_own_machines_are_kept_once_the_command_has_run_there():
