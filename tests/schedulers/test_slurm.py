@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import socket
 import sys
@@ -226,10 +227,11 @@ def test_gc_cancels_what_a_dead_reconciler_has_left_and_nothing_else(project, sl
         )
     )
     project.kill()
+    shutil.rmtree(project.folder / "state/cluster-reconciler/runs")
 
-    project.run("gc", "cluster.toml", "--yes")
+    said = project.run("gc", "cluster.toml", "--yes")
 
-    assert [*slurm.jobs()] == [own]
+    assert [*slurm.jobs()] == [own], said
 
 
 @proof
@@ -257,7 +259,7 @@ def test_a_host_that_fails_is_named(project, slurm):
     try:
         assert "its host has failed (NODE_FAIL)" in project.until_failure(15)
     finally:
-        slurm.admin("scontrol", "update", "NodeName=box", "State=RESUME")
+        slurm.admin("scontrol", "update", "NodeName=box", "State=RESUME", check=False)
 
 
 @proof
@@ -275,7 +277,8 @@ def test_a_requeued_job_is_replaced(project, slurm):
 @proof
 def test_a_cancelled_command_gets_time_to_stop_and_its_outputs_are_saved(project, slurm):
     command = "trap 'sleep 1; echo saved > result.txt; exit 1' TERM; echo pid; sleep 600 & wait"
-    project.write(f'command = "{command}"\nrestart = "never"\noutputs = ["result.txt"]')
+    job = f'command = "{command}"\nrestart = "never"\noutputs = ["result.txt"]'
+    project.write(job, project.through_login())
     up = project.start("up", "--logs")
     up.wait_for("| pid")
     slurm.admin("scancel", *slurm.jobs())
@@ -296,14 +299,14 @@ def test_outputs_are_fetched_before_the_wall_time(project, slurm):
 
 @proof
 def test_a_suspended_job_is_waited_for(project, slurm):
-    project.write(SERVICE, 'lost_after = "5s"')
+    project.write(SERVICE, 'lost_after = "20s"')
     project.start("up")
     job, pids = project.until_ready()[0]["machine"], project.sleepers()
 
     slurm.admin("scontrol", "suspend", job)
     project.until_waiting("is suspended until Slurm resumes it")
     with pytest.raises(AssertionError):
-        project.until_failure(20)
+        project.until_failure(30)
     slurm.admin("scontrol", "resume", job)
 
     [node] = project.until_ready()
@@ -372,3 +375,63 @@ def test_the_reconciler_can_run_in_a_job_and_login_scripts_give_module(project, 
     outer = int(slurm.run("SLURM_CONF=/run/box/slurm.conf", *words, user=True))
 
     assert (slurm.home / "outputs/w-0/result.txt").read_text() == f"cuda {outer + 1}/\n"
+
+
+@proof
+def test_the_login_host_may_have_slurm_only_in_a_login_shell_and_variables_of_its_own(
+    project, slurm
+):
+    slurm.run("sh", "-c", "mkdir few; cd few; ln -s /usr/bin/env /bin/bash /bin/sh .", user=True)
+    own = "PATH=/home/alice/few SQUEUE_STATES=PD SLURM_LABELIO=1 SBATCH_WAIT=1"
+    project.write(JOB, f'{project.through_login()}python = "env {own} /usr/bin/python3"')
+    project.run("up", "--timeout", "60s")
+    assert (project.folder / "outputs/w-0/result.txt").read_text() == "done\n"
+
+
+@proof
+def test_a_job_that_appears_long_after_its_sbatch_has_failed_is_adopted(project, slurm):
+    late = '(sleep 20; $real "$@" < script) >/dev/null 2>&1 &'
+    lost = "echo 'sbatch: error: Socket timed out on send/recv operation' >&2; exit 1"
+    project.before("sbatch", f"echo >> calls; cat > script; {late} {lost}")
+    project.write(JOB)
+    project.run("up")
+    assert (project.folder / "calls").read_text() == "\n"
+    assert slurm.jobs() == {}
+
+
+@proof
+def test_a_state_folder_that_cannot_be_made_is_explained(project):
+    project.write(SERVICE, 'state_dir = "/scratch/alice"')
+    project.start("up").wait_for("/scratch", "state_dir")
+
+
+@proof
+def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
+    command = (
+        "echo pid; until [ -e ~/go ]; do sleep 0.1; done; echo ran | tee -a ~/runs > result.txt"
+    )
+    job = JOB.replace("echo done > result.txt", command)
+    project.write(job, f'{project.through_login()}lost_after = "5s"', 'unattended = "8s"')
+    project.run("up", "-d")
+    project.until_ready()
+
+    project.kill()
+    (slurm.home / "go").touch()
+    slurm.until(lambda: not slurm.jobs())
+    project.run("up")
+
+    assert (project.folder / "outputs/w-0/result.txt").read_text() == "ran\n"
+    assert (slurm.home / "runs").read_text() == "ran\n"
+
+
+@proof
+def test_a_long_queue_outlasts_the_timeouts_and_a_takeover(project, slurm):
+    project.write(f"{SERVICE}\nsbatch = '--hold'", top='retry.endpoint_timeout = "15s"')
+    project.run("up", "-d", code=None)
+    job = project.until_waiting("JobHeldUser")[0]["machine"]
+    project.kill()
+    project.run("up", "-d", code=None)
+    with pytest.raises(AssertionError):
+        project.until_failure(25)
+    slurm.admin("scontrol", "release", job)
+    assert project.until_ready()[0]["machine"] == job

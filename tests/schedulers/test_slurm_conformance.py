@@ -14,6 +14,6 @@ def marked(law):
     return pytest.param(law, marks=pytest.mark.slow if law in IN_CI else pytest.mark.proof)
 
 
-@pytest.mark.parametrize("law", map(marked, LAWS))
+@pytest.mark.parametrize("law", [*map(marked, LAWS)])
 def test_the_law_holds(slurm, law):
     check(law, Subject(SlurmProvider))

@@ -12,7 +12,9 @@ from cluster_reconciler.messages import Disposition
 FULL_S, AWAY_S = 30.0, 10.0
 """Until the next `sbatch`, when Slurm takes no further job, and when it does not answer."""
 
-_KEPT = "SLURM_(CONF|CONF_SERVER|CLUSTERS|JWT)|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
+_ENV = "env", "SLURM_TIME_FORMAT=%s"
+_CLUSTER = "SLURM_(CONF|CONF_SERVER|CLUSTERS)"
+_KEPT = f"{_CLUSTER}|SLURM_JWT|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
 """These choose the cluster, or are defaults that sites have their users set."""
 _UNSET = (
     rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL)_.*"
@@ -44,19 +46,29 @@ class Clients:
         # The temporary folder of the job that we run in exists only there.
         self._unset = _UNSET + "|TMPDIR" * (login is None and "SLURM_JOB_ID" in os.environ)
         self._programs = Programs(login, python=python, ssh_config=ssh_config, unset=self._unset)
+        self._env: tuple[str, ...] = _ENV
         self.close = self._programs.close
 
     def run(self, *words: str, script: str = "") -> Finished:
         """Any exit code of the command is returned.  Times are printed as seconds since 1970."""
-        done = self._programs.run(("env", "SLURM_TIME_FORMAT=%s", *words), input=script)
+        env = self._env
+        done = self._programs.run((*env, *words), input=script)
+        if done.code == 127 and self.login and self._read_profile() != env:
+            done = self._programs.run((*self._env, *words), input=script)
         if done.code == 127:
             advice = (
-                f"check `login`, and that `ssh {self.place} {words[0]} --version` works"
+                "check `login`, or add Slurm to the PATH in ~/.bash_profile there"
                 if self.login
                 else 'run this on a login node, or name one in the provider: login = "host"'
             )
             raise NotRun(f"`{words[0]}` is not found on {self.place}; {advice}", needs_user=True)
         return done
+
+    def _read_profile(self) -> tuple[str, ...]:
+        """Many sites add Slurm to the PATH in the login scripts, which ssh skips for a command."""
+        lines = self._programs.run(("env", "bash", "-lc", "echo; env")).stdout.splitlines()
+        self._env = *_ENV, *(line for line in lines if re.match(rf"(PATH|{_CLUSTER})=", line))
+        return self._env
 
     def output(self, *words: str) -> str:
         """Of a command that may be repeated."""
@@ -85,8 +97,8 @@ class Clients:
         """How these words, and those that are appended, run in a job."""
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
         return CommandAddress(
-            ("srun", f"--jobid={job}", *_STEP, *at_home, *words), host, name=f"job {job} on {host}",
-            login=self.login, is_relayed=True, unset=self._unset,
+            (*self._env * (self._env != _ENV), "srun", f"--jobid={job}", *_STEP, *at_home, *words),
+            host, name=f"job {job} on {host}", login=self.login, is_relayed=True, unset=self._unset,
         )  # fmt: skip
 
 

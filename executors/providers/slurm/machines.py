@@ -47,12 +47,13 @@ class SlurmMachines:
         self._clients, self._python, self._patience = clients, python, patience
         self.traits = Traits(
             Pace(list=poll_s), lists_addresses=True, is_free=True, lists_ends=True,
-            shared_disk=clients.login or CommandAddress(()),
+            shared_disk=clients.login or CommandAddress((), name="the login node"),
         )  # fmt: skip
         self.close = clients.close
         self._lock, self._asking = threading.Lock(), threading.Lock()
         self._hosts: tuple[float, list[partitions.Hosts]] | None = None
         self._listed: dict[str, jobs.Job] = {}
+        self._listed_at: float | None = None
         self._submitted: set[str] = set()
         """Those that no listing has had so far."""
 
@@ -101,13 +102,15 @@ class SlurmMachines:
         return [job.machine(self._address(job)) for job in ours]
 
     def _jobs(self) -> Mapping[str, jobs.Job]:
+        began = monotonic()
         output = self._clients.output(
             "squeue", "--me", "--all", "--states=all", "--noheader", f"--Format={jobs.FORMAT}"
         )
         listed = {job.id: job for job in map(jobs.Job.read, output.split("\n")) if job}
         with self._lock:
-            self._listed = listed
-            self._submitted -= listed.keys()
+            if self._listed_at is None or began > self._listed_at:
+                self._listed, self._listed_at = listed, began
+                self._submitted -= listed.keys()
         return listed
 
     def _address(self, job: jobs.Job) -> CommandAddress:
@@ -120,12 +123,14 @@ class SlurmMachines:
 
     def destroy(self, machine: str) -> bool:
         """See `Machines`.  Slurm uses ids again, so only a job that has tags is cancelled."""
+        with self._asking:
+            # An id that this object has not made comes from a listing, or is older than all.
+            if self._listed_at is None and machine not in self._submitted:
+                self._jobs()
         with self._lock:
-            job, is_new = self._listed.get(machine), machine in self._submitted
-        if job is None and not is_new and (job := self._jobs().get(machine)) is None:
-            return True
-        if job is not None and job.is_over:
-            return True
+            job = self._listed.get(machine)
+            if job.is_over if job else machine not in self._submitted:
+                return True
         self._clients.output("scancel", "--quiet", machine)
         return False
 
