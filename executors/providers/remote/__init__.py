@@ -8,6 +8,7 @@
     listing.py    one listing for all nodes; lookout.py draws the conclusions
     queued.py     what differs for a scheduler: queue_lookout.py says when queue_listing.py lists,
                   held_ends.py waits for causes, refusals.py for quotas; queue_news.py tells people
+    endings.py    work that a wall time ends: wall_times.py plans stops, shared_disk.py reads files
     addresses.py  the addresses of machines that boot; logins.py waits for their logins
     checked_machines.py  calls the plug-in, at the pace that pacing.py keeps
     timers.py     the deadlines at which machines destroy themselves
@@ -17,6 +18,8 @@
     link.py       the one connection to a machine, made again when it breaks
     sweep.py      goes back to hosts on which nodes were given up
     channel.py    a program on a machine, and why there is none; ssh.py starts one with `ssh`
+    command_dialer.py  starts one with the program of a `CommandAddress`; programs.py runs clients
+    login_host.py  does both on a login host, through relay_connection.py
 
 Nodes and links live on one thread, with asyncio.  On the machine `executors/node/agent.py` answers.
 """

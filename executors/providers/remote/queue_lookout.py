@@ -293,7 +293,8 @@ class QueueLookout(Lookout):
             self._links.notices.waits(identity, None)
             self.ends.release(identity)
         else:
-            self._links.notices.waits(identity, Wait(f"{QUEUED}the cause of its command's end"))
+            wait = Wait(f"{QUEUED}the cause of its command's end", unreachable=True)
+            self._links.notices.waits(identity, wait)
 
     def _is_silent(self, identity: AttemptIdentity, rental: Rental, node: Node) -> bool:
         is_running = rental.listed is not None and rental.listed.alive and not rental.listed.waiting
