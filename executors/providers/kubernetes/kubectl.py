@@ -1,8 +1,10 @@
 """The calls to kubectl, and what their errors mean."""
 
 import json
+import math
 import re
 from collections.abc import Sequence
+from time import monotonic
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -14,6 +16,8 @@ from cluster_reconciler.messages import Disposition
 
 REQUEST_S, CALL_S = 20, 60.0
 """A call also runs the user's credential plug-in."""
+STARTING_S = 30.0
+"""A server that has just come back refuses everybody until it has read the roles."""
 ROLE = "ask for the role of docs/kubernetes.md"
 
 _NOISE = re.compile(r"(?m)^([EWI]\d{4} [\d:.]+ |Warning: ).*\n?")
@@ -49,6 +53,7 @@ class Kubectl:
     def __init__(self, target: Target) -> None:
         self.target, self.words, self._programs = target, target.kubectl(), Programs()
         self.pods = f"/api/v1/namespaces/{target.namespace}/pods"
+        self._away_at = -math.inf
 
     def ask(self, verb: str, path: str, body: Json | None = None) -> Json:
         """One request.  With `--raw`, kubectl does not first ask what the server offers."""
@@ -91,7 +96,8 @@ class Kubectl:
     def _meaning(self, error: str) -> ProviderError:
         found, context = _PREFIX.match(error), self.target.context or "this pod's service account"
         reason, text = (found["reason"] or "", error[found.end() :]) if found else ("", error)
-        text = printable(shortened(" ".join(text.split()).rstrip("."), 900))
+        text = " ".join(text.split()).removesuffix(" - did you specify the right host or port?")
+        text = printable(shortened(text.rstrip("."), 900))
         if _NO_LOGIN.search(error) or "getting credentials" in error:
             cause = f"the credentials of {context} have expired or are not accepted ({text})"
             return ProviderError(f"{cause}; log in to the cluster again", needs_user=True)
@@ -102,12 +108,15 @@ class Kubectl:
             return ProviderError(f"{cause}; ask for less, or have it raised", needs_user=True)
         if reason == "TooManyRequests" or "status unknown for quota" in text:
             return Throttled(text)
+        if "cannot " in text and reason == "Forbidden" and monotonic() < self._away_at + STARTING_S:
+            return ProviderError(f"{text}; the API server may still be starting")
         if advice := next((one for key, one in _ADVICE.items() if re.search(key, text)), ""):
             return ProviderError(f"{text}; {advice}", needs_user=True)
         if reason in {"NotFound", "AlreadyExists", "Conflict", "Forbidden", "BadRequest"}:
             refused = Refused(text)
             refused.reason = reason
             return refused
+        self._away_at = monotonic()
         disposition = Disposition.DEFINITE if _NOT_SENT.search(text) else Disposition.AMBIGUOUS
         cause = f"the API server of {context} has failed or does not answer: {text}"
         return ProviderError(f"{cause}; check the network and the cluster", disposition)

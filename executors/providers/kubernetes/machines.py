@@ -4,13 +4,12 @@ import re
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from time import monotonic
 from urllib.parse import quote
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.machines import Address, Machine, Pace, Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import first_command
@@ -33,7 +32,7 @@ GRACE_S, KILL_S = 30, 10
 """The least time between TERM and KILL for a pod, and what is added to its group's `stop_time`."""
 NOTICE_S = 30.0
 """A keeper notices within this time that nobody is there."""
-OVERDUE_S = 10.0
+OVERDUE_S = 20.0
 """A kubelet that works has removed a pod so long after its grace period."""
 ALONE = "cluster-reconciler/seconds-alone"
 """An annotation, for a later process with a shorter `unattended`."""
@@ -60,14 +59,16 @@ class KubernetesMachines:
     def __init__(
         self, target: Target, *, python: str, alone: float, poll_interval: float,
         stop_time_of: Callable[[Mapping[str, str]], float],
+        is_unused: Callable[[Mapping[str, str]], bool],
     ) -> None:  # fmt: skip
-        """`alone`: the seconds for which nodes go on without a reconciler.  `stop_time_of`: that of
-        the node with these tags.  Raises ProviderError."""
+        """`alone`: the seconds for which nodes go on without a reconciler.  The two functions get
+        the tags of a pod; it is unused if no command can have started there.  Raises ProviderError.
+        """
         self.traits = Traits(
             Pace(list=poll_interval), lists_addresses=True, lists_ends=True, is_free=True
         )
         self._python, self._alone, self._stop_time_of = python, alone, stop_time_of
-        self._kubectl = Kubectl(target)
+        self._is_unused, self._kubectl = is_unused, Kubectl(target)
         self._creator = Creator(self._kubectl)
         self._known: dict[str, _Known] = {}
         self._lock = threading.Lock()
@@ -143,7 +144,9 @@ class KubernetesMachines:
             known = _Known(pod["metadata"]["uid"], self._machine(pod), monotonic())
             with self._lock:
                 self._known[machine] = known
-        if (pod := self._delete(machine, known.uid)) is None:
+        # Process 1 does not get a TERM that comes while it is still loading.
+        soon = {"gracePeriodSeconds": 1} if self._is_unused(known.machine.tags) else {}
+        if (pod := self._delete(machine, known.uid, **soon)) is None:
             with self._lock:
                 self._known.pop(machine, None)
             return True
@@ -166,11 +169,11 @@ class KubernetesMachines:
             raise ProviderError(f"{cause}; ask whoever runs the cluster")
         with suppress(KeyError, ValueError):
             alone = max(alone, int(metadata["annotations"][ALONE]))
-        if (left := alone + NOTICE_S - overdue) > 0:
-            time = format_duration(timedelta(seconds=round(left) or 1))
+        if overdue < alone + NOTICE_S:
+            at = (datetime.fromisoformat(due) + timedelta(seconds=alone + NOTICE_S)).astimezone()
             raise ProviderError(
                 f"{pod['spec'].get('nodeName')} does not confirm the end of pod {name}, which is "
-                f"removed by force in {time}; if that host is off, run "
+                f"removed by force after {at:%H:%M:%S}; if that host is off, run "
                 f"`kubectl delete pod {name} -n {metadata['namespace']} --force`"
             )
         self._delete(name, metadata["uid"], gracePeriodSeconds=0)
@@ -181,7 +184,9 @@ class KubernetesMachines:
         try:
             return self._kubectl.ask("delete", f"{self._kubectl.pods}/{name}", body | options)
         except Refused as refusal:
-            if refusal.reason == "NotFound" or "Precondition failed" in str(refusal):
+            if refusal.reason == "NotFound" or (
+                refusal.reason == "Conflict" and uid in str(refusal)
+            ):
                 return None
             raise
 

@@ -41,6 +41,7 @@ class KubernetesProvider(MachinesProvider):
             alone=alone.total_seconds(),
             poll_interval=duration("poll_interval", poll_interval).total_seconds(),
             stop_time_of=self._stop_time_of,
+            is_unused=self._is_unused,
         )
         super().__init__(
             self.machines, python=python, state_dir=state_dir, lost_after=lost_after,
@@ -51,3 +52,8 @@ class KubernetesProvider(MachinesProvider):
         identity = self._ownership.identity(tags)
         spec = self._spec(identity) if identity else None
         return spec.boot.stop_time.total_seconds() if spec else 0.0
+
+    def _is_unused(self, tags: Mapping[str, str]) -> bool:
+        identity = self._ownership.identity(tags)
+        rental = self._rentals.get(identity) if identity else None
+        return rental is not None and rental.is_new and not rental.has_had_login

@@ -16,6 +16,8 @@ from cluster_reconciler.executors.providers.kubernetes.manifest import TAGS
 from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
 from cluster_reconciler.executors.text import printable, shortened, some
 
+SLOW_S = 60.0
+
 _DISRUPTIONS = {
     "PreemptionByScheduler": "its pod was preempted for one with a higher priority",
     "EvictionByEvictionAPI": "its pod was evicted from {}, as by `kubectl drain`",
@@ -150,15 +152,19 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
         if reason not in {"", "ContainerCreating", "PodInitializing"}:
             text = f"container {one['name']} does not start ({reason}): {said}"
             return replace(machine, waiting=text, is_queued=False)
-    text = f"{host} pulls the image and starts the pod; see `kubectl describe pod {machine.id}`"
-    return replace(machine, waiting=text, is_placed=True)
+    text = "the pull of its image, and the start of its pod"
+    if "startTime" not in status or seconds_since(status["startTime"]) < SLOW_S:
+        return replace(machine, waiting=text, is_placed=True)
+    # Only the pod's events tell of a volume that cannot be mounted.
+    look = f"kubectl describe pod {machine.id} -n {pod['metadata']['namespace']}"
+    return replace(machine, waiting=f"{text} on {host}; `{look}` says more", is_placed=True)
 
 
 def _why_unscheduled(pod: Json) -> str:
     if gates := pod["spec"].get("schedulingGates"):
         return f"its pod is held back by {some([one['name'] for one in gates])}"
     if (condition := _condition(pod, "PodScheduled")).get("status") != "False":
-        return "its pod waits for the scheduler"
+        return "a host for its pod"
     said = re.split(r"\.? (?:no new claims|preemption:)", _said(condition))[0]
     text = f"its pod is {condition.get('reason', 'Unschedulable')}: {said}"
     if "affinity" in said and PRODUCT in json.dumps(pod["spec"].get("affinity", {})):
