@@ -29,6 +29,7 @@ from cluster_reconciler.executors.node.files import (
     tar_of,
     unpack,
     unpacked,
+    with_made,
 )
 from cluster_reconciler.executors.node.gpus import Ledger, uuids_in
 from cluster_reconciler.executors.node.keeper import STATE_FILE
@@ -460,7 +461,7 @@ def _send_outputs(folder: str, work: str, request: Message) -> None:
         note_unfetched(folder, request["paths"])
     is_listed, beating = threading.Event(), threading.Thread(target=beat, daemon=True)
     beating.start()
-    outputs = match_outputs(work, request["paths"])
+    outputs = match_outputs(work, with_made(folder, work, request["paths"]))
     listing = hashlib.sha256(encoded(outputs.entries)).hexdigest()
     is_listed.set()
     beating.join()

@@ -26,6 +26,8 @@ PIECE_BYTES = 256 * 1024
 BLOCK = 512
 NAMED_MAX, STRAYS_MAX = 5, 1000
 BEGUN, OUTPUTS_FILE = "begun", "outputs.json"
+ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
+"""See `messages.lifecycle.ALL_MADE`; and how many bytes it stands for at most."""
 
 
 # -- globs ----------------------------------------------------------------------------------------
@@ -268,10 +270,31 @@ def may_be_mistyped(missing: Sequence[str]) -> bool:
 def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
     """Up to `most` files that the command has made and no declared output covers.  It never
     raises, and looks at no more than 100 000 files."""
+    return _made(folder, work, most, with_made(folder, work, _declared(folder)["paths"]))
+
+
+def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
+    """These outputs, with the command's other files for `ALL_MADE`, the newest first.  Files
+    that were put back count too, since they may be its checkpoints."""
+    found, others, room = [one for one in paths if one != ALL_MADE], [], CARRIED_MAX
+    if ALL_MADE in paths:
+        put_back = (p for p in _listed(folder, "inputs") if not any(covers(o, p) for o in found))
+        for path in {*put_back, *_made(folder, work, 100_000, ())}:
+            with suppress(OSError):
+                if stat.S_ISREG((about := os.lstat(os.path.join(work, path))).st_mode):
+                    others.append((-about.st_mtime, path, about.st_size))
+    for _, path, size in sorted(others)[:STRAYS_MAX]:
+        if size <= room:
+            found.append(path)
+            room -= size
+    return found
+
+
+def _made(folder: str, work: str, most: int, safe: Sequence[str]) -> list[str]:
     found: list[str] = []
     with suppress(OSError):
         begun, patterns = os.stat(os.path.join(folder, BEGUN)).st_mtime, _declared(folder)["paths"]
-        brought = {*_listed(folder, "code"), *_listed(folder, "inputs")}
+        brought = {*_listed(folder, "code"), *_listed(folder, "inputs"), *safe}
         brought.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
         for _, entry in zip(range(100_000), _own_files(work)):
             path = os.path.relpath(entry.path, work)

@@ -199,8 +199,11 @@ class Endings(Leases):
                 await asyncio.sleep(AGAIN_S)
         return False
 
-    async def _outcome(self, identity: AttemptIdentity, machine: str) -> Message:
-        node, outputs = self._nodes.get(identity), self._lifecycle(identity).outputs
+    async def _outcome(
+        self, identity: AttemptIdentity, machine: str, *, with_outputs: bool = True
+    ) -> Message:
+        node = self._nodes.get(identity)
+        outputs = self._lifecycle(identity).outputs if with_outputs else ()
         if node is not None and (node.link.up.is_set() or self._disk is None):
             return await node.link.ask("outcome", name=node.name, outputs=outputs)
         if self._disk is None:
@@ -325,7 +328,7 @@ class Endings(Leases):
         """A listing that lacks a machine may be wrong, or that of another cluster."""
         if self._is_listed_over(identity, machine):
             return False
-        found = await self._outcome(identity, machine)
+        found = await self._outcome(identity, machine, with_outputs=False)
         return not found["is_quiet"] and found["idle"] <= IDLE_S
 
     def _is_listed_over(self, identity: AttemptIdentity, machine: str) -> bool:
