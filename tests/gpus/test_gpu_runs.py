@@ -16,6 +16,7 @@ from cluster_reconciler import (
     RetryPolicy,
     SshProvider,
 )
+from cluster_reconciler.executors.node.machine import read
 from cluster_reconciler.executors.providers.common import gpu_line
 from cluster_reconciler.executors.providers.docker.making import Making
 from cluster_reconciler.executors.providers.remote import link
@@ -103,8 +104,9 @@ def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
         machine.set(1, has_fallen_off=True)
 
         def has_moved():
-            for pid in bench.commands() if bench.starts()[-1][1] == ["1"] else ():
-                kill(pid)
+            for pid in bench.commands():
+                if machine.uuids[1].encode() in read(pid, "environ"):
+                    kill(pid)
             return bench.starts()[-1][1] == ["0"]
 
         until(has_moved)
