@@ -74,7 +74,9 @@ def trial(folder, programs):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     os.environ.update(HOME=str(folder), PATH=f"{programs}:{os.environ['PATH']}", TMPDIR=str(folder))
     subprocess.run(["ray", "get-auth-token", "--generate"], check=True, capture_output=True)
-    text = EXAMPLE.read_text().replace("/tmp/ray-$CLUSTER_RECONCILER_RUN-", f"{folder}/")
+    text = EXAMPLE.read_text().replace(
+        "${RAY_TMPDIR:-/tmp}/ray-$CLUSTER_RECONCILER_RUN", f"{folder}/r"
+    )
     # By default Ray takes 20 s to call a node dead.
     sooner = "RAY_health_check_initial_delay_ms = 0, RAY_health_check_period_ms = 300"
     (folder / "ray.toml").write_text(text.replace("env = { ", f"env = {{ {sooner}, "))

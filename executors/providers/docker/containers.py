@@ -9,6 +9,7 @@ from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of
 from cluster_reconciler.executors.providers.common.opt_in import OF_DOCKER, ignored
+from cluster_reconciler.executors.providers.common.resources import cpus, memory, size
 from cluster_reconciler.executors.providers.docker import (
     devices,
     life_scripts,
@@ -127,11 +128,11 @@ def _rights(ipc: str, lists: Mapping[str, Sequence[str]]) -> Json:
 def _resources(values: Mapping[str, str]) -> Json:
     found: Json = {}
     if text := values["memory"]:
-        found["Memory"] = found["MemorySwap"] = settings.memory(text)
+        found["Memory"] = found["MemorySwap"] = memory(text)
     if text := values["cpus"]:
-        found |= {"CpuPeriod": 100_000, "CpuQuota": round(settings.cpus(text) * 100_000)}
+        found |= {"CpuPeriod": 100_000, "CpuQuota": round(cpus(text) * 100_000)}
     if text := values["shm_size"]:
-        found["ShmSize"] = settings.size(text)
+        found["ShmSize"] = size(text)
     return found
 
 
