@@ -157,7 +157,7 @@ def test_outputs_that_were_only_brought_back_are_no_progress(site):
             cluster.wait_finished(30)
 
 
-@pytest.mark.slow
+@pytest.mark.proof
 def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(site):
     command = f"""test -f state && touch "$GO"
         test $CLUSTER_RECONCILER_ATTEMPT -gt 2 && exit 0; test $RANK = 0 && {SAVES}; {WAITS}"""

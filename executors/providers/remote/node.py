@@ -260,7 +260,8 @@ class Node:
                 self._following.cancel()
 
     async def _await_connection(self) -> None:
-        await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
+        if not self._has_stopped:
+            await happens(self.link.up, self.link.down_since + RECONNECT_S - monotonic())
 
     async def reach_outputs(self) -> NotFetched | None:
         """None if its machine answers.  Raises while that is silent and may come back."""
