@@ -9,6 +9,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from datetime import timedelta
 from http.client import HTTPConnection
 from pathlib import Path
 from unittest import SkipTest
@@ -26,6 +27,7 @@ from cluster_reconciler import (
 )
 from cluster_reconciler.executors.conformance import LAWS, Subject, check
 from cluster_reconciler.executors.providers.kubernetes import kubeconfig
+from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
 from tests.process.process_kit import wait_until
 from tests.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
@@ -60,7 +62,7 @@ def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(pr
     (project.folder / "job.sh").write_text(
         "echo $(cat prepared) $(id -u) $FROM_TEMPLATE >out\n"
         "dd if=/dev/zero of=/dev/shm/batch bs=1M count=70 || exit\n"
-        "touch /tmp/x && ! touch /x && test ! -e /var/run/secrets/kubernetes.io\n"
+        "mktemp && ! touch /x && test ! -e /var/run/secrets/kubernetes.io\n"
     )
     job = f"{JOB}\ncopy = '.'\nsetup = 'echo set up >prepared'\ncommand = 'sh job.sh'\n"
     job += "outputs = ['out']\ncount = 2\ncpus = 0.1\nmemory = '200m'\ngpu = 'A100 80GB:2'"
@@ -172,6 +174,12 @@ def subject():
     return Subject(lambda: KubernetesProvider(unattended=60), shape, 60, 0.5)
 
 
+@pytest.fixture
+def hasty(monkeypatch):
+    """The kit sleeps for this time, which matters only if the answer to an order is lost."""
+    monkeypatch.setattr(KubernetesMachines, "settle_time", timedelta(seconds=0.3))
+
+
 def check_at_once(laws):
     """A law that is skipped fails here."""
 
@@ -189,6 +197,7 @@ def check_at_once(laws):
 
 
 @slow
+@pytest.mark.usefixtures("hasty")
 def test_the_laws_that_depend_most_on_this_kind_hold(kubernetes):
     check_at_once([
         "a_name_can_be_used_again", "two_nodes_never_share_a_machine", "list_compares_every_tag",
@@ -201,6 +210,7 @@ def test_the_laws_that_depend_most_on_this_kind_hold(kubernetes):
 
 @proof
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("hasty")
 def test_all_laws_hold(kubernetes):
     check_at_once(LAWS)
 

@@ -38,6 +38,8 @@ _ADVICE = {
     r"no PriorityClass|RuntimeClass .* not found": "correct `pod_template`",
     r'serviceaccount "(?!default")[^"]*" not found': "correct `pod_template`",
     r"x509: |failed to verify cert|context .*(not found|not exist)": "check the kubeconfig",
+    r"^stat .*no such file|error loading config file": "check the kubeconfig",
+    r"^env: .*kubectl": "install kubectl",
 }
 
 

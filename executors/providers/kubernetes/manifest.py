@@ -38,7 +38,7 @@ def manifest_of(
     pod = template.read(shape.options.get(TEMPLATE) or "{}")
     metadata, spec = pod.get("metadata", {}), pod.get("spec", {})
     containers = spec.get("containers", [])
-    own = next((one for one in containers if one["name"] == CONTAINER), {"name": CONTAINER})
+    own: Json = next((one for one in containers if one["name"] == CONTAINER), {"name": CONTAINER})
     # As init containers they end with ours.  Otherwise they would hold the pod's GPUs for good.
     sidecars = [one | {"restartPolicy": "Always"} for one in containers if one is not own]
     spec["initContainers"], spec["containers"] = [*spec.get("initContainers", ()), *sidecars], [own]
