@@ -195,8 +195,13 @@ class ClusterState(Struct, frozen=True, gc=False):
     account: Account = Account()
     ordered_until: datetime = END_OF_TIME
     """From then on no stop waits for another: a drain must end within its limit."""
-    gatherings: dict[NodeGroupId, Gathering] | None = None
+    gatherings: dict[NodeGroupId, Gathering] | None = {}
     """The driver's own dict, like `nodes`.  None: gangs wait without a limit, as in old traces."""
+
+    def copied(self) -> "ClusterState":
+        """For others: it does not change when the driver goes on."""
+        gatherings = None if self.gatherings is None else dict(self.gatherings)
+        return replace(self, nodes=dict(self.nodes), gatherings=gatherings)
 
 
 def has_ambiguous_create(node: ManagedNode) -> bool:

@@ -106,8 +106,8 @@ class Driver:
         self.state = ClusterState(next_attempt_id=NodeAttemptId(first_attempt), nodes={})
         if not orders_stops:
             self.state = replace(self.state, ordered_until=NO_ORDER)
-        if limits_gangs:
-            self.state = replace(self.state, gatherings={})
+        if not limits_gangs:
+            self.state = replace(self.state, gatherings=None)
         self.gangs = Gangs(self.desired)
         self.planning = Planning(self._differs, always=check_invariants or check_plans)
         self.queued = False

@@ -61,9 +61,10 @@ class Gangs:
             names.add(name := heapq.heappop(self._moments)[1])
             del self._due[name]
         for name in sorted(names):
-            old = gatherings.pop(name, ASKS)
-            if (new := advance(old, name, groups, desired, now)) != ASKS:
-                gatherings[name] = new
+            old = gatherings.get(name, ASKS)
+            gatherings[name] = new = advance(old, name, groups, desired, now)
+            if new == ASKS:
+                del gatherings[name]
             moment = None if new == ASKS else next_moment(new, desired.lives[name])
             self._wake(name, moment if moment and moment > now else None)
             if new != old:

@@ -14,7 +14,6 @@ cluster.succeed(create, LeaseCreated(lease, endpoint))
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
@@ -295,7 +294,7 @@ class SteppingCluster:
     def state(self) -> ClusterState:
         """A copy of the observed state."""
         state = self._driver.state
-        return replace(state, nodes=dict(state.nodes))
+        return state.copied()
 
     @property
     def plan(self) -> ReconcilePlan | None:
