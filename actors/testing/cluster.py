@@ -14,7 +14,6 @@ cluster.succeed(create, LeaseCreated(lease, endpoint))
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 
-
 from cluster_reconciler.actors.driver.carry_out import carry_out
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent
