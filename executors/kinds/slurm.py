@@ -77,8 +77,11 @@ class _Slurm(scheduler.SchedulerKind):
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.slurm.provider import SlurmProvider
 
-        own = {name: request.settings.get(name) for name in ("login", "poll_interval")}
-        return SlurmProvider(**own, **login.provider_arguments(request))
+        return SlurmProvider(
+            login=request.settings.get("login"),
+            poll_interval=request.settings.get("poll_interval"),
+            **login.provider_arguments(request),
+        )
 
     def check_group(
         self, findings: Findings, place: Path, group: GroupTable, settings: Values

@@ -21,6 +21,7 @@ class Project:
         self.folder, self.slurm, self._monkeypatch = folder, slurm, monkeypatch
         self._commands = []
         monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
+        monkeypatch.setenv("PROJECT_UNDER_TEST", str(folder))
 
     def write(self, group, provider="", top=""):
         """The keys of group `w`, of its provider, and of the file."""
@@ -82,8 +83,9 @@ class Project:
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                mark = f"XDG_STATE_HOME={self.folder / 'state'}\0".encode()
-                is_ours = mark in (process / "environ").read_bytes()
+                mark = f"PROJECT_UNDER_TEST={self.folder}\0".encode()
+                is_here = os.readlink(process / "ns/pid") == os.readlink("/proc/self/ns/pid")
+                is_ours = is_here and mark in (process / "environ").read_bytes()
                 if is_ours and text.encode() in (process / "cmdline").read_bytes():
                     found.append(int(process.name))
         return [pid for pid in found if pid != os.getpid()]
@@ -105,7 +107,8 @@ class Project:
 
     def sleepers(self):
         """The pids of the commands of `SERVICE`, as the cluster knows them."""
-        return sorted(self.slurm.run("pgrep", "-xf", "sleep 600", check=False).split())
+        found = self.slurm.run("pgrep", "-xf", "(.*sh -c echo pid .*)?sleep 600", check=False)
+        return sorted(found.split())
 
     def close(self):
         for command in self._commands:

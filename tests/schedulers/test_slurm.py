@@ -80,6 +80,7 @@ def test_a_service_outlives_the_reconciler_and_srun_and_can_be_entered(project, 
     project.until_ready()
     jobs, pids = slurm.jobs(), project.sleepers()
 
+    assert len(project.processes("--overlap")) >= 2
     project.kill()
     slurm.until(lambda: "cluster-rec" not in slurm.admin("squeue", "--steps"))
     project.run("up", "-d")
@@ -324,6 +325,7 @@ def test_a_controller_that_is_away_restarts_nothing_and_new_nodes_wait(project, 
 
     slurm.signal("slurmctld", signal.SIGTERM)
     try:
+        assert project.processes("--overlap")
         project.kill("--overlap")
         project.run("scale", "w=2", "--no-wait")
         project.until(lambda nodes: "controller does not answer" in (nodes[-1]["waits_for"] or ""))
@@ -427,10 +429,10 @@ def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
 @proof
 def test_a_long_queue_outlasts_the_timeouts_and_a_takeover(project, slurm):
     project.write(f"{SERVICE}\nsbatch = '--hold'", top='retry.endpoint_timeout = "15s"')
-    project.run("up", "-d", code=None)
+    project.start("up", "-d")
     job = project.until_waiting("JobHeldUser")[0]["machine"]
     project.kill()
-    project.run("up", "-d", code=None)
+    project.start("up", "-d")
     with pytest.raises(AssertionError):
         project.until_failure(25)
     slurm.admin("scontrol", "release", job)

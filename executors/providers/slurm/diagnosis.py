@@ -47,11 +47,10 @@ def findings(
 
 
 def _commands(clients: Clients) -> Finding:
-    for name in ("srun", "scancel", "sbatch"):
-        printed = clients.output(name, "--version")
-    found = re.search(r"(\d+)\.(\d+)\S*", printed)
-    text = f"Slurm {found[0] if found else 'is'} on {clients.place}"
-    if found and (int(found[1]), int(found[2])) < OLDEST:
+    versions = [clients.output(name, "--version") for name in ("sbatch", "srun", "scancel")]
+    found = re.search(r"(?m)^slurm\S* ((\d+)\.(\d+)\S*)", versions[0])
+    text = f"Slurm {found[1] if found else 'is'} on {clients.place}"
+    if found and (int(found[2]), int(found[3])) < OLDEST:
         return Finding(
             "commands", "error", f"{text} is too old", "use a cluster with 20.11 or later"
         )

@@ -4,6 +4,7 @@ import json
 import shlex
 import threading
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from time import monotonic
 
 from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Traits
@@ -41,6 +42,7 @@ class SlurmMachines:
     """See `Machines`.  A machine is a job on one host, and its tags are the job's comment."""
 
     kind = "slurm"
+    settle_time: timedelta
 
     def __init__(self, clients: Clients, *, python: str, poll_s: float, patience: float) -> None:
         """A job ends if no reconciler comes within `patience` seconds of its start."""

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.providers.remote.checked_machines import SETTLE_TIME
 from cluster_reconciler.executors.providers.remote.commands import full_path
 from cluster_reconciler.executors.providers.remote.host_names import parse_host
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
@@ -23,6 +24,7 @@ class SlurmProvider(MachinesProvider):
         *,
         login: str | None = None,
         poll_interval: timedelta | float | None = None,
+        settle_time: timedelta | float = SETTLE_TIME,
         python: str = "python3",
         ssh_config: Path | str | None = None,
         unattended: timedelta | float = 0,
@@ -30,8 +32,9 @@ class SlurmProvider(MachinesProvider):
     ) -> None:
         """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
 
-        `login` is the host on which Slurm's commands run; None: this machine.  `others` are the
-        arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
+        `login` is the host on which Slurm's commands run; None: this machine.  `settle_time` is how
+        long a job is looked for after its `sbatch` has timed out.  `others` are the arguments of
+        `MachinesProvider`.  Raises ValueError or ProviderError.
         """
         try:
             host = parse_host(login) if login else None
@@ -43,6 +46,7 @@ class SlurmProvider(MachinesProvider):
             Clients(host, python, full_path(ssh_config) if ssh_config else None),
             python=python, poll_s=poll_s, patience=max(away_s, FIRST_LOGIN_S + 2 * poll_s),
         )  # fmt: skip
+        machines.settle_time = duration("settle_time", settle_time)
         super().__init__(
             machines, python=python, ssh_config=ssh_config, unattended=unattended, **others
         )
