@@ -384,7 +384,7 @@ def test_the_login_host_may_have_slurm_only_in_a_login_shell_and_variables_of_it
     project, slurm
 ):
     slurm.run("sh", "-c", "mkdir few; cd few; ln -s /usr/bin/env /bin/bash /bin/sh .", user=True)
-    own = "PATH=/home/alice/few SQUEUE_STATES=PD SLURM_LABELIO=1 SBATCH_WAIT=1"
+    own = "PATH=$HOME/few SQUEUE_STATES=PD SLURM_LABELIO=1 SBATCH_WAIT=1"
     project.write(JOB, f'{project.through_login()}python = "env {own} /usr/bin/python3"')
     project.run("up", "--timeout", "60s")
     assert (project.folder / "outputs/w-0/result.txt").read_text() == "done\n"
