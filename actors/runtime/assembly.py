@@ -13,7 +13,6 @@ from time import monotonic
 from typing import cast
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.events import ClusterEvent, EventKind
@@ -258,7 +257,7 @@ class Assembly:
         while True:
             state = self.driver.state
             try:
-                return replace(state, nodes=dict(state.nodes))
+                return state.copied()
             except RuntimeError:  # The driver has added a node during the copy.
                 continue
 

@@ -119,6 +119,13 @@ PROOFS = {
         """tests.proofs.real_jobs training
         tests.proofs.real_jobs sweep --seed SEED""",
     ),
+    "schedulers": Proof(
+        "kills of the reconciler on Slurm and Kubernetes, and what nodes cost there",
+        """tests.proofs.scheduler_kills slurm --seed SEED
+        tests.proofs.scheduler_kills kubernetes --seed SEED
+        tests.proofs.scheduler_costs slurm
+        tests.proofs.scheduler_costs kubernetes""",
+    ),
     "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),
     "job-costs": Proof("what gangs, sweeps and their plans cost", "tests.proofs.job_costs"),
     "fetch-speed": Proof("a large fetch over SSH, compared with scp", "tests.proofs.fetch_speed"),

@@ -59,7 +59,9 @@ class Slurm(Box):
             self._start(settings)
             undo.pop_all()
         own = f"PATH={PATH} HOME={HOME} USER={USER} LOGNAME={USER} SLURM_CONF={CONFIG}"
-        words = f"-n -m -u -S {UID} -G {UID} /usr/bin/env -C {HOME} -u XDG_STATE_HOME -u TMPDIR {own}"
+        words = (
+            f"-n -m -u -S {UID} -G {UID} /usr/bin/env -C {HOME} -u XDG_STATE_HOME -u TMPDIR {own}"
+        )
         for name in CLIENTS:
             self.add_client(name, f"{words} {name}")
         self.environment = {"PATH": f"{self.clients}:{os.environ['PATH']}"}
