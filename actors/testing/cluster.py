@@ -292,8 +292,7 @@ class SteppingCluster:
     @property
     def state(self) -> ClusterState:
         """A copy of the observed state."""
-        state = self._driver.state
-        return state.copied()
+        return self._driver.state.copied()
 
     @property
     def plan(self) -> ReconcilePlan | None:

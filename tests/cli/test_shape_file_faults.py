@@ -53,11 +53,11 @@ IN_TOML = {
         "1:1: groups: expected at most 1000000 nodes together, found 1000001",
         '4:1: groups.b.shape.options.join_after: expected a time such as "500ms" or "2s", found "soon"'),
     "providers": (f"{TOML}[limits.cloud]\nin_flight = 0\n[providers]\na = {{ kind = 'process', state_dir = '/x' }}\nprocess = {{ state_dir = '/./x' }}\n",
-        '7:1: limits.cloud: expected a known provider (a, docker, ec2, process, ssh, vast), found "cloud"',
+        '7:1: limits.cloud: expected a known provider (a, docker, ec2, kubernetes, process, slurm, ssh, vast), found "cloud"',
         "8:1: limits.cloud.in_flight: expected an integer from 1 to 1000000, found 0",
         '11:13: providers.process.state_dir: expected a state_dir of its own, found "/./x", as on line 10'),
     "provider_without_a_kind": (f"{TOML}[providers.big]\n",
-        '7:1: providers.big.kind: expected a known provider (docker, ec2, process, ssh, vast), found "big"; this table has no kind; add one, such as kind = "ssh"'),
+        '7:1: providers.big.kind: expected a known provider (docker, ec2, kubernetes, process, slurm, ssh, vast), found "big"; this table has no kind; add one, such as kind = "ssh"'),
     "token_that_is_not_quoted_back": (
         f'{TOML}[groups.swarm_join]\njoin_token_ref = "ghp_0123456789abcdef"\n',
         f"8:1: groups[0].swarm_join.join_token_ref: {REFERENCE}, found a string that names none"),

@@ -27,7 +27,7 @@ from tests.cli.shape_file_kit import read, told
         ("disk_size = 2", 'did you mean "disk"?'),
         ("count = 1\ncuont = 2", "which this table has already"),
         ('comment = "a"', "remove it, or look up the keys"),
-        ('account = "a"', "remove it, or look up the keys"),
+        ('billing = "a"', "remove it, or look up the keys"),
         ('provder = "docker"\nimage = "a"\ncount = 2\nready.port = 80', 'did you mean "provider"?'),
         ('provider = "docker"\nshap.image = "a"', 'did you mean "shape"?'),
         ('provider = "docker"\n[provider.docker]\nimage = "a"', 'did you mean "providers"?'),

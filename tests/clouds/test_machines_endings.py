@@ -263,7 +263,7 @@ def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
         cluster.close(drain=False)
     (site.folder / "go").touch()
     wait_until(lambda: "two" in next(site.places.glob("*/stdout.log")).read_text(), "it prints")
-    wait_until(lambda: [*site.places.glob("*/work/state")], "it saves")
+    wait_until(lambda: [*site.places.glob("*/*/state")], "it saves")
     site.batch.kill("m0", "its node has failed")
 
     with site.running(command, retries=1) as cluster:

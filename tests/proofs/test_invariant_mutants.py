@@ -123,8 +123,8 @@ FAULTS = {
     ),
     "4 the live map of nodes is handed out, and somebody writes to it": (
         vars(SteppingCluster)["state"].fget,
-        "replace(state, nodes=dict(state.nodes))",
-        "state",
+        ".copied()",
+        "",
         state.check_owner,
     ),
     "5 folding a lease records the next operation as well, which nobody submits": (
