@@ -18,6 +18,9 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.renting import Offer
 from cluster_reconciler.messages import DesiredNodeShape
 
+ENDED_AFTER_SUCCESS = "its machine has ended after its command had succeeded"
+"""The reason for the end of an attempt that is no failure."""
+
 
 class SshAddress(Struct, frozen=True):
     """A machine that is reached by SSH.  What is left out comes from `~/.ssh/config`."""
@@ -104,6 +107,8 @@ class Machine(Struct, frozen=True):
     is_placed: bool = False
     """With `is_queued`: it has its resources and is being prepared, as while its image is pulled.
     Its gang does not lack it."""
+    last_words: str = ""
+    """What its first process has printed at its end, which may tell how its command has ended."""
 
 
 class Pace(Struct, frozen=True):
@@ -137,6 +142,8 @@ class Traits(Struct, frozen=True):
     shared_disk: Address | None = None
     """Where the state directory of its machines may be reached after their end, as on the login
     node of a cluster with a shared home.  Outputs and results are read there, then removed."""
+    noun: str = "its machine"
+    """What messages put before a machine's id, such as "pod"."""
 
 
 class Order(Struct, frozen=True):

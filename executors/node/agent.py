@@ -16,31 +16,31 @@ import signal
 import socket
 import time
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import IO, Any, Callable, Dict, NoReturn
 
 from cluster_reconciler.executors.node.connections import Connection
 from cluster_reconciler.executors.node.files import (
-    match_outputs,
+    has_unfetched,
     note_fetched,
     note_start,
-    note_unfetched,
+    outputs_to_fetch,
     owes_outputs,
     strays,
     tar_of,
     unpack,
     unpacked,
-    with_made,
 )
 from cluster_reconciler.executors.node.gpus import Ledger, uuids_in
 from cluster_reconciler.executors.node.keeper import STATE_FILE
 from cluster_reconciler.executors.node.life import decide, end_of, fence, read_life, unread_output
-from cluster_reconciler.executors.node.logs import encoded
+from cluster_reconciler.executors.node.logs import encoded, replace_file
 from cluster_reconciler.executors.node.loop import NEVER, STOP_SIGNALS, Loop
 from cluster_reconciler.executors.node.machine import OF_THE_LOGIN
 from cluster_reconciler.executors.node.main import close_inherited
 from cluster_reconciler.executors.node.main import main as keeper_main
 from cluster_reconciler.executors.node.places import START_FILE, Places
-from cluster_reconciler.executors.node.presence import Presence
+from cluster_reconciler.executors.node.presence import OF_KEEPER, SHARED_FILE, Presence
 from cluster_reconciler.executors.node.shared_places import (
     SharedPlaces,
     last_output,
@@ -231,6 +231,8 @@ class Agent:
         self._places.write(name, START_FILE, request["start"])
         logs = [path for paths in spec["sources"].values() for path in paths]
         note_start(spec["folder"], request["outputs"], is_setup=request["is_setup"], logs=logs)
+        spec["is_setup"] = request["is_setup"]
+        OF_KEEPER.has_outputs = partial(has_unfetched, spec["folder"], self._places.work(name))
         keeper = self._relay(name, _fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
@@ -242,6 +244,11 @@ class Agent:
     def on_outcome(self, request: Message) -> None:
         """See `shared_places.outcome`."""
         self._in_child(request, lambda: outcome(self._places, request["name"], request["outputs"]))
+
+    def on_mark_shared(self, request: Message) -> None:
+        """For the agent of a login host.  See `presence.SHARED_FILE`."""
+        path = os.path.join(self._places.folder(request["name"]), SHARED_FILE)
+        self._in_child(request, lambda: {"is_marked": replace_file(path, b"")})
 
     def on_last_output(self, request: Message) -> None:
         """See `shared_places.last_output`."""
@@ -304,6 +311,7 @@ class Agent:
             return self._remove(request)
 
         self._places.release(request["name"])
+        self._presence.keep_outputs(0)
         self._in_child(request, remove)
 
     def on_clear(self, request: Message) -> None:
@@ -313,6 +321,7 @@ class Agent:
     def on_fetched(self, request: Message) -> Message:
         """Note that the outputs are safe, for whoever removes the place."""
         note_fetched(self._places.folder(request["name"]), request["paths"])
+        self._presence.keep_outputs(0)
         return {}
 
     def on_unread(self, request: Message) -> Message:
@@ -457,11 +466,9 @@ def _send_outputs(folder: str, work: str, request: Message) -> None:
         while not is_listed.wait(request["silence"] / 5):
             write(b"\n")
 
-    with suppress(OSError):  # The group's `outputs` may have changed since the start.
-        note_unfetched(folder, request["paths"])
     is_listed, beating = threading.Event(), threading.Thread(target=beat, daemon=True)
     beating.start()
-    outputs = match_outputs(work, with_made(folder, work, request["paths"]))
+    outputs = outputs_to_fetch(folder, work, request["paths"])
     listing = hashlib.sha256(encoded(outputs.entries)).hexdigest()
     is_listed.set()
     beating.join()

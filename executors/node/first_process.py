@@ -10,6 +10,10 @@ a random end, so nobody can take it first.  Each packet begins with a letter:
     to it     c WORDS      with three descriptors: run this command; a 0 byte ends each word
               r SECONDS    a reconciler is there; wait so long for the next after this connection
               k            a keeper runs until this connection ends
+              h SECONDS    the machine holds outputs; wait so much longer
+              i SECONDS    it is idle; wait at most so long, or without a number as at its start.
+                           Paths may follow, each after a 0 byte: the time runs once they exist
+              w TEXT       its last words, until the next k
     from it   the command's exit code, in digits; after r and k, `e`: the machine ends
 
 It outlives upgrades, so all this must stay.  Other letters are ignored.  The text stands in each
@@ -24,7 +28,7 @@ import sys
 import time
 
 PREFIX, VARIABLE = "cluster-reconciler", "CLUSTER_RECONCILER_FIRST_PROCESS"
-UNATTENDED, TERMINATED = 75, 143
+GIVEN_BACK, UNATTENDED, TERMINATED = 0, 75, 143
 """Its exit codes."""
 
 
@@ -40,6 +44,9 @@ class FirstProcess:
         self.roles: dict[int, bytes] = {}
         self.commands: dict[int, int] = {}
         self.patience, self.left_at, self.latest = patience, time.monotonic(), -1
+        self.first = self.most = patience
+        self.idle_at, self.more, self.words, self.code = self.left_at, 0.0, b"", UNATTENDED
+        self.awaited: list[bytes] = []
         self.told: set[int] = set()
         self.is_ending = False
 
@@ -65,10 +72,13 @@ class FirstProcess:
                         self.accept()
                 except (OSError, ValueError):  # noqa: PERF203 - no peer may end it
                     self.drop(ready)
-        if self.is_ending:
-            return TERMINATED
-        print(f"no reconciler was there for {self.patience:g} s", file=sys.stderr)  # noqa: T201
-        return UNATTENDED
+        if not self.is_ending:
+            seconds = min(self.patience, self.most) + self.more
+            self.words += f"no reconciler was there for {seconds:g} s\n".encode()
+        if os.getpid() == 1 and os.access("/dev/termination-log", os.W_OK):
+            os.write(os.open("/dev/termination-log", os.O_WRONLY), self.words)
+        os.write(2, self.words)
+        return TERMINATED if self.is_ending else self.code
 
     def end(self, *_: object) -> None:
         """Handles a signal."""
@@ -81,7 +91,11 @@ class FirstProcess:
             self.send(peer, b"e")
         if self.roles:
             return 60
-        return 0 if self.is_ending else self.left_at + self.patience - time.monotonic()
+        while self.awaited and os.path.exists(self.awaited[-1]):
+            self.awaited.pop()
+        self.idle_at = time.monotonic() if self.awaited else self.idle_at
+        until = min(self.left_at + self.patience, max(self.left_at, self.idle_at) + self.most)
+        return 0 if self.is_ending else until + self.more - time.monotonic()
 
     def accept(self) -> None:
         """Only from this user."""
@@ -106,7 +120,16 @@ class FirstProcess:
                 self.patience = float(data[1:]) if peer == self.latest else self.patience
                 self.roles[peer] = b"r"
             elif data[:1] == b"k":
-                self.roles[peer] = b"k"
+                self.roles[peer], self.most = b"k", float("inf")
+                self.words, self.code = b"", UNATTENDED
+            elif data[:1] == b"h":
+                self.more = float(data[1:])
+            elif data[:1] == b"i":
+                seconds, *self.awaited = data[1:].split(b"\0")
+                self.idle_at, self.most = time.monotonic(), float(seconds or self.first)
+                self.code = GIVEN_BACK if seconds else UNATTENDED
+            elif data[:1] == b"w":
+                self.words = data[1:]
         finally:
             for stream in streams:
                 os.close(stream)

@@ -86,6 +86,8 @@ class Keeper:
 
     def live(self) -> None:
         """Run the node until it ends, and end all its processes."""
+        if "fetch_timeout" in self._spec:  # Now, because this process may be killed.
+            OF_KEEPER.keep_outputs(self._spec["fetch_timeout"])
         try:
             self._prepare()
             self._verify()
@@ -193,6 +195,7 @@ class Keeper:
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
         if self._end is not None:
             finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
+        OF_KEEPER.keeper_ends(self._spec, self._end, was_asked=over.reason is None)
         self._enter("ended")
         self.attachment.flush()
         may_be_read = self._life is not None or self.attachment.orphan_after > 0

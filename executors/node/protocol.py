@@ -60,6 +60,15 @@ class BeforeStop(TypedDict):
     """Its limit, which is a part of the stop time."""
 
 
+class GiveBack(TypedDict):
+    """When a machine whose folder outlasts it ends without a reconciler; see `presence.py`."""
+
+    seconds: float
+    """After the end of its command."""
+    gang: list[str]
+    """The places of all members, beside its own folder."""
+
+
 class Life(TypedDict):
     """One numbered start of a command on its machine; see `life.py`."""
 
@@ -112,6 +121,10 @@ class _SpecOptions(TypedDict, total=False):
     """Commands start here instead of in `work`."""
     may_expire: bool
     """Its machine may have a wall time; see `wall_time.py`."""
+    is_setup: bool
+    fetch_timeout: float
+    """It has outputs, which its machine keeps for so long; see `presence.py`."""
+    give_back: GiveBack
 
 
 class Spec(_SpecOptions):

@@ -3,17 +3,25 @@
 `node/first_process.py` and `node/handover.py` are their programs.
 """
 
+import json
 import re
 import zlib
+from contextlib import suppress
 from functools import cache
 from importlib.resources import files
 
+from cluster_reconciler.executors.node.life import aged
+from cluster_reconciler.executors.node.presence import LAST_WORDS
 from cluster_reconciler.executors.providers.common.keeper_program import PACKAGE
+from cluster_reconciler.executors.providers.common.keeper_reports import life_end
+from cluster_reconciler.messages import LifeEnd
 
-UNATTENDED, TERMINATED = 75, 143
-"""The exit codes of a first process: no reconciler came, or it got TERM."""
+GIVEN_BACK, UNATTENDED, TERMINATED = 0, 75, 143
+"""The exit codes of a first process: its command had ended, no reconciler came, or it got TERM."""
+UNUSED_MIN_S, UNUSED_MAX_S = 300.0, 900.0
 _CAUSES = {
-    UNATTENDED: "it has ended by itself, because no reconciler was there for too long",
+    GIVEN_BACK: "it was given back, because its command had ended and no reconciler was there",
+    UNATTENDED: "it has ended by itself, because no reconciler was there within `unattended`",
     127: "Python was not found on it; install Python 3.8 or later, or set `python` to its path",
 }
 _FOR_READERS = re.compile(r'(?ms)^ *""".*?"""\n|  # [^\n]*|^\n')
@@ -23,9 +31,14 @@ def first_command(python: str, name: str, patience: float) -> tuple[str, ...]:
     """Process 1 of a pod, or what a batch script replaces itself with.
 
     `python` is the setting, which a shell reads.  `patience`: the seconds after which it ends if no
-    reconciler comes.  Each one that comes sets its own.
+    reconciler is there and nothing has run.  Each one that starts a command sets its own.
     """
     return *_run(python, "first_process"), _key(name), f"{patience:.1f}"
+
+
+def unused_patience(unattended: float, poll_interval: float) -> float:
+    """The `patience` of a new machine.  A reconciler learns of its start only from a listing."""
+    return max(min(unattended, UNUSED_MAX_S), UNUSED_MIN_S + 2 * poll_interval)
 
 
 def handover_words(python: str, name: str) -> tuple[str, ...]:
@@ -36,6 +49,19 @@ def handover_words(python: str, name: str) -> tuple[str, ...]:
 def cause_of_exit(code: int) -> str:
     """For `Machine.cause`.  Empty if the scheduler knows more than this exit code says."""
     return _CAUSES.get(code, "")
+
+
+def end_in(last_words: str) -> tuple[LifeEnd, bool] | None:
+    """The end in `Machine.last_words`, and whether outputs were lost with the machine."""
+    with suppress(ValueError, LookupError, TypeError, OverflowError):
+        told = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
+        return life_end(aged(told)), bool(told["holds"])
+    return None
+
+
+def for_people(last_words: str) -> str:
+    """Without the line that `end_in` reads."""
+    return re.sub(f"{LAST_WORDS}.*\n?", "", last_words)
 
 
 def _run(python: str, module: str) -> tuple[str, ...]:

@@ -98,6 +98,8 @@ def node_spec(
         spec["life"] = _life(life, lifecycle, life_digest(session))
         if lifecycle.time_limit is not None:
             spec["time_limit"] = lifecycle.time_limit.total_seconds()
+        if lifecycle.outputs and not life.is_setup:
+            spec["fetch_timeout"] = lifecycle.fetch_timeout.total_seconds()
     return spec
 
 

@@ -9,6 +9,7 @@
     queued.py     what differs for a scheduler: queue_lookout.py says when queue_listing.py lists,
                   held_ends.py waits for causes, refusals.py for quotas; queue_news.py tells people
     endings.py    work that a wall time ends: wall_times.py plans stops, shared_disk.py reads files
+    holds.py      jobs and pods that end by themselves while no reconciler is there
     addresses.py  the addresses of machines that boot; logins.py waits for their logins
     checked_machines.py  calls the plug-in, at the pace that pacing.py keeps
     timers.py     the deadlines at which machines destroy themselves

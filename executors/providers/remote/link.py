@@ -106,6 +106,7 @@ class Link:
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
         self.up, self.tried = asyncio.Event(), asyncio.Event()
+        self._urged = asyncio.Event()
         self.down_since = monotonic()
         self.fault: Fault | None = None
         self.machine: Message = {}
@@ -172,6 +173,11 @@ class Link:
             raise AgentFailed(f"{self.name}: {_WORK.get(what, what)}: {answer['error']}")
         return answer
 
+    def try_now(self) -> None:
+        """The cause of its outage may be over, so end the pause before its next try."""
+        if not self.up.is_set():
+            self._urged.set()
+
     def abandon(self, name: str) -> None:
         """Remove the place when that is possible, and do not wait for it."""
         self.abandoned.add(name)
@@ -223,12 +229,24 @@ class Link:
             if self.down_since > began + self.silence:
                 pause = first_pause
             self._note(fault)
-            await self._dialer.pause(pause)
+            if await self._pause(pause):
+                pause = first_pause
             # Nodes stop unless they are reached in time, and a broken VPN takes names away too.
             can_wait = fault.lasts and not self.listeners and fault.phase is not Phase.NAME
             pause = min(
                 max(pause * 2, 2.0 * can_wait), self.lasting_pause_max if can_wait else pause_max
             )
+
+    async def _pause(self, seconds: float) -> bool:
+        """Whether `try_now` has ended it."""
+        ends = [*map(asyncio.ensure_future, (self._dialer.pause(seconds), self._urged.wait()))]
+        try:
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            return self._urged.is_set()
+        finally:
+            self._urged.clear()
+            for task in ends:
+                task.cancel()
 
     def _note(self, fault: Fault | None) -> None:
         self.fault = fault

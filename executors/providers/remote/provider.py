@@ -23,13 +23,13 @@ from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.commands import full_path
 from cluster_reconciler.executors.providers.remote.diagnosis import findings_of
+from cluster_reconciler.executors.providers.remote.holds import Holds
 from cluster_reconciler.executors.providers.remote.last_addresses import LastAddresses
 from cluster_reconciler.executors.providers.remote.link import Settings
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.lookout import Lookout
 from cluster_reconciler.executors.providers.remote.orders import Orders
 from cluster_reconciler.executors.providers.remote.queue_lookout import QueueLookout
-from cluster_reconciler.executors.providers.remote.queued import Queued
 from cluster_reconciler.executors.providers.remote.resumption import Resumptions
 from cluster_reconciler.executors.providers.remote.timers import Timers
 from cluster_reconciler.executors.providers.run_lock import RunLock
@@ -47,7 +47,7 @@ from cluster_reconciler.messages.addresses import group_of
 LOST_AFTER = timedelta(minutes=2)
 
 
-class MachinesProvider(Queued):
+class MachinesProvider(Holds):
     """See `executors.provider.Provider`.  Safe for threads: calls for one attempt never overlap."""
 
     def __init__(
@@ -105,6 +105,7 @@ class MachinesProvider(Queued):
         )
         self._listing = self._lookout.listing
         self._watch_endings()
+        self._marking = {}
         if self._slots is None:
             self._links.broke = self._lookout.wake
 
