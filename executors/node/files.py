@@ -20,7 +20,7 @@ import stat
 from contextlib import suppress
 from typing import IO, Any, Iterator, NamedTuple, Sequence
 
-from cluster_reconciler.executors.node.life import read_life
+from cluster_reconciler.executors.node.life import LIFE_FILE, read_life
 
 PIECE_BYTES = 256 * 1024
 BLOCK = 512
@@ -141,6 +141,25 @@ def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
             add(top, (work,))
     entries.pop("", None)
     return Outputs(work, list(entries.values()), [one for one in found if not found[one]])
+
+
+def outputs_to_fetch(folder: str, work: str, paths: Sequence[str]) -> Outputs:
+    """Nothing where no command has begun.  What matches there was only brought, perhaps in part,
+    and must not replace the whole checkpoint that it is a copy of."""
+    if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
+        return Outputs(work, [], [one for one in paths if one != ALL_MADE])
+    with suppress(OSError):  # The group's `outputs` may have changed since the start.
+        note_unfetched(folder, paths)
+    return match_outputs(work, with_made(folder, work, paths))
+
+
+def _is_there(path: str) -> bool:
+    """Unlike `os.path.exists`, it raises if the disk cannot tell."""
+    try:
+        os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:

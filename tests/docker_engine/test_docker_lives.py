@@ -7,7 +7,8 @@ import pytest
 from cluster_reconciler import Cluster, ReadyCheck
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.provider import LeaseState
+from cluster_reconciler.executors.provider import LeaseState, ProviderError
+from cluster_reconciler.executors.providers.docker.supply import Supply
 from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetched
 from tests.docker_engine.docker_kit import IDLE, Lives, Node, seconds, shape
 from tests.docker_engine.engines import root_files, until
@@ -119,6 +120,23 @@ def test_a_killed_life_is_lost_and_unfetched_outputs_keep_their_container(make, 
     assert f"cp {kept['Names'][0][1:]}:/work ." in warnings[0]
     assert (node.provider.list_leases(1), node.provider.list_runs()) == ([], [])
     assert isinstance(node.fetch("/nowhere", "model"), NotFetched)
+
+
+@pytest.mark.proof
+def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(make, tmp_path, monkeypatch):
+    node, note = Lives(make()), Supply._note
+    fetched = write(tmp_path / "w-0", {"step": "6"})
+
+    def cut_off(supply, kind, name, paths):
+        if name:
+            raise ProviderError("it is cut off")
+        note(supply, kind, name, paths)
+
+    monkeypatch.setattr(Supply, "_note", cut_off)
+    end = node.live(LifeSpec(1, resumes=str(fetched)), lifecycle={"outputs": ("step",)}).end()
+    node.stop(1)
+
+    assert (end.cause, node.fetch(fetched, "step").files) == (EndCause.START, 0)
 
 
 def test_a_job_resumes_once_and_a_mistyped_output_keeps_its_container(make, engine, tmp_path):

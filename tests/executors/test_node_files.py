@@ -229,3 +229,15 @@ def test_a_full_disk_is_named_and_the_fetch_succeeds_when_there_is_room(tmp_path
         ),
         "600000",
     ]
+
+
+def test_a_checkpoint_that_was_only_brought_is_not_fetched(tmp_path):
+    work = str(write(tmp_path / "work", {"state": "half of it"}))
+
+    before = files.outputs_to_fetch(str(tmp_path), work, ["state"])
+    is_kept = files.has_unfetched(str(tmp_path), work)
+    files.note_start(str(tmp_path), ["state"])
+    after = files.outputs_to_fetch(str(tmp_path), work, ["state"])
+
+    assert (before.entries, before.missing, is_kept) == ([], ["state"], False)
+    assert ([one.path for one in after.entries], after.missing) == (["state"], [])

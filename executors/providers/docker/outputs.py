@@ -15,8 +15,10 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.files import parts_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
+from cluster_reconciler.executors.providers.docker import record
 from cluster_reconciler.executors.providers.docker.disk import PIECE_BYTES, Disk
 from cluster_reconciler.executors.providers.docker.engine import NoAnswer, Refused
+from cluster_reconciler.executors.providers.docker.supply import supplied
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched
 
 SINGLY_MAX = 32
@@ -124,6 +126,8 @@ class Fetch:
 
     def bring(self, patterns: Sequence[str]) -> list[str]:
         """Returns the patterns that match nothing.  Raises ProviderError."""
+        if "inputs" in supplied(self._disk) and record.read(self._disk) is None:
+            return list(patterns)  # No command has begun; see `files.outputs_to_fetch`.
         found = {one: self._match(one) for one in patterns}
         self._tops = {path for paths in found.values() for path in paths}
         by_folder = defaultdict(list)

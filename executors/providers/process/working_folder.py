@@ -72,9 +72,7 @@ class WorkingFolder:
 
     def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
         """See `Fetches.poll`.  A large file that goes with the lease is linked, not copied."""
-        with suppress(OSError):  # The outputs may have changed since the start.
-            files.note_unfetched(self._lease, paths)
-        outputs = files.match_outputs(self._path, paths)
+        outputs = files.outputs_to_fetch(self._lease, self._path, paths)
         if self.workdir:
             outputs = _without_fetched(outputs, transfer.folder)
         transfer.total = outputs.size
