@@ -66,6 +66,8 @@ class ProviderError(PicklableError):
 
     `retry_after` is the least time until the next call, as a timedelta or in seconds.  `needs_user`
     says that no retry helps until somebody acts, as with a wrong key, no credit or no quota.
+    `is_away` says of a fetch that the machine cannot be destroyed now either, so that
+    `fetch_timeout` does not run out.
     """
 
     def __init__(
@@ -75,12 +77,15 @@ class ProviderError(PicklableError):
         retry_after: timedelta | float | None = None,
         *,
         needs_user: bool = False,
+        is_away: bool = False,
     ) -> None:
         """Raises ValueError: `retry_after` is neither a timedelta nor a number of seconds."""
         super().__init__(reason)
         if retry_after is not None:
             retry_after = duration("retry_after", retry_after, least=None)
-        self.error = EffectError(reason, disposition, retry_after, needs_user=bool(needs_user))
+        self.error = EffectError(
+            reason, disposition, retry_after, needs_user=bool(needs_user), is_away=bool(is_away)
+        )
 
 
 class SwarmTicket(Struct, frozen=True, gc=False):

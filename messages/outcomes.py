@@ -133,6 +133,8 @@ class EffectError(Struct, frozen=True, gc=False):
     whether an earlier one had an effect."""
     needs_user: bool = False
     """No retry helps until somebody acts."""
+    is_away: bool = False
+    """Of a fetch: the provider's service does not answer, so a destroy would fail as well."""
 
 
 @final

@@ -53,7 +53,7 @@ def life_events(
         else:
             yield EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
     if now.fetch != was.fetch:
-        yield from _fetch(now)
+        yield from _fetch(node, now)
 
 
 def _is_told(was: Ending | None, now: Ending) -> bool:
@@ -83,7 +83,7 @@ def _end(node: ManagedNode, life: Life, at: datetime, restarts: int) -> Iterator
         )
 
 
-def _fetch(life: Life) -> Iterator[News]:
+def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
     match life.fetch:
         case Fetching():
             yield EventKind.PROGRESS, f"fetching its outputs: {progress_text(life.fetch)}"
@@ -92,7 +92,8 @@ def _fetch(life: Life) -> Iterator[News]:
                 moved = f"; what was there is now in {earlier}" if earlier else ""
                 what = f"{counted(files, 'file')} ({size_text(size)})"
                 yield EventKind.FETCHED, f"fetched {what} to {life.fetched_to}{moved}"
-            if missing:
+            # An unfinished job is not expected to have its results.
+            if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
                 yield EventKind.WARNING, f"has no output {listed(missing)}"
         case NotFetched(reason):
             yield EventKind.WARNING, lost_outputs(reason)

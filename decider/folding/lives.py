@@ -38,6 +38,10 @@ from cluster_reconciler.messages import (
 
 FETCH_POLL = timedelta(milliseconds=200)
 """Between two questions about a fetch.  A provider waits for a few seconds before it answers."""
+FETCH_GRACE = timedelta(minutes=2)
+"""A fetch gets at least so long after a service was away."""
+BILLED_AWAY_MAX = timedelta(hours=24)
+"""A machine that costs money is kept at most so much longer than `fetch_timeout` for that."""
 
 _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
 _FAILURES = _OWN_ENDS | {EndCause.START, EndCause.LOST}
@@ -168,7 +172,21 @@ def fold_failed_fetch(
         return node
     reason = f"its outputs cannot be fetched: {error.reason}"
     failed = count_failure(node, reason, now, retry, error.retry_after)
+    if error.is_away:
+        life = _with_grace(node, life, now)
     return _unless_stuck(failed, life, error.reason, now)
+
+
+def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
+    """To give up now would free nothing.  It would only have the machine destroyed as soon as it
+    can be reached again."""
+    timeout = lifecycle_of(node).fetch_timeout
+    if node.bill and now - (node.deleting_since or now) - BILLED_AWAY_MAX >= timeout:
+        return life
+    since = life.stuck_since or now
+    if later(since, timeout) < later(now, FETCH_GRACE):
+        since = later(now, FETCH_GRACE) - timeout
+    return replace(life, stuck_since=since)
 
 
 def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:

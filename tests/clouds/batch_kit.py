@@ -68,13 +68,16 @@ class Batch:
             self._end_all(f"{machine}-step")
         self._firsts[machine].terminate()
 
+    def suspend(self, machine):
+        self.change(machine, waiting="it is suspended", is_queued=True)
+        self._freeze(machine)
+        self._end_all(f"{machine}-step")
+
     def kill(self, machine, cause):
         """As when its node fails."""
         if machine in self.machines and self.machines[machine].alive:
             self.change(machine, alive=False, cause=cause)
-        for pid in self._pids(machine):  # None may see the end of another.
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGSTOP)
+        self._freeze(machine)  # None may see the end of another.
         self._end_all(f"{machine}-step")
         self._end_all(machine)
         self._firsts[machine].wait()
@@ -82,6 +85,11 @@ class Batch:
     def end(self):
         for machine in [*self._firsts]:
             self.destroy(machine)
+
+    def _freeze(self, machine):
+        for pid in self._pids(machine):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
 
     def _is_over(self, machine):
         return self._firsts[machine].poll() is not None

@@ -7,10 +7,20 @@ from contextlib import contextmanager
 
 import pytest
 
-from cluster_reconciler import Cluster, ClusterShape, Group, JobsFailed, MachinesProvider
+from cluster_reconciler import (
+    Cluster,
+    ClusterShape,
+    EventKind,
+    Group,
+    JobsFailed,
+    MachinesProvider,
+    ProviderError,
+)
 from cluster_reconciler.executors.machines import CommandAddress
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE
 from cluster_reconciler.executors.node.wall_time import THAW_S, WallTime, plan_stop, stop_in
+from cluster_reconciler.executors.providers.remote import endings
+from cluster_reconciler.executors.providers.remote.archive import Archive
 from cluster_reconciler.executors.providers.remote.wall_times import Term, spread
 from tests.clouds.batch_kit import Batch
 from tests.clouds.machines_kit import RETRY
@@ -304,3 +314,43 @@ def test_a_state_dir_that_is_not_shared_is_named(site, monkeypatch):
         site.batch.kill("m0", "its node has failed")
 
         assert "is not on login; set state_dir" in told(cluster, "were not fetched")
+
+
+def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
+    (site.folder / "home").touch()
+    with site.running(WAITS) as cluster:
+        blocked = next(one for one in cluster.events(past=True) if one.kind is EventKind.BLOCKED)
+
+        wait_until(lambda: not site.batch.machines["m0"].alive, "it is cancelled")
+    assert "(state_dir) cannot be used" in blocked.text
+
+
+@pytest.mark.proof
+def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatch):
+    async def cut_off(_archive, link, place, _progress):
+        (work := site.places / place / "work").mkdir(exist_ok=True)
+        (work / "state").write_text("sa")
+        raise ProviderError("the copy is cut off")
+
+    monkeypatch.setattr(Archive, "unpack", cut_off)
+    with site.running(TRAINS, retries=1) as cluster:
+        site.await_starts(1)
+
+        site.batch.terminate("m0", "it was preempted", cuts_links=True)
+
+        with pytest.raises(JobsFailed, match="the copy is cut off"):
+            cluster.wait_finished(30)
+    assert (site.output(), site.left()) == ("saved\n", [])
+
+
+@pytest.mark.proof
+def test_a_suspended_job_does_not_hold_up_the_end_of_the_run(site, monkeypatch):
+    monkeypatch.setattr(endings, "IDLE_S", 0.0)
+    with site.running(f"echo 1 > state; {WAITS}") as cluster:
+        site.await_starts(1)
+
+        site.batch.suspend("m0")
+        wait_until(lambda: "suspended" in str(cluster.status().nodes[0].waits_for), "it shows")
+
+    assert told(cluster, "job-0 is not waited for: it is suspended")
+    assert (site.output(), site.batch.machines["m0"].alive) == ("1\n", False)

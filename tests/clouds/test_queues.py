@@ -31,6 +31,7 @@ from tests.process.process_kit import wait_until
 from tests.ssh.ssh_kit import failure, first, restarts, workers
 
 IN_QUEUE = {"the scheduler: Resources"}
+HASTY_LOGIN = replace(HASTY, endpoint_timeout=timedelta(minutes=1))
 
 
 @pytest.fixture(autouse=True)
@@ -378,3 +379,44 @@ def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypa
 
         wait_until(lambda: waits(cluster) == {None}, "it answers")
         assert (failures(cluster), restarts(cluster)) == ([], 0)
+
+
+def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
+    scheduler = Scheduler(tmp_path)
+    provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
+    with Cluster.start(workers(1), providers=[provider], retry=HASTY_LOGIN) as cluster:
+        cluster.wait_converged(30)
+        [held] = provider.list_leases(1)
+
+        def fault():
+            with pytest.raises(ProviderError) as raised:
+                provider.fetch_outputs(held.identity, held.lease, ["a"], str(tmp_path / "out"))
+            return raised.value.error
+
+        scheduler.cut("j0")
+        wait_until(lambda: cluster.status().nodes[0].unreachable, "it is cut")
+        assert not fault().is_away
+        scheduler.is_away = True
+        assert "get 1h (`unattended`)" in first(cluster, EventKind.WARNING, "the server is away")
+        assert fault().is_away
+
+        scheduler.start("j0")
+        scheduler.is_away = False
+
+
+@pytest.mark.parametrize("outage", ["server", "suspension"])
+def test_a_link_is_tried_at_once_when_its_outage_is_over(tmp_path, hasty, monkeypatch, outage):
+    monkeypatch.setattr(link, "RELAYED_FIRST_PAUSE_S", 3600)
+    scheduler = Scheduler(tmp_path)
+    with running(scheduler, workers(1)) as cluster:
+        cluster.wait_converged(30)
+        scheduler.is_away = outage == "server"
+        scheduler.change("j0", is_queued=outage == "suspension")
+        scheduler.cut("j0")
+        wait_until(lambda: cluster.status().nodes[0].unreachable, "it is cut")
+        await_listings(scheduler, 2)
+
+        scheduler.start("j0")
+        scheduler.is_away = False
+
+        wait_until(lambda: waits(cluster) == {None}, "it answers")

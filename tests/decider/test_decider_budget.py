@@ -442,3 +442,15 @@ BROKEN_BUDGET = [
 def test_the_checks_find_what_is_wrong(said, check):
     with pytest.raises(AssertionError, match=said):
         check()
+
+
+@pytest.mark.parametrize(("hours", "is_kept"), [(23, True), (25, False)])
+def test_an_outage_keeps_a_billed_machine_for_its_outputs_for_a_day_at_most(hours, is_kept):
+    world = Rented(job(outputs=("a",), fetch_timeout=10))
+    away = ProviderError("its API is away", retry_after=hours * HOUR, is_away=True)
+    world.provider.script.fetch("g-0").fail(away, times=None)
+
+    world.exit("g-0")
+    world.run(26 * HOUR)
+
+    assert bool(world.live) == is_kept

@@ -12,6 +12,7 @@ from cluster_reconciler.messages import (
     DesiredNodeShape,
     Drain,
     EndCause,
+    Fetched,
     Fetching,
     LifeEnd,
     NodeLost,
@@ -439,3 +440,35 @@ def test_repair_share_holds_back_losses_but_no_command_that_was_seen_to_exit(exi
     world.run(10)
 
     assert world.provider.world.creations() == 3 + replaced
+
+
+def is_away(_call, _effect):
+    raise ProviderError("log in again", is_away=True)
+
+
+def test_outputs_outlast_an_outage_of_their_service_and_a_slow_reconnect():
+    world, back = World(job(outputs=("a",), fetch_timeout=10)), []
+    faults = iter([refuses("no link yet")])
+
+    def fetch(call, effect):
+        return next(faults, lambda *_: effect())(call, effect) if back else is_away(call, effect)
+
+    world.provider.script.fetch("g-0").play(fetch, None)
+    world.exit("g-0")
+
+    world.run(1000)
+    back.append(True)
+    world.run(200)
+
+    assert world.states == {"g-0": "succeeded"} and not world.live
+
+
+@pytest.mark.parametrize(("code", "warnings"), [(0, ["g-0 has no output a"]), (1, [])])
+def test_only_a_job_that_has_succeeded_is_expected_to_have_its_outputs(code, warnings):
+    world = World(job(outputs=("a",), retries=0))
+    world.provider.script.fetch("g-0").play(lambda *_: Fetched(missing=("a",)), None)
+
+    world.exit("g-0", code=code)
+    world.run(10)
+
+    assert (world.told("warning"), world.live) == (warnings, frozenset())

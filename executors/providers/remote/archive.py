@@ -39,7 +39,8 @@ class Archive:
                 link.archives.pop(self.source, None)
                 offsets = range(0, self._size, PIECE_BYTES)
                 for index in range(0, len(offsets), PIECES_AT_ONCE):
-                    progress(f"{what}, {offsets[index] / 1e6:.0f} of {self._size / 1e6:.0f} MB")
+                    if self._size >= 1e6:
+                        progress(f"{what}, {offsets[index] / 1e6:.0f} of {self._size / 1e6:.0f} MB")
                     some = offsets[index : index + PIECES_AT_ONCE]
                     await asyncio.gather(*(self._upload(link, offset) for offset in some))
                 link.archives[self.source] = self.name

@@ -27,7 +27,6 @@ from cluster_reconciler.executors.providers.remote.download import Download
 from cluster_reconciler.executors.providers.remote.leases import Leases
 from cluster_reconciler.executors.providers.remote.link import Message
 from cluster_reconciler.executors.providers.remote.listing import Listed
-from cluster_reconciler.executors.providers.remote.lookout import why_stopped
 from cluster_reconciler.executors.providers.remote.node import Node
 from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.remote.shared_disk import (
@@ -149,7 +148,9 @@ class Endings(Leases):
             return await self._expired(identity, end, found)
         if (listed := rental.listed) is not None and listed.alive and not rental.has_died:
             return end  # It is only silent.
-        why = why_stopped(listed) if listed and not listed.alive else "its machine has ended"
+        why = f"{self._lookout.name_of(machine)} has ended"
+        if listed is not None and not listed.alive:
+            why = self._lookout.why_stopped(listed)
         cause, follow, details = end.reason.partition(DETAILS)
         reason = why if end.cause is EndCause.LOST else f"{cause}; then {why}{follow}{details}"
         return replace(end, reason=reason, is_last=True)

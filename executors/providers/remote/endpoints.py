@@ -20,10 +20,10 @@ from cluster_reconciler.executors.providers.remote.archive import Archives
 from cluster_reconciler.executors.providers.remote.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.commands import Commands
 from cluster_reconciler.executors.providers.remote.last_addresses import LastAddresses
-from cluster_reconciler.executors.providers.remote.link import happens
+from cluster_reconciler.executors.providers.remote.link import AgentFailed, Unreachable, happens
 from cluster_reconciler.executors.providers.remote.listing import Listed, Listing
 from cluster_reconciler.executors.providers.remote.logins import wait_for_login
-from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_stopped
+from cluster_reconciler.executors.providers.remote.lookout import Lookout
 from cluster_reconciler.executors.providers.remote.node import RECONNECT_S, Earlier, Node
 from cluster_reconciler.executors.providers.remote.rental import Rental
 from cluster_reconciler.executors.providers.remote.resumption import Resumptions
@@ -82,6 +82,8 @@ class Endpoints(Commands):
             self._links.run(happens(link.tried, RECONNECT_S))
             if link.up.is_set():
                 node.waits(None)
+                if self._slots is None and rental.is_new and not rental.has_had_login:
+                    self._try_folder(node)
                 self._rentals.setdefault(identity, rental).has_had_login = True
                 self._addresses.forget(lease.lease_id)
                 if self._slots is None:
@@ -90,6 +92,15 @@ class Endpoints(Commands):
                 ports = link.address.ports if isinstance(link.address, SshAddress) else ()
                 return EndpointLookup(HostEndpoint(link.peer_host, link.name, peer_ports=ports))
         return self._without_login(identity, rental, node, is_first=is_first)
+
+    def _try_folder(self, node: Node) -> None:
+        """A machine on which no command can start is given back at once."""
+        try:
+            with suppress(Unreachable):  # The start tries it again.
+                self._links.run(node.claim())
+        except AgentFailed as error:
+            reason = f"{error}; set state_dir to a folder that you may write to"
+            raise ProviderError(reason, Disposition.ATTEMPT_ENDING, needs_user=True) from error
 
     def _without_login(
         self, identity: AttemptIdentity, rental: Rental, node: Node | None, *, is_first: bool
@@ -136,8 +147,8 @@ class Endpoints(Commands):
             return EndpointLookup(is_queued=True)
         if found.is_offline and node is not None and node.link.up.is_set():
             return EndpointLookup()  # It has answered during the listing.
-        self._lookout.give_up(identity, rental, why_stopped(found))
-        raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
+        self._lookout.give_up(identity, rental, self._lookout.why_stopped(found))
+        raise ProviderError(self._lookout.why_stopped(found), Disposition.ATTEMPT_ENDING)
 
     def _never_starts(
         self, identity: AttemptIdentity, rental: Rental, found: Machine

@@ -40,7 +40,7 @@ class Links:
         """False: whoever hears `broke` says what is wrong, once for all links."""
         self.known: dict[str, set[str]] = defaultdict(set)
         """The `Link.known` of each host.  Any thread may add to it."""
-        self._settings, self._are_booted = settings, are_booted
+        self.settings, self._are_booted = settings, are_booted
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()
         self._warned: dict[Link, Phase] = {}
@@ -77,7 +77,7 @@ class Links:
 
     def login_of(self, host: str) -> Login:
         """With these settings."""
-        settings = self._settings
+        settings = self.settings
         return Login(host, settings.python, settings.ssh_config, settings.state_dir)
 
     def tries(self, login: Login) -> bool:
@@ -89,7 +89,7 @@ class Links:
     def take(self, address: Address) -> Link:
         """The link to this address.  It lives until all who took it have given it back."""
         if address not in self._links:
-            self._links[address] = link = Link(address, self._settings, self._changed)
+            self._links[address] = link = Link(address, self.settings, self._changed)
             if self._are_booted:  # A rented machine ends with its place.
                 link.abandoned = Abandoned(self.login_of(link.name))
                 link.known = self.known[link.name]
@@ -99,6 +99,11 @@ class Links:
     def connected(self) -> list[Link]:
         """Those that are up."""
         return [link for link in self._links.values() if link.up.is_set()]
+
+    async def try_now(self, link: Link | None = None) -> None:
+        """See `Link.try_now`.  None: all links."""
+        for one in [link] if link else self._links.values():
+            one.try_now()
 
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
         """`Link.abandon`, for a place in which a node may have run."""

@@ -135,6 +135,11 @@ class Listing:
         calls = self._runs.get(run_id)
         return calls.newest if calls else None
 
+    def error(self, run_id: RunId) -> str:
+        """Why the call that has ended last gave no answer.  Empty: it gave one."""
+        calls = self._runs.get(run_id)
+        return calls.error if calls else ""
+
     def forget(self, identity: AttemptIdentity) -> None:
         """Its machine was destroyed, so the next question gets a new answer."""
         with self._lock:

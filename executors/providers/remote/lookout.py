@@ -112,10 +112,10 @@ class Lookout:
     ) -> None:
         if found is not None:
             if not found.alive and not self.patience(identity, rental):
-                self.give_up(identity, rental, why_stopped(found))
+                self.give_up(identity, rental, self.why_stopped(found))
         elif self._is_missed(identity, rental, listed) and self.believes(identity, listed):
             reason = f"is gone: provider {self._kind} does not list it any more"
-            self.give_up(identity, rental, f"its machine {rental.machine} {reason}")
+            self.give_up(identity, rental, f"{self.name_of(rental.machine)} {reason}")
 
     def note(self, identity: AttemptIdentity, rental: Rental, found: Machine) -> None:
         """A listing has it."""
@@ -190,6 +190,16 @@ class Lookout:
             if (node := self._nodes.get(identity)) is not None:
                 self._links.run(_fail(node, reason))
 
+    def name_of(self, machine: str | None) -> str:
+        """Such as "job 48"."""
+        return f"{self._machines.traits.noun} {machine}"
+
+    def why_stopped(self, machine: Machine) -> str:
+        """For the failure of its node."""
+        return f"{self.name_of(machine.id)} has stopped" + f": {machine.cause}" * bool(
+            machine.cause
+        )
+
     def twins(self, identity: AttemptIdentity, rental: Rental, listed: Listed | None) -> list[str]:
         """Further machines of the attempt, as after an order that took effect very late."""
         ids = [one.id for one in listed.machines.get(identity, ())] if listed else []
@@ -203,11 +213,6 @@ class Lookout:
                 text = f"{identity.node} has a second machine, {twin}, which is destroyed"
                 self._links.notices.progress(text)
                 self._twins[twin] = in_background("twin", partial(self._machines.destroy, twin))
-
-
-def why_stopped(machine: Machine) -> str:
-    """For the failure of its node."""
-    return f"its machine {machine.id} has stopped" + f": {machine.cause}" * bool(machine.cause)
 
 
 async def _fail(node: Node, reason: str) -> None:

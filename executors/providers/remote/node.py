@@ -197,11 +197,31 @@ class Node:
     async def stop_command(self, life: int) -> LifeEnd | None:
         """See `RunsLives`."""
         self._fence = max(self._fence, life)
-        done = await self._end("stop", fence=self._fence)
+        try:
+            done = await self._end("stop", fence=self._fence)
+        except AgentFailed:  # As when its folder cannot be made.
+            if not await self._has_never_started():
+                raise
+            self._may_run, done = False, None
         if done is None or done["end"] is None:
             return None
         self._has_lived = True
         return life_end(done["end"])
+
+    async def _has_never_started(self) -> bool:
+        if self._has_lived or (self._may_run and self._slots is not None):
+            return False
+        if not self._may_run:
+            return self._is_unused
+        with suppress(AgentFailed):
+            return not (await self.link.ask("outcome", name=self.name, outputs=()))["exists"]
+        return False
+
+    async def claim(self) -> int | None:
+        """Make its place unless it exists.  Returns its slot; None: all are taken."""
+        claim = {"name": self.name, "tags": self._tags, "slots": self._slots, **self.claim_fields()}
+        slot: int | None = (await self.link.ask("claim", **claim))["slot"]
+        return slot
 
     async def remove(self) -> list[str]:
         """End its processes and remove its place.  Returns some files that are lost with it."""
@@ -270,7 +290,7 @@ class Node:
         if link.up.is_set():
             return None
         if self._has_stopped:
-            return NotFetched(f"its machine {link.name} has stopped")
+            return NotFetched(f"{'its machine ' * (not link.is_relayed)}{link.name} has stopped")
         if self._slots is None or monotonic() < self._stopped_at():
             raise Unreachable(f"the outputs cannot be fetched now: {link.trouble()}")
         root = link.machine.get("root", f"{link.settings.state_dir or 'STATE_DIR'}/host-*")
@@ -464,9 +484,7 @@ class Node:
     async def _begin(self, session: Session, found: Message) -> None:
         link, spec, life = self.link, session.spec, session.asked.life
         # Again, because a place without a keeper is free while the connection is broken.
-        claim = {"name": self.name, "tags": self._tags, "slots": self._slots, **self.claim_fields()}
-        slot = (await link.ask("claim", **claim))["slot"]
-        if slot is None:
+        if (slot := await self.claim()) is None:
             session.fail("another run has taken its place")
             return
         if self.gpus is not None:

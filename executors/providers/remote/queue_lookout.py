@@ -17,7 +17,7 @@ from cluster_reconciler.executors.providers.remote.checked_machines import Check
 from cluster_reconciler.executors.providers.remote.held_ends import Held, HeldEnds
 from cluster_reconciler.executors.providers.remote.links import Links
 from cluster_reconciler.executors.providers.remote.listing import Listed
-from cluster_reconciler.executors.providers.remote.lookout import Lookout, why_stopped
+from cluster_reconciler.executors.providers.remote.lookout import Lookout
 from cluster_reconciler.executors.providers.remote.node import Node
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.providers.remote.queue_listing import QueueListing
@@ -60,7 +60,8 @@ class QueueLookout(Lookout):
         lost_after: float,
     ) -> None:
         super().__init__(kind, machines, ownership, links, known, lost_after)
-        self.ends, self.news = HeldEnds(self._hears_end), QueueNews(kind, lambda: links.notices)
+        self.ends = HeldEnds(self._hears_end)
+        self.news = QueueNews(kind, lambda: links.notices, links.settings)
         self.listing.is_watched = self._is_watched
         self.listed = threading.Condition()
         """Notified after each listing."""
@@ -187,6 +188,8 @@ class QueueLookout(Lookout):
 
     def _take(self, listed: Listed) -> None:
         super()._take(listed)
+        if self.listing.error(listed.run_id):  # That of the listing before.
+            self._links.run(self._links.try_now())
         with self.listed:
             self._judged[listed.run_id] = listed.began
             self.listed.notify_all()
@@ -204,6 +207,8 @@ class QueueLookout(Lookout):
         before = rental.listed
         if before is not None and _stage(before) != _stage(found):
             rental.changed_at = monotonic()
+            if before.is_queued and (node := self._nodes.get(identity)) is not None:
+                self._links.run(self._links.try_now(node.link))
         super().note(identity, rental, found)
 
     def _judge(
@@ -218,8 +223,10 @@ class QueueLookout(Lookout):
             if rental.is_due(listed.began) and not self._is_calm(identity, rental):
                 held, last = self.ends.held.get(identity), rental.listed
                 if held is None or held.is_odd or not self._answers(identity):
-                    gone = f"its machine {rental.machine} is gone: it was deleted, or ended unseen"
-                    reason = why_stopped(last) if last and last.cause else gone
+                    gone = (
+                        f"{self.name_of(rental.machine)} is gone: it was deleted, or ended unseen"
+                    )
+                    reason = self.why_stopped(last) if last and last.cause else gone
                     self.give_up(identity, rental, reason)
         elif found.alive or self.patience(identity, rental):
             rental.dead_since = None
@@ -227,7 +234,7 @@ class QueueLookout(Lookout):
             rental.dead_since = rental.dead_since or monotonic()
             is_all = found.cause or found.is_over or not self.listing.is_near(identity.run_id)
             if is_all or rental.has_died:
-                self.give_up(identity, rental, why_stopped(found))
+                self.give_up(identity, rental, self.why_stopped(found))
 
     def believes(self, identity: AttemptIdentity, listed: Listed) -> bool:  # noqa: ARG002
         """Always."""
@@ -265,7 +272,7 @@ class QueueLookout(Lookout):
                 continue
             if rental.dead_since and rental.listed and not rental.has_died:
                 if now > rental.dead_since + self._time_for_cause(identity, rental):
-                    self.give_up(identity, rental, why_stopped(rental.listed))
+                    self.give_up(identity, rental, self.why_stopped(rental.listed))
             elif held is not None:
                 self._decide(identity, rental, held)
             if node is not None and self._is_cut_off(identity) and not rental.has_died:

@@ -3,9 +3,12 @@
 import re
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 from time import monotonic
 
+from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.provider import Notices
+from cluster_reconciler.executors.providers.remote.link import Settings
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.addresses import group_of
@@ -19,8 +22,10 @@ AGAIN_S = 600.0
 class QueueNews:
     """For any thread."""
 
-    def __init__(self, kind: str, notices: Callable[[], Notices]) -> None:
+    def __init__(self, kind: str, notices: Callable[[], Notices], settings: Settings) -> None:
         self._kind, self._notices = kind, notices
+        key = "unattended" if settings.unattended > settings.lost_after else "lost_after"
+        self._patience = f"{format_duration(timedelta(seconds=settings.orphan_after))} (`{key}`)"
         self._lock = threading.Lock()
         self._since: dict[AttemptIdentity, float] = {}
         self._seen_at: dict[tuple[str, str], float] = {}
@@ -54,7 +59,7 @@ class QueueNews:
         if error:
             text = (
                 f"provider {kind} cannot list its machines: {error}; queued nodes keep their "
-                "places, and the others get `lost_after` to answer"
+                f"places, and the others get {self._patience} to answer"
             )
         elif silent:
             names = sorted(silent)

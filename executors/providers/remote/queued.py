@@ -23,7 +23,6 @@ from cluster_reconciler.executors.providers.remote.addresses import NoAddressYet
 from cluster_reconciler.executors.providers.remote.endings import Endings
 from cluster_reconciler.executors.providers.remote.listing import Listed
 from cluster_reconciler.executors.providers.remote.logins import wait_for_login
-from cluster_reconciler.executors.providers.remote.lookout import why_stopped
 from cluster_reconciler.executors.providers.remote.node import Node
 from cluster_reconciler.executors.providers.remote.queue_lookout import NEXT_LISTING, QueueLookout
 from cluster_reconciler.executors.providers.remote.rental import Rental
@@ -35,6 +34,7 @@ from cluster_reconciler.messages import (
     Disposition,
     EndCause,
     EndpointLookup,
+    FetchAnswer,
     LeaseAbsent,
     LeaseCreated,
     LeaseFacts,
@@ -166,7 +166,7 @@ class Queued(Endings):
             if found is None or found.is_over:
                 return LeaseAbsent()
             if not (found.alive or found.never_starts):
-                raise ProviderError(why_stopped(found), Disposition.ATTEMPT_ENDING)
+                raise ProviderError(self._lookout.why_stopped(found), Disposition.ATTEMPT_ENDING)
             return EndpointLookup(is_queued=found.is_queued)
         if rental.cause:
             raise ProviderError(rental.cause, Disposition.ATTEMPT_ENDING)
@@ -217,13 +217,43 @@ class Queued(Endings):
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
         """See `Endings`.  An end that the machine has caused is named after the machine's."""
-        end, rental = super().stop_command(identity, lease, life), self._rentals.get(identity)
+        try:
+            end = super().stop_command(identity, lease, life)
+        except ProviderError as error:
+            if not (why := self._why_frozen(identity)):
+                raise
+            # Its gang must not start again beside a member that may wake up.
+            if self._disk is None or self._lifecycle(identity).together:
+                self._links.notices.waits(identity, Wait(QUEUED + why, unreachable=True))
+                raise ProviderError(f"its command cannot be stopped now: {why}") from error
+            # Whatever follows ends the command first: the destroy, or the next life.
+            self._links.notices.waits(identity, None)
+            self._links.notices.progress(f"{identity.node} is not waited for: {why}")
+            return self._links.run(self._end_on_disk(identity, lease.lease_id))
+        rental = self._rentals.get(identity)
         if self._queue is None or end is None or rental is None or not rental.cause:
             return end
         if end.cause is EndCause.LOST or self._queue.ends.is_doubtful(identity, end):
             cause, reason = EndCause.LOST, rental.cause
             return replace(end, cause=cause, reason=reason, exit_code=None, is_last=True)
         return end
+
+    def _why_frozen(self, identity: AttemptIdentity) -> str:
+        listed = rental.listed if (rental := self._rentals.get(identity)) else None
+        if self._queue is None or listed is None or not (listed.alive and listed.is_queued):
+            return ""
+        return listed.waiting or "its machine is suspended"
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """See `Endings`.  A fault during an outage of the service says so, also on a cloud."""
+        try:
+            return super().fetch_outputs(identity, lease, paths, folder)
+        except ProviderError as error:
+            if self._slots is None and self._listing.error(identity.run_id):
+                error.error = replace(error.error, is_away=True)
+            raise
 
     def _is_hidden(self, identity: AttemptIdentity, rental: Rental) -> bool:
         """A scheduler knows each id that it has given out."""
