@@ -59,8 +59,9 @@ class Lives:
             found["exit_code"] = life.end.exit_code
         if type(life.fetch) is Fetched:
             found |= {"outputs": life.fetched_to or None, "missing_outputs": life.fetch.missing}
-        elif life.resumes and not life.has_run:
-            found["outputs"] = life.resumes
+        is_awaited = life.result is not None and life.has_run and life.fetch is None
+        if life.resumes and not (life.fetched_to or life.has_succeeded or is_awaited):
+            found["outputs"] = life.resumes  # `up --failed` goes on from there.
         found["has_old_code"] = life.code not in {
             "",
             self._desired.shape.code.get(group, life.code),

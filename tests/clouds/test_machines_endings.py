@@ -325,7 +325,7 @@ def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
     assert "(state_dir) cannot be used" in blocked.text
 
 
-@pytest.mark.proof
+@pytest.mark.slow
 def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatch):
     async def cut_off(_archive, link, place, _progress):
         (work := site.places / place / "work").mkdir(exist_ok=True)
@@ -340,6 +340,7 @@ def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatc
 
         with pytest.raises(JobsFailed, match="the copy is cut off"):
             cluster.wait_finished(30)
+        assert cluster.status().nodes[0].outputs == str(site.folder / "outputs" / "job-0")
     assert (site.output(), site.left()) == ("saved\n", [])
 
 
