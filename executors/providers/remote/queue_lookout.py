@@ -26,7 +26,7 @@ from cluster_reconciler.executors.providers.remote.rental import Rental, Rentals
 from cluster_reconciler.executors.queues import QUEUED, HearsLosses
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
-GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.3, 5.0, 0.25
+GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.15, 5.0, 0.25
 """Between two listings while a machine does not answer: this share of the time since its change."""
 IDLE_S = 8.0
 """The same while all machines answer."""
@@ -34,6 +34,8 @@ QUIET_S = 0.15
 """A series of orders or destroys has ended when none has come for so long."""
 LOOKUP_S, LOOKUP_MAX_S = 0.01, 30.0
 """Between two look-ups of all nodes together, and at most between those of one node."""
+MEET_S, MEET_MOST = 0.3, 32
+"""A look-up waits for a listing that is so near, unless it would hold up more look-ups."""
 TICK_S = 0.5
 CAUSE_S = 5.0
 """A scheduler gets so long to name the cause of an end."""
@@ -146,7 +148,7 @@ class QueueLookout(Lookout):
         last = max(calls.began, calls.ended)
         due = last + (max(_gap(calls.began - max(changes)), least) if changes else IDLE_S)
         if self._urged_at > calls.began:
-            due = calls.began + GAP_MIN_S / 2
+            due = calls.began + GAP_MIN_S
         elif self._changing or self._changed_at > calls.began:
             quiet = max(QUIET_S, least, 2 * self._machines.pacers["create"].seconds)
             ends = math.inf if self._changing else max(self._changed_at + quiet, last + QUIET_S)
@@ -173,6 +175,14 @@ class QueueLookout(Lookout):
     def _change_of(self, identity: AttemptIdentity, rental: Rental) -> float:
         node = self._nodes.get(identity)
         return max(rental.changed_at, node.link.down_since if node else 0.0)
+
+    def meet(self, run_id: RunId) -> None:
+        """Wait for a near listing.  A look-up that has just missed it would lose a whole gap."""
+        is_near = self._due.get(run_id, math.inf) < monotonic() + MEET_S / 2
+        is_near |= self.listing.is_out(run_id)
+        if is_near and len(self._rentals) <= MEET_MOST and not self.listing.trouble(run_id):
+            with self.listed:
+                self.listed.wait(MEET_S)
 
     def news_in(self, identity: AttemptIdentity, rental: Rental) -> float:
         """The seconds after which a look-up of this machine is worth while."""

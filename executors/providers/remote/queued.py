@@ -128,8 +128,10 @@ class Queued(Endings):
         """See `Endpoints`.  A machine that is being ended gets no command, although it answers."""
         if (rental := self._rentals.get(identity)) is not None and rental.cause:
             raise ProviderError(rental.cause, Disposition.ATTEMPT_ENDING)
+        queue, listed = self._queue, rental.listed if rental else None
+        if queue and listed and listed.is_queued and identity not in self._nodes:
+            queue.meet(identity.run_id)
         answer = super().lookup_endpoint(identity, lease)
-        queue = self._queue
         if queue is None or rental is None or isinstance(answer, LeaseAbsent):
             return answer
         if answer.endpoint is not None:
