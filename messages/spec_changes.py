@@ -10,6 +10,7 @@ from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.money import MAX_PRICE
 from cluster_reconciler.messages.shape import (
     ClusterShape,
+    DesiredNodeShape,
     LogicalNodeSpec,
     RunNodeGroupSpec,
     expand_node_group,
@@ -17,6 +18,14 @@ from cluster_reconciler.messages.shape import (
 
 COPY = "copy"
 """The key of `shape.options` that names the folder with the node's code."""
+
+_RESOURCES = (
+    "cpus", "memory", "shm_size", "gpu", "gpus", "ignore_gpu_use", "time", "partition", "account",
+    "qos", "sbatch", "instance_type", "spot", "min_cuda", "min_duration", MAX_PRICE,
+)  # fmt: skip
+"""The keys of `shape.options` that say what a job may use, and not what it does."""
+_ENABLE = "enable"
+"""The option that names those others that count."""
 
 
 class SpecChange(StrEnum):
@@ -41,6 +50,21 @@ def change_between(old: LogicalNodeSpec, new: LogicalNodeSpec) -> SpecChange:
         return SpecChange.IN_PLACE
     stays = was.restart_on == "same-machine" and of_the_machine(old) == of_the_machine(new)
     return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
+
+
+def is_same_work(old: LogicalNodeSpec, new: LogicalNodeSpec) -> bool:
+    """Whether a job's success under one spec holds for the other: only its resources differ."""
+    change = change_between(_without_resources(old), _without_resources(new))
+    return change in {SpecChange.NONE, SpecChange.IN_PLACE}
+
+
+def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    options = _without_options(spec, *_RESOURCES).shape.options
+    options[_ENABLE] = " ".join(key for key in options.get(_ENABLE, "").split() if key in options)
+    shape = DesiredNodeShape(
+        spec.shape.image, provider_labels=spec.shape.provider_labels, options=options
+    )
+    return replace(spec, shape=shape)
 
 
 def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:

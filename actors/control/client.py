@@ -56,7 +56,8 @@ class Run(LooksInside):
     """A run of this machine.  It holds nothing open, and outlasts restarts of the reconciler.
 
     All methods raise ControlError.  A change waits until all nodes run and jobs have begun, unless
-    `wait=False`.  Durations are timedeltas or seconds.
+    `wait=False`.  Without a timeout it leaves nodes in a scheduler's queue to `wait`.  Durations
+    are timedeltas or seconds.
     """
 
     def __init__(
@@ -277,8 +278,8 @@ class Run(LooksInside):
     def wait_after(
         self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = waiting.WAIT
     ) -> RunStatus:
-        """Wait until all nodes run and jobs have begun, with the events from an earlier moment."""
-        return waiting.wait_after(self._run, news, timeout, default)
+        """Wait as a change does, with the events from an earlier moment."""
+        return waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
         """End all nodes and the run, and wait for that.  If no reconciler runs, one is started for

@@ -96,10 +96,16 @@ class Connection:
                 raise RequestRefused(why)
             if pid is None:
                 raise NoAnswer(self.why_alone())
+            if host := self.folder.other_host():
+                raise NoAnswer(
+                    f"the reconciler of run {self.name} runs on {host}, and answers only there; "
+                    f"log in to {host}, and repeat the command"
+                )
             if time.monotonic() > deadline:
+                where = f" on {host}" if (host := self.folder.host()) else ""
                 raise NoAnswer(
                     f"the reconciler of run {self.name} does not answer: it may be paused; "
-                    f"continue it with `kill -CONT {pid or 'PID'}`, "
+                    f"continue it with `kill -CONT {pid or 'PID'}`{where}, "
                     f"or kill it and run {self._start_again()}"
                 )
             time.sleep(POLL_S / 2)
@@ -165,7 +171,21 @@ class Connection:
     def why_alone(self) -> str:
         """The message for a run without a reconciler."""
         run = self.folder.info()
-        return "; ".join(filter(None, (self._way_back(run), billing_text(run.spend))))
+        parts = self._way_back(run), billing_text(run.spend), self._outputs_left()
+        return "; ".join(filter(None, parts))
+
+    def _outputs_left(self) -> str:
+        record = self.folder.record()
+        if record is None or record.outputs_last is None or not record.unattended:
+            return ""
+        try:
+            alone = time.time() - self.folder.lock.stat().st_mtime
+        except OSError:
+            return ""
+        if (left := round(record.unattended + record.outputs_last - alone)) <= 0:
+            return "outputs that were not fetched may have ended with their pods"
+        lasts = format_duration(timedelta(seconds=left))
+        return f"pods keep the outputs that are not fetched for about {lasts}"
 
     def _way_back(self, run: RunInfo) -> str:
         if run.state == "damaged":

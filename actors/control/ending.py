@@ -174,6 +174,10 @@ def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
     try:
         run.ask(request, protocol.Done)
     except NoAnswer as error:
+        if run.folder.other_host():
+            if request.abandon_outputs:
+                raise
+            return True  # It acts on the mark.
         if run.folder.pid() is not None:
             raise NoAnswer(f"{error}.  The run ends as soon as a reconciler works") from None
         return False
@@ -208,4 +212,6 @@ def keeps_trying(folder: RunFolder) -> str:
     again = f"{hint(folder, 'down')} tries again, with the keys of the terminal in which you run it"
     if not record.is_detached:
         again = f"to give it other keys, restart its service (process {pid})"
+    if host := folder.other_host():
+        again = f"it runs on {host}; there, {again}"
     return f"the reconciler keeps trying, and ends when they are gone\n{again}"

@@ -8,6 +8,7 @@ import fcntl
 import json
 import os
 import shutil
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -36,6 +37,10 @@ VERSION = 1
 ENDED_RUNS = "ended-runs"
 """The folder beside that of the runs, to which a run moves at its end."""
 HANDOVER_S = 15.0
+SILENT_S = 120.0
+"""A reconciler of another host counts as dead when it has not touched its lock for so long."""
+_PID_BYTES = 20
+"""Earlier releases read so much of the lock.  The holder's pid, host and boot follow."""
 
 
 _NOT_RECORDED = Unchecked(
@@ -94,6 +99,8 @@ class Record(Struct, frozen=True):
     """What its drain could not look at."""
     kept_outputs: tuple[str, ...] = ()
     """See `DownReport`."""
+    outputs_last: float | None = None
+    """The seconds after `unattended` at which the first pod ends with its outputs."""
 
 
 class Origin(Struct, frozen=True):
@@ -146,6 +153,42 @@ class _Versioned(Struct):
     version: int
 
 
+class _Holder(Struct, frozen=True):
+    """What the lock file says.  Earlier releases name no host."""
+
+    pid: int
+    host: str = ""
+    boot: str = ""
+
+    @classmethod
+    def of(cls, descriptor: int) -> "_Holder":
+        data = os.pread(descriptor, 512, 0)
+        pid = data[:_PID_BYTES].strip()
+        words = data[_PID_BYTES:].decode(errors="replace").split("\n")
+        # An earlier release overwrites only the first pid.
+        place = words[1:3] if words[0].encode() == pid else []
+        return cls(int(pid) if pid.isdigit() else 0, *place)
+
+    def encoded(self) -> bytes:
+        first = f"{self.pid:<{_PID_BYTES - 1}}\n"
+        return f"{first}{self.pid}\n{self.host}\n{self.boot}\n".encode(errors="replace")
+
+    def may_be_unseen(self, descriptor: int) -> bool:
+        """Whether it lives although the lock is free: on some shared file systems, a lock holds
+        only for the host that has taken it."""
+        if self.host in {"", socket.gethostname()} or self.boot == _boot_id():
+            return False
+        return abs(time.time() - os.fstat(descriptor).st_mtime) < SILENT_S
+
+
+def _boot_id() -> str:
+    """Tells another host from a container of this one, and from this one under a new name."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""
+
+
 T = TypeVar("T")
 
 
@@ -187,13 +230,26 @@ class RunFolder:
             return None
 
     def pid(self) -> int | None:
-        """The reconciler's.  None: none runs.  0: one runs, and has not written its pid."""
+        """The reconciler's.  None: none runs.  0: one runs, and has not written its pid.  Ask
+        `other_host` before you signal it."""
+        return holder.pid if (holder := self._holder()) else None
+
+    def host(self) -> str | None:
+        """Where the reconciler runs.  None: none does, or it has not said so."""
+        return (holder.host or None) if (holder := self._holder()) else None
+
+    def other_host(self) -> str | None:
+        """`host`, unless it is this one.  Login nodes share their home folders."""
+        return host if (host := self.host()) != socket.gethostname() else None
+
+    def _holder(self) -> _Holder | None:
         with suppress(OSError), self.lock.open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                text = file.read(20).strip()
-                return int(text) if text.isdigit() else 0
+                return _Holder.of(file.fileno())
+            if (holder := _Holder.of(file.fileno())).may_be_unseen(file.fileno()):
+                return holder
         return None
 
     def is_ending(self) -> bool:
@@ -267,7 +323,7 @@ class RunFolder:
         return RunInfo(
             record.name or str(record.run_id), key, str(self.path), state, pid, record.run_id,
             record.file, record.background, record.started_at, record.unattended, left,
-            spend=spend, left=len(record.left),
+            spend=spend, left=len(record.left), other_host=self.other_host(),
         )  # fmt: skip
 
     def stored_spend(self) -> SpendView | None:
@@ -320,9 +376,12 @@ class RunFolder:
                 with suppress(BlockingIOError, FileNotFoundError):
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     if os.path.samestat(before := os.fstat(descriptor), self.lock.stat()):
+                        if _Holder.of(descriptor).may_be_unseen(descriptor):
+                            return False
                         self.path.chmod(0o700)
                         with suppress(OSError):
-                            os.write(descriptor, f"{os.getpid():<10}\n".encode())
+                            holder = _Holder(os.getpid(), socket.gethostname(), _boot_id())
+                            os.write(descriptor, holder.encoded())
                             # A start that fails gives the nodes no more time.
                             os.utime(descriptor, (before.st_atime, before.st_mtime))
                         self._held = os.dup(descriptor)
@@ -378,6 +437,10 @@ class RunFolder:
     def release(self) -> None:
         """May be called again."""
         if self._held is not None:
+            with suppress(OSError):  # Other hosts need not wait for `SILENT_S`.
+                before = os.fstat(self._held)
+                os.ftruncate(self._held, _PID_BYTES)
+                os.utime(self._held, (before.st_atime, before.st_mtime))
             os.close(self._held)
             self._held = None
 

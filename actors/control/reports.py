@@ -75,6 +75,8 @@ class RunInfo(Struct, frozen=True):
     """None: it has no budget, and has rented nothing."""
     left: int = 0
     """So many machines have outlasted its drain.  A reconciler that still runs keeps trying."""
+    other_host: str | None = None
+    """The host of `pid`, if that is another one with the same state directory."""
 
 
 class GroupView(Struct, frozen=True):

@@ -168,6 +168,7 @@ def id_taken(folder: RunFolder, remedy: str) -> str:
     run, origin = folder.info(), folder.origin()
     owner = origin.own_file or f"a Python program in {origin.directory or 'another directory'}"
     kept = f" and is kept by process {run.pid}" if run.pid else ""
+    kept += f" on {run.other_host}" if run.other_host else ""
     return (
         f"run {run.name} of {owner} has the same run id ({run.run_id}){kept}; "
         f"{remedy}, or end that run with {end_hint(folder, anywhere=True)}"

@@ -28,12 +28,14 @@ from cluster_reconciler.actors.control.jobs import (
 from cluster_reconciler.actors.control.reports import NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.segments import Cursor
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.queues import is_queued
+from cluster_reconciler.executors.queues import is_queued, waits_its_turn
 from cluster_reconciler.executors.text import some
 
 WAIT = timedelta(minutes=10)
 BRIEF = timedelta(seconds=1)
 """A wait that is no longer is one of many, whose caller tells what holds it up."""
+QUEUE_S = 10.0
+"""How long a change watches nodes in a queue, so that it sees a quick start or a refusal."""
 
 
 def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
@@ -130,14 +132,17 @@ def _why_held(run: Connection, status: RunStatus) -> str:
 
 
 def wait_after(
-    run: Connection, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = WAIT
-) -> RunStatus:
-    """Wait until all nodes run and jobs have begun, with the events from an earlier moment."""
+    run: Connection, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = WAIT,
+    *, leaves_queues: bool = False,
+) -> RunStatus:  # fmt: skip
+    """Wait until all nodes run and jobs have begun, with the events from an earlier moment.
+    `leaves_queues`: without a timeout, also return when only a scheduler holds the run up."""
     from cluster_reconciler.actors.control.giving_up import Failures  # noqa: PLC0415 - slow
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
     failures = Failures(only_waits=True)
     barred, told = set[str](), set[str]()
+    queued_at = inf
     while True:
         began = time.monotonic()
         status = run.status()
@@ -151,12 +156,14 @@ def wait_after(
             return successful(_wait_for_jobs(run, news, timeout) or status)
         if status.finished and status.run.state in {"stopping", "ended"}:
             return status
+        is_queue = leaves_queues and timeout is None and not why and _waits_only_for_queues(status)
+        queued_at = min(queued_at, began) if is_queue else inf
         if ends_for_lack_of_jobs(status):
             if status.run.state == "ended":
                 return status
         elif status.run.state in {"stopping", "ended"}:
             raise RequestRefused(f"run {run.name} is ending")
-        elif status.started if jobs else status.converged:
+        elif (status.started if jobs else status.converged) or began >= queued_at + QUEUE_S:
             return status
         earlier, barred = barred, _waits_for_marked_hosts(status)
         told |= _warn(run, (earlier & barred) - told, timeout)  # One look may see a wait that ends.
@@ -168,6 +175,27 @@ def wait_after(
             calm = {"running", "stopped", "queued"}
             raise _late([n for n in status.nodes if n.state not in calm and not n.result], status)
         time.sleep(min(pause, 2.0, left))
+
+
+def in_queues(status: RunStatus) -> list[NodeView]:
+    """The nodes that wait for their turn at a scheduler."""
+    return [node for node in status.nodes if waits_its_turn(node.waits_for)]
+
+
+def _waits_only_for_queues(status: RunStatus) -> bool:
+    if not in_queues(status):
+        return False
+    # As for `RunStatus.started`: the tasks of a sweep that has begun keep coming and going.
+    jobs = (node for node in status.nodes if node.is_job)
+    begun = {n.group for n in jobs if n.result or n.state in {"setup", "running", "finishing"}}
+    return all(node.group in begun or _is_idle(node) for node in status.nodes)
+
+
+def _is_idle(node: NodeView) -> bool:
+    what = node.waits_for or ""
+    waits_for_others = what.startswith("its gang") or what.endswith(" to be running")
+    is_calm = node.state in {"running", "stopped", "queued"}
+    return is_calm or waits_for_others or waits_its_turn(what)
 
 
 def _waits_for_marked_hosts(status: RunStatus) -> set[str]:

@@ -38,6 +38,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     FAILED,
 )
+from cluster_reconciler.executors.machines import ENDED_AFTER_SUCCESS
 from cluster_reconciler.messages import (
     BootstrapFailed,
     ClusterShape,
@@ -101,7 +102,7 @@ def node_events(
     if old is None:
         return [ClusterEvent(at, EventKind.INSERTED, node_id, new.attempt, "starting")]
     if old.attempt != new.attempt:
-        text = f"restarting (restart {restarts})"
+        text = f"restarting (restart {restarts})" if restarts else "starting"
         return [ClusterEvent(at, EventKind.RESTARTED, node_id, new.attempt, text)]
     was, record, attempt = old.record, new.record, new.attempt
     if new.missing is not old.missing and record is was:
@@ -172,7 +173,7 @@ class NodeHistory:
             self.failures.pop(node_id, None)
             self.exit_codes.pop(node_id, None)
             self.restarts.pop(node_id, None)
-        elif old is not None and (old.attempt != new.attempt or begins_again(old, new)):
+        elif old is not None and (self._is_restart(old, new) or begins_again(old, new)):
             self.restarts[node_id] = self.restarts.get(node_id, 0) + 1
         events = node_events(node_id, old, new, at, self.restarts.get(node_id, 0), cause)
         for event in events:
@@ -184,6 +185,14 @@ class NodeHistory:
                 if event.exit_code is not None:
                     self.exit_codes[node_id] = event.exit_code
         return events
+
+    def _is_restart(self, old: ManagedNode, new: ManagedNode) -> bool:
+        """A node that a change has only taken out of a queue still waits for its first start."""
+        if old.attempt == new.attempt:
+            return False
+        failure, life = self.failures.get(old.record.logical_node_id), old.life
+        has_failed = failure is not None and failure.attempt == old.attempt
+        return has_failed or life is None or life.has_run or life.end is not None
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
@@ -223,6 +232,8 @@ def _failure(
     old: ManagedNode, new: ManagedNode, at: datetime, restarts: int
 ) -> tuple[EventKind, str] | None:
     if new.record.failed_at is not None and old.record.failed_at is None:
+        if new.record.failed_reason == ENDED_AFTER_SUCCESS:
+            return EventKind.PROGRESS, ENDED_AFTER_SUCCESS
         life = new.life
         is_last = life is not None and (life.has_succeeded or is_exhausted(new, life))
         due = None if is_last else new.retry.restart_at

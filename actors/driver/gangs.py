@@ -144,7 +144,7 @@ def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...
 
 def _why_not_whole(gathering: Gathering, group: RunNodeGroupSpec) -> str:
     name, times = group.group_id, "once" if gathering.rounds == 1 else f"{gathering.rounds} times"
-    text = f"the gang {name} has got only a part of its machines {times}, and has given them back"
+    text = f"the gang {name} could not get all its machines, and gave the others back ({times})"
     if has_given_up(gathering):
         text += f"; it rents no more until `restart {name}` or a change of the group"
     return f"{text}; {_way_out(group)}"

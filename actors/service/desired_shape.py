@@ -29,6 +29,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, ne
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.queues import waits_its_turn
 from cluster_reconciler.messages import ClusterShape, NodeStage, ShapeError
 
 
@@ -78,8 +79,12 @@ def edits(file: ClusterShape, running: ClusterShape) -> list[str]:
 class DesiredShape:
     """Safe for threads.  Hold `lock` from a comparison until its use."""
 
-    def __init__(self, cluster: Cluster, file: LoadedShape) -> None:
+    def __init__(
+        self, cluster: Cluster, file: LoadedShape, start: LoadedShape | None = None
+    ) -> None:
+        """`start`: the file with what its providers have looked up."""
         self.cluster = cluster
+        self._providers = (start or file).providers
         self.file = self.started = file
         """The file that was used last, and the one with the settings that the providers have."""
         self.lock = threading.RLock()
@@ -108,16 +113,37 @@ class DesiredShape:
         return replace(updated, seed=written.seed) if updated else written
 
     def compare(self, loading: Loading, *, keeps_scales: bool) -> PlanReport:
-        """The plan from what runs to this file."""
+        """The plan from what runs to this file.  Raises RequestRefused."""
         new, running = loading.loaded, self.cluster.shape
         if new is None or succession_faults(self.file, new):
             return plan_report(Loading(self.file.file, self.file, (), ()), loading)
+        live_settings.refuse_to_move(self._providers, running, new)
         shape = self.shape_for(new, keeps_scales=keeps_scales)
         old = replace(self.started, shape=running, retry=self.retry)
         new = replace(new, shape=shape, generation=shape.generation)
         report = plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
         displaced = live_settings.displaced(self.cluster, old, new)
-        return live_settings.with_moves(report, displaced, shape)
+        return self._with_successes(live_settings.with_moves(report, displaced, shape))
+
+    def _with_successes(self, report: PlanReport) -> PlanReport:
+        """The plan, in which a job that keeps its result is not replaced."""
+        groups = {group.group_id: group for group in report.groups if group.keeps_successes}
+        nodes = self.cluster.status(details=False).nodes if groups else ()
+        unfinished = {n.group for n in nodes if not _has_succeeded(n)}
+        done = {
+            n.node
+            for n in nodes
+            if n.group in groups and _has_succeeded(n)
+            if not (groups[n.group].together and n.group in unfinished)
+        } & {node.node for node in report.nodes if node.change == "replaced"}
+        counts = report.counts
+        return replace(
+            report,
+            nodes=tuple(replace(n, change="kept") if n.node in done else n for n in report.nodes),
+            counts=replace(
+                counts, kept=counts.kept + len(done), replaced=counts.replaced - len(done)
+            ),
+        )
 
     def shape_for(self, new: LoadedShape, *, keeps_scales: bool) -> ClusterShape:
         """What the cluster would get."""
@@ -203,7 +229,7 @@ class DesiredShape:
         report = with_restarts(report, {node for edit in edited.values() for node in edit.nodes})
         lines = (
             *plan_lines(report, edited), *(f"~ {text}" for text in at_once),
-            *self.cautions(shape, repeated),
+            *self.cautions(shape, report),
             *(f"! this undoes `scale`: {text}" for text in _undone(file.shape, running, new)),
             *(f"! {node} stays stopped" for node in shape.canonical().stopped),
         )  # fmt: skip
@@ -238,15 +264,30 @@ class DesiredShape:
         nodes = self.cluster.status(details=False).nodes if again else ()
         return tuple(n.node for n in nodes if n.node in again and _has_succeeded(n))
 
-    def cautions(self, shape: ClusterShape, repeated: Sequence[str]) -> list[str]:
-        """Lines of a plan for what a change does to jobs, and to the end of the run."""
+    def _requeued(self, report: PlanReport) -> list[str]:
+        """The nodes that this plan would send to the end of a scheduler's queue."""
+        replaced = {n.node for n in report.nodes if n.change == "replaced"}
+        nodes = self.cluster.status(details=False).nodes if replaced else ()
+        queued = (n for n in nodes if n.lease_id and waits_its_turn(n.waits_for))
+        return [n.node for n in queued if n.node in replaced]
+
+    def cautions(self, shape: ClusterShape, report: PlanReport) -> list[str]:
+        """Lines of a plan for what a change does to jobs and queues, and to the end of the run."""
         lines = []
-        if repeated:
-            names = ", ".join(map(printable, repeated[:5])) + ", ..." * (len(repeated) > 5)
-            lines.append(f"! {counted(len(repeated), 'succeeded job')} would run again: {names}")
+        if repeated := self.repeated(report):
+            jobs = counted(len(repeated), "succeeded job")
+            lines.append(f"! {jobs} would run again: {_first(repeated)}")
+        if queued := self._requeued(report):
+            places = "its place" if len(queued) == 1 else "their places"
+            nodes = counted(len(queued), "node")
+            lines.append(f"! {nodes} would lose {places} in the queue: {_first(queued)}")
         if self.ends_with_jobs and has_jobs(shape) and not has_jobs(self.cluster.shape):
             lines.append("! the run ends with its services when these jobs have, unless --keep")
         return lines
+
+
+def _first(nodes: Sequence[str]) -> str:
+    return ", ".join(map(printable, nodes[:5])) + ", ..." * (len(nodes) > 5)
 
 
 def _has_succeeded(node: NodeStatus) -> bool:

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 from cluster_reconciler.actors.control.connection import ANSWER_S, Connection
 from cluster_reconciler.actors.control.ending import down, way_out
-from cluster_reconciler.actors.control.errors import ControlError, NotReady
+from cluster_reconciler.actors.control.errors import ControlError, NotReady, RequestRefused
 from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.service.spent_totals import mark_if_spent
 from cluster_reconciler.actors.system.text import printable
@@ -60,6 +60,11 @@ def _retrying(folder: RunFolder) -> int | None:
 
 
 def _stop_retrying(folder: RunFolder, pid: int) -> None:
+    if host := folder.other_host():  # Here that pid is some other process.
+        raise RequestRefused(
+            f"the last reconciler still tries to remove machines, on {host}; "
+            f"log in to {host}, and repeat the command"
+        )
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + ANSWER_S

@@ -152,7 +152,7 @@ class FileWatcher:
         at_once, later = settings_of(report)
         scaled = scales(new.shape, desired.shape_for(new, keeps_scales=True))
         self._listener.say(self._said(report.summary, *lines, *at_once, *scaled))
-        if cautions := desired.cautions(new.shape, desired.repeated(report)):
+        if cautions := desired.cautions(new.shape, report):
             self._listener.warn(self._said(*cautions))
         quote = self._quote(desired.shape_for(new, keeps_scales=True))
         if later:

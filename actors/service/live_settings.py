@@ -1,16 +1,19 @@
-"""Settings that running providers take from an edited file: the hosts of the kind `ssh`."""
+"""Settings that running providers take from an edited file, such as the hosts of the kind `ssh`,
+and those that no run can change."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 
 from msgspec.structs import asdict, replace
 
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.shapes.plans import NodePlan, PlanReport, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.fleet import ChangesSettings
 from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -30,6 +33,32 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
     providers = started.providers.items()
     changed = {name: one.following(new.providers.get(name, one)) for name, one in providers}
     return replace(started, providers=changed)
+
+
+def refuse_to_move(
+    providers: Mapping[ProviderKind, ProviderEntry], running: ClusterShape, new: LoadedShape
+) -> None:
+    """A provider that stays where it is would get the groups that are meant for another place.
+    `providers`: those that run.  Raises RequestRefused."""
+    used = {group.provider for group in (*running.groups, *new.shape.groups)}
+    for name in sorted(used & providers.keys() & new.providers.keys()):
+        if key := _moving_key(providers[name], new.providers[name]):
+            lifecycles = (group.boot.lifecycle for group in running.groups)
+            again = "`up -d`"
+            if any(one and one.is_job for one in lifecycles):
+                again = "`up -d --failed`, which keeps the results and outputs of its jobs"
+            raise RequestRefused(
+                f"providers.{name}.{key} has changed, and a run that is up cannot move; "
+                f"undo that, or end the run with `down` and start it with {again}"
+            )
+
+
+def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
+    """Nobody knows what the arguments of a plug-in mean, so they only wait for a new start."""
+    if old.kind != new.kind:
+        return "kind"
+    was, now = old.whereabouts(), new.pinning(old).whereabouts()
+    return next((key for key in kind_of(old.kind).settings if was.get(key) != now.get(key)), None)
 
 
 def tell_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:

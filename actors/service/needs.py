@@ -12,7 +12,7 @@ from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.resuming import SHORT_TIMEOUT
 from cluster_reconciler.actors.runtime.takeover import begin_call
 from cluster_reconciler.actors.store.file import Stored
-from cluster_reconciler.decider import ClusterState, JobResult
+from cluster_reconciler.decider import ClusterState, JobResult, Life
 from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
 from cluster_reconciler.executors.provider import LeaseState, Provider
@@ -23,7 +23,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.shape import expand_node_group
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 
 class Known(Struct, frozen=True, gc=False):
@@ -32,6 +32,7 @@ class Known(Struct, frozen=True, gc=False):
     spec: LogicalNodeSpec
     price: float | None
     is_done: bool
+    has_succeeded: bool = False
 
 
 class Need(Struct, frozen=True):
@@ -88,7 +89,8 @@ def known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> It
         is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
         has_ended = one.ending or bool(gone and one.bill and one.bill.since < gone)
         if is_done or (not has_ended and (one.lease or one.bill)):
-            yield Known(stored.spec_of(one), one.bill.price if one.bill else None, is_done)
+            price = one.bill.price if one.bill else None
+            yield Known(stored.spec_of(one), price, is_done, _has_succeeded(one.life))
 
 
 def known_in_state(state: ClusterState) -> Iterator[Known]:
@@ -96,7 +98,12 @@ def known_in_state(state: ClusterState) -> Iterator[Known]:
     for node in state.nodes.values():
         is_done = node.life is not None and node.life.result is not None
         if is_done or (is_live(node) and (node.record.lease or node.bill)):
-            yield Known(node.record.desired, node.bill.price if node.bill else None, is_done)
+            price = node.bill.price if node.bill else None
+            yield Known(node.record.desired, price, is_done, _has_succeeded(node.life))
+
+
+def _has_succeeded(life: Life | None) -> bool:
+    return life is not None and life.outcome is JobResult.SUCCEEDED
 
 
 def needs_of(
@@ -112,6 +119,8 @@ def needs_of(
             if spec.logical_node_id in stopped:
                 continue
             if one and one.is_done and change in {SpecChange.NONE, SpecChange.IN_PLACE}:
+                continue
+            if one and one.has_succeeded and is_same_work(one.spec, spec):
                 continue
             if one and not one.is_done and change is not SpecChange.NEW_MACHINE:
                 kept.append(one.price)

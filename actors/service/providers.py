@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterable
+from datetime import timedelta
 
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds import built_in
@@ -10,6 +11,16 @@ from cluster_reconciler.executors.kinds import built_in
 def places_of(loaded: LoadedShape) -> tuple[str, ...]:
     """See `Record.places`."""
     return tuple(sorted(entry.place(name) for name, entry in loaded.providers.items()))
+
+
+def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
+    """The groups whose outputs end with their pods, each with how long after `unattended`."""
+    pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
+    return {
+        group.group_id: lifecycle.fetch_timeout
+        for group in loaded.shape.groups
+        if group.provider in pods and (lifecycle := group.boot.lifecycle) and lifecycle.outputs
+    }
 
 
 def engine_variables() -> dict[str, str]:

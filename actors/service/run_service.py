@@ -155,7 +155,7 @@ class RunService:
                 handler.note_unread(one.identity)
             if one.state is LeaseState.DEAD:
                 handler.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
-        return DesiredShape(cluster, file)
+        return DesiredShape(cluster, file, start)
 
     def keep_unread(self, providers: Sequence[Provider]) -> None:
         """Call it before the cluster starts, so that `logs` gets what nodes have printed alone."""

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.control.selection import current_directory, hint
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.providers import (
     engine_variables,
+    outputs_in_pods,
     places_of,
     use_engine,
     variables_of,
@@ -54,8 +55,9 @@ class StoredRun:
             raise RequestRefused(why)
         if not folder.acquire(create=create):
             holder, end = folder.pid() or "unknown", hint(folder, "down", anywhere=True)
+            where = f" on {host}" if (host := folder.other_host()) else ""
             raise RunKept(
-                f"process {holder} keeps this run already ({folder.info().name}): "
+                f"process {holder}{where} keeps this run already ({folder.info().name}): "
                 f"end it with {end}, or give this cluster a `run_id` or a name of its own"
             )
         self.folder = folder
@@ -155,9 +157,11 @@ class StoredRun:
             self._given = file
         files = {each.file: run_identity.plain(each) for each in (self._given, file)}
         providers = run_identity.providers_after(self.record, file) if self.record else {}
+        lasts = (time.total_seconds() for time in outputs_in_pods(file).values())
         self.update(
             file=file.file, files=files, providers=providers, drain_seconds=drain.total_seconds(),
-            machines_last=machines_last, **self._new_owner(Path(file.file)),
+            machines_last=machines_last, outputs_last=min(lasts, default=None),
+            **self._new_owner(Path(file.file)),
         )  # fmt: skip
 
     def _new_owner(self, file: Path) -> dict[str, object]:

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.providers.common.opt_in import ENABLE
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
-from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import (
     ClusterShape,
     Lifecycle,
@@ -35,7 +35,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.money import MAX_PRICE
 from cluster_reconciler.messages.shape import expand_node_group
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 _SHORT: dict[Path, Path] = {key.destination: (name,) for name, key in SHORT_FORMS.items()}
 """How a file can write these paths."""
@@ -65,6 +65,10 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
         words: str = "restarted on the same machine" if restarts else fate
         if fate == "kept" and plan.changed_in_place:
             words = "kept, changed in place"
+        if fate == "kept" and plan.keeps_successes:
+            again = f"`restart` would run {'them' if others else 'it'} again"
+            yield f"= {names}: kept with the result; {again}"
+            continue
         most = plan.parallel or plan.max_unavailable
         is_paced = most and most <= len(others)
         if others and (restarts or fate == "replaced" or (fate == "added" and plan.parallel)):
@@ -78,7 +82,8 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
             if plan.together and plan.old_count != plan.new_count:
                 yield f"    count: {plan.old_count} -> {plan.new_count}, and a gang starts as one"
             if plan.is_job:
-                yield "    nodes that have finished run again"
+                which = "failed" if plan.keeps_successes else "finished"
+                yield f"    nodes that have {which} run again"
         yield from address_lines(plan, fate)
     if isinstance(report, plans.PlanWithMoves):
         yield from report.moves
@@ -87,6 +92,8 @@ def node_lines(report: plans.PlanReport) -> Iterator[str]:
 def change_words(change: plans.ValueChange) -> str:
     """Return the path, the old value and the new value as text."""
     values = change.old, change.new
+    if change.path.endswith("pod_template") and (parts := _changed_fields(change)):
+        return f"{printable(change.path)}: {some(parts, 8, '; ')}"
     rounded = [
         float(f"{value:.3g}") if type(value) is float and value < 1 else value for value in values
     ]
@@ -94,7 +101,35 @@ def change_words(change: plans.ValueChange) -> str:
         "nothing" if value is None else printable(json.dumps(value, ensure_ascii=False))
         for value in (values if rounded[0] == rounded[1] else rounded)
     )
-    return f"{printable(change.path)}: {old} -> {new}"
+    return f"{printable(change.key or change.path)}: {old} -> {new}"
+
+
+def _changed_fields(change: plans.ValueChange) -> list[str]:
+    """The differences between two JSON documents.  Empty if one is something else."""
+    texts = change.old, change.new
+    try:
+        old, new = (dict(_fields(json.loads(str(text or "{}")), "")) for text in texts)
+    except ValueError:
+        return []
+    return [
+        change_words(replace(change, path=path[1:], old=old.get(path), new=new.get(path)))
+        for path in sorted(old | new)
+        if old.get(path) != new.get(path)
+    ]
+
+
+def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:  # noqa: ANN401
+    """Entries of a list go by their names if they have some, so an insertion moves no other."""
+    if isinstance(value, dict) and (value or not path):
+        for key, one in value.items():
+            yield from _fields(one, f"{path}.{key}")
+    elif isinstance(value, list) and value and all(isinstance(one, dict) for one in value):
+        names = [str(one.get("name", number)) for number, one in enumerate(value)]
+        keys = names if len({*names}) == len(names) else range(len(names))
+        for name, one in zip(keys, value, strict=True):
+            yield from _fields(one, f"{path}[{name}]")
+    else:
+        yield path, value
 
 
 def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
@@ -109,7 +144,7 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
     was = before.shape if before else ClusterShape(after.shape.run_id, 0, ())
     shape = shape_file.next_generation(was, after) if before else after.shape
     groups, nodes = _groups(was, shape, _SHORT if after.is_short else _ALWAYS_SHORT)
-    groups = with_named_nodes(groups, nodes, shape)
+    groups = with_named_nodes(tuple(_with_keys(group, after) for group in groups), nodes, shape)
     settings = _settings(before, after) if before else ()
     providers = (before or after).providers.keys()
     return replace(
@@ -181,6 +216,7 @@ def _groups(
             max_unavailable=becomes.max_unavailable, restarted=restarted,
             changed_in_place=effect is SpecChange.IN_PLACE, is_job=lifecycle.is_job,
             together=lifecycle.together, parallel=becomes.parallel, after=becomes.after,
+            keeps_successes=both == "replaced" and _keeps_successes(was, becomes),
         )  # fmt: skip
         groups.append(planned)
         nodes += [
@@ -198,6 +234,24 @@ def _effect(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> SpecChange:
         stays = lifecycle.restart_on == "same-machine"
         return SpecChange.NEW_LIFE if stays else SpecChange.NEW_MACHINE
     return effect
+
+
+def _keeps_successes(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
+    lifecycle = new.boot.lifecycle or _NO_LIFECYCLE
+    if not lifecycle.is_job or (lifecycle.together and old.count != new.count):
+        return False
+    [was], [becomes] = (expand_node_group(replace(group, count=1)) for group in (old, new))
+    return is_same_work(was, becomes)
+
+
+def _with_keys(group: plans.GroupPlan, file: LoadedShape) -> plans.GroupPlan:
+    """The changes with the keys that the group's kind has for them."""
+    providers = (g.provider for g in file.shape.groups if g.group_id == group.group_id)
+    if not (group.changes and file.is_short and (entry := file.providers.get(next(providers)))):
+        return group
+    own = kind_of(entry.kind).group_keys.items()
+    keys = {format_path(key.destination): name for name, key in own if key.to}
+    return replace(group, changes=tuple(replace(c, key=keys.get(c.path)) for c in group.changes))
 
 
 def _spelt_out(group: RunNodeGroupSpec) -> RunNodeGroupSpec:

@@ -45,6 +45,8 @@ class ValueChange(Struct, frozen=True, gc=False):
     hidden: bool
     """True if a secret in the values is shown as `***`."""
     takes_effect: Literal["at_once", "at_a_new_start"]
+    key: str | None = None
+    """The short key of its group's kind, such as `time` for the path `shape.options.time`."""
 
 
 class GroupPlan(Struct, frozen=True):
@@ -71,6 +73,8 @@ class GroupPlan(Struct, frozen=True):
     together: bool = False
     parallel: int | None = None
     after: tuple[str, ...] = ()
+    keeps_successes: bool = False
+    """Only its resources change, so its jobs that have succeeded are not replaced."""
 
 
 class NodePlan(Struct, frozen=True, gc=False):

@@ -1,6 +1,6 @@
 """Checks for nodes that have lives.  They state what must never happen, whatever the rules are.
 
-- No success is repeated, unless the job was changed or its restart was asked for.
+- No success is repeated, unless the job's work was changed or its restart was asked for.
 - No machine goes before its outputs are fetched or named as lost.
 - No two lives of a node, and no two epochs of a gang, run at the same time.
 - `parallel`, `after` and `max_unavailable` hold.
@@ -36,7 +36,7 @@ from cluster_reconciler.messages import (
     OperationKind,
     StartBootstrap,
 )
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 _ANEW = frozenset({SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE})
 
@@ -127,8 +127,11 @@ def _check_success_is_kept(
         return
     succeeded = life.result is JobResult.SUCCEEDED or life.has_succeeded
     spec = desired.nodes.get(node_id) or desired.stopped.get(node_id)
-    if not succeeded or spec is None or change_between(node.record.desired, spec) in _ANEW:
+    if not succeeded or spec is None or not is_same_work(node.record.desired, spec):
         return
+    is_safe = life.outcome is JobResult.SUCCEEDED and not _lifecycle(node).together
+    if not is_safe and change_between(node.record.desired, spec) in _ANEW:
+        return  # New resources also repeat a job whose outputs were lost, and with it its gang.
     asked = (shape.restarts.get(node_id), shape.restart_lives.get(node_id))
     if _lifecycle(node).together:  # A gang has succeeded only if all its members have.
         count = desired.lives[spec.group_id].count

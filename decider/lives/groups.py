@@ -30,7 +30,7 @@ from cluster_reconciler.decider.steps import Desired, due, holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.money import IS_FREE, RENTED_AT
-from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 
 class Standing(Enum):
@@ -107,12 +107,18 @@ def has_lives(node: ManagedNode | None, spec: Desired) -> bool:
 def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape) -> bool:
     """Whether the command must start anew with all its tries, whatever its result was."""
     change = change_between(node.record.desired, spec)
-    if change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE}:
+    if change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE} and not _success_holds(node, spec):
         return True
     if node.life is not None and node.life.size and lifecycle_of(node).together:
         count = desired.lives[spec.group_id].count
         return node.life.size != count or is_asked_to_restart(node, desired.shape)
     return is_asked_to_restart(node, desired.shape)
+
+
+def _success_holds(node: ManagedNode, spec: LogicalNodeSpec) -> bool:
+    """More time or memory for the rest of a sweep is no reason to repeat this job."""
+    has_succeeded = node.life is not None and node.life.outcome is JobResult.SUCCEEDED
+    return has_succeeded and is_same_work(node.record.desired, spec)
 
 
 def needs_setup(node: ManagedNode, life: Life) -> bool:

@@ -280,7 +280,10 @@ def test_after_a_long_absence_a_partial_gang_gets_a_moment_and_its_rounds_are_re
     world.run_until(lambda: not gathering(world).released, LIMIT)
     world.take_over(down=1)
 
-    assert "only a part of its machines once" in world.status().warnings[0]
+    assert (
+        "could not get all its machines, and gave the others back (once)"
+        in world.status().warnings[0]
+    )
 
 
 def test_the_replay_of_an_older_trace_knows_no_limit():

@@ -22,8 +22,9 @@ from cluster_reconciler.actors.control.folder import RunFolder
 from cluster_reconciler.actors.control.jobs import CANNOT_FETCH
 from cluster_reconciler.actors.control.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.selection import hint
-from cluster_reconciler.actors.control.waiting import remains_of
-from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.control.waiting import in_queues, remains_of
+from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.executors.queues import QUEUED
 
 Verb = Callable[[Options, Output], int]
 
@@ -37,7 +38,7 @@ _CODES = {
     OutOfBudget: exit_codes.BUDGET_SPENT,
     BudgetUsedUp: exit_codes.BUDGET_SPENT,
 }
-NAMED_MAX = 20
+NAMED_MAX, QUEUED_MAX = 20, 5
 
 
 def reported(verb: Verb) -> Verb:
@@ -108,7 +109,9 @@ def progress(options: Options, output: Output) -> Callable[[RunEvent], None]:
             output.say(tables.event_line(event))
             if event.kind == "retry" and CANNOT_FETCH in event.text and not has_told_way_out:
                 has_told_way_out = True
-                output.say("its machine stays for the next try; `down --abandon-outputs` gives up")
+                output.say(
+                    "it is tried again while its machine lasts; `down --abandon-outputs` gives up"
+                )
 
     return tell
 
@@ -121,7 +124,21 @@ def tell_result(status: RunStatus, options: Options, output: Output) -> int:
         output.data(as_json(status))
     elif not options.quiet:
         output.data("\n".join([tables.headline(status), *tables.cost_lines(status.run)]))
+        _tell_queued(status, output)
     return exit_codes.DONE
+
+
+def _tell_queued(status: RunStatus, output: Output) -> None:
+    if not (queued := in_queues(status)):
+        return
+    folder = RunFolder(Path(status.run.folder))
+    are, them = ("is", "it") if len(queued) == 1 else ("are", "them")
+    output.say(f"{counted(len(queued), 'node')} {are} queued:")
+    for node in queued[:QUEUED_MAX]:
+        output.say(printable(f"  {node.node}: {str(node.waits_for).removeprefix(QUEUED)}"))
+    if len(queued) > QUEUED_MAX:
+        output.say(f"  and {len(queued) - QUEUED_MAX} more")
+    output.say(printable(f"{hint(folder, 'status')} and {hint(folder, 'wait')} follow {them}"))
 
 
 def tell_end(status: RunStatus, options: Options, output: Output) -> int:

@@ -43,13 +43,17 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
     rows = [
         (
             run.name if names.count(run.name) == 1 else run.id, run.state,
-            _nodes_of(run), *_money(run.spend)[:money], run.pid, _age(run.started_at, now),
+            _nodes_of(run), *_money(run.spend)[:money], _pid(run), _age(run.started_at, now),
             _unattended(run), run.file or _PROGRAM,
         )
         for run in runs
     ]  # fmt: skip
     columns = "NAME", "STATE", "NODES", *("PER HOUR", "SPENT")[:money], "PID", "AGE", "UNATTENDED"
     return table((*columns, "FILE"), rows)
+
+
+def _pid(run: RunInfo) -> int | str | None:
+    return f"{run.pid} on {run.other_host}" if run.other_host else run.pid
 
 
 def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:

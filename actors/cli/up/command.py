@@ -375,7 +375,9 @@ class UpSession:
         if is_stuck and not self._has_told_way_out:
             self._has_told_way_out = True
             abandon = self._service.hint("down --abandon-outputs")
-            self._screen.warn(f"its machine stays for the next try; {abandon} gives the outputs up")
+            self._screen.warn(
+                f"it is tried again while its machine lasts; {abandon} gives the outputs up"
+            )
 
     def _tell_kept_logs(self, cluster: Cluster, name: str) -> None:
         try:

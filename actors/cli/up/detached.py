@@ -31,11 +31,13 @@ from cluster_reconciler.actors.service.earlier_results import (
     last_results,
     mark_told,
 )
+from cluster_reconciler.actors.service.providers import outputs_in_pods
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import BootSpec, ClusterShape
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 from cluster_reconciler.messages.lifecycle import SETUP_TIME
@@ -129,9 +131,24 @@ def _started(folder: RunFolder, loaded: LoadedShape, options: Options, output: O
 
     if folder.pid() is not None or not _launched(folder, options, ask):
         _tell_living(folder, loaded, options, output)
+    elif not options.quiet:
+        _tell_pods_end(folder, loaded, output)
     limit = options.timeout and options.timeout - timedelta(seconds=monotonic() - began)
     run = Run(folder, progress(options, output))
     return run.wait_after(news, limit, once_timeout(loaded.shape))
+
+
+def _tell_pods_end(folder: RunFolder, loaded: LoadedShape, output: Output) -> None:
+    if not (groups := outputs_in_pods(loaded)) or not (seconds := folder.info().unattended):
+        return
+    stop, end = map(format_duration, (timedelta(seconds=seconds), min(groups.values())))
+    text = (
+        "if this computer, which runs the reconciler, is off, asleep or offline, the commands of "
+        f"{some([*groups])} are stopped after {stop} (unattended), and their pods end {end} later "
+        "(fetch_timeout); outputs that were not fetched go with them"
+    )
+    output.say(printable(text))
+    output.say("  to be away for longer, raise `unattended` at the top of the file")
 
 
 def _launched(folder: RunFolder, options: Options, ask: Callable[[Quote], None]) -> bool:

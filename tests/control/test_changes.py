@@ -1,0 +1,52 @@
+"""What `apply` refuses, and what its plan says of results."""
+
+from pathlib import Path
+
+from cluster_reconciler import connect
+from tests.cli.process_kit import until
+from tests.control.test_jobs import starts, write_jobs
+
+JOB = 'restart = "never"\nprovider = "lab"\n'
+LAB = '[providers.lab]\nkind = "process"\n'
+FIRST_ENDS = "test $CLUSTER_RECONCILER_INDEX = 0 || exec sleep 300"
+
+
+def test_a_run_does_not_move_and_keeps_successes_through_new_resources(user):
+    # given a sweep whose first task has succeeded
+    write_jobs(user, FIRST_ENDS, JOB + LAB, count=2)
+    user("up -d")
+    run = connect()
+    until(lambda: run.status().run.succeeded == 1 and len(starts()) == 2)
+    generation = run.status().generation
+
+    # when its provider is to move, then nothing changes
+    docker = '[providers.lab]\nkind = "docker"\nimage = "python"'
+    for key, table in ("kind", docker), ("state_dir", LAB + 'state_dir = "elsewhere"'):
+        write_jobs(user, "other", JOB + table, count=2)
+        said = " ".join(user("apply --yes", 2).split())
+        assert f"providers.lab.{key} has changed" in said
+        assert "`down` and start it with `up -d --failed`" in said
+    assert run.status().generation == generation
+
+    # when it only gets other resources, then only the second task runs again
+    write_jobs(user, FIRST_ENDS, JOB + "shape.disk_gb = 5\n" + LAB, count=2)
+    plan = run.plan(Path("cluster.toml"))
+    assert (plan.kept, plan.replaced, plan.repeated) == (1, 1, ())
+    assert plan.lines[0] == "= task-0: kept with the result; `restart` would run it again"
+    run.apply(plan)
+    until(lambda: len(starts()) == 3)
+    assert starts() == ["task-0", "task-1", "task-1"]
+
+
+def test_a_plan_has_the_short_keys_of_a_kind(user):
+    text = '[providers.lab]\nkind = "slurm"\ntime = "{}"\n[groups.t]\ncommand = "x"\n' + JOB
+    Path("old.toml").write_text(text.format("1h"))
+    Path("new.toml").write_text(text.format("2h"))
+
+    assert '    time: "1h" -> "2h"\n    nodes that have failed' in user(
+        "plan new.toml --from old.toml"
+    )
+    [group] = user.json("plan new.toml --from old.toml")["groups"]
+    assert [(one["path"], one["key"]) for one in group["changes"]] == [
+        ("shape.options.time", "time")
+    ]

@@ -1,0 +1,79 @@
+"""Other resources for a job repeat nothing that has succeeded."""
+
+import pytest
+
+from cluster_reconciler.messages import DesiredNodeShape, EndpointLookup, NotFetched
+from tests.decider.lives_kit import World, gang, job
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+LONGER = DesiredNodeShape(options={"time": "2h"})
+
+
+@pytest.mark.parametrize(
+    ("shape", "starts"),
+    [
+        (LONGER, 1),
+        (DesiredNodeShape(disk_gb=99, options={"gpu": "2", "enable": "gpu"}), 1),
+        (DesiredNodeShape(image="other", options={"time": "2h"}), 2),
+        (DesiredNodeShape(options={"dataset": "other"}), 2),
+    ],
+)
+def test_only_other_work_repeats_a_success(shape, starts):
+    world = World(job(count=3, restart="never"))
+    world.exit("g-0")
+    world.exit("g-1", code=1)
+
+    world.change(job(count=3, restart="never", shape=shape))
+    world.run(5)
+
+    assert [len(world.commands(f"g-{n}")) for n in range(3)] == [starts, 2, 2]
+    world.exit(*world.running)
+    assert set(world.states.values()) == {"succeeded"} and world.status().finished
+
+
+@pytest.mark.parametrize("by", ["restart", "command"])
+def test_a_kept_success_runs_again_with_the_new_resources(by):
+    world = World(job(count=2))
+    world.exit("g-0")
+    world.change(job(count=2, shape=LONGER))
+
+    if by == "restart":
+        world.order("restart", "g-0")
+    else:
+        world.change(job(count=2, shape=LONGER, command="new"))
+
+    assert "g-0" in world.running and world.node("g-0").record.desired.shape == LONGER
+
+
+@pytest.mark.parametrize(("done", "starts"), [(["g-0"], 2), (["g-0", "g-1"], 1)])
+def test_a_gang_keeps_its_success_only_as_a_whole(done, starts):
+    world = World(gang(count=2))
+    world.exit(*done)
+
+    world.change(gang(count=2, shape=LONGER))
+    world.run(5)
+
+    assert [len(world.commands(f"g-{n}")) for n in range(2)] == [starts, starts]
+
+
+def test_a_success_whose_outputs_were_lost_is_repeated():
+    world = World(job(outputs=("a",)))
+    world.provider.script.fetch("g-0").play(lambda *_: NotFetched("the disk is full"))
+    world.exit("g-0")
+    assert world.states == {"g-0": "failed"}
+
+    world.change(job(outputs=("a",), shape=LONGER))
+
+    assert world.states == {"g-0": "running"}
+
+
+def test_a_node_that_never_ran_is_not_restarting():
+    world = World(job(count=0))
+    world.provider.script.lookup("g-0").play(lambda *_: EndpointLookup(is_queued=True), None)
+    world.change(job())
+
+    world.change(job(shape=LONGER))
+
+    assert world.node("g-0").attempt == 2
+    assert (world.states, world.status("g-0").restarts) == ({"g-0": "starting"}, 0)
