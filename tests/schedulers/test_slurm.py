@@ -121,8 +121,10 @@ def test_a_queued_node_shows_why_keeps_its_place_and_a_cancel_is_named(project, 
 @pytest.mark.parametrize(
     ("key", "told"),
     [
-        ('time = "2h"', "cannot start"),
-        pytest.param('partition = "nope"', "invalid partition specified: nope", marks=proof),
+        ('time = "2h"', "time = 2:00:00 is above the partition's limit of 1:00:00"),
+        pytest.param(
+            'partition = "nope"', "`partition` (Slurm lists p, small, urgent)", marks=proof
+        ),
         pytest.param('gpu = "H100"', "has H100:1 (Slurm lists a100:4)", marks=proof),
     ],
 )
@@ -167,6 +169,7 @@ def test_doctor_tries_each_group_and_submits_nothing(project, slurm):
     said = project.run("doctor", code=1)
 
     assert "the login to login works" in said
+    assert "state_dir: it can be written on login" in said
     assert "group w: Slurm would accept its jobs, and start one in partition p" in said
     assert "group long: time = 2h is above the partition's limit of 1:00:00" in said
     assert re.search("group big: Slurm refuses the job: .*(Memory|not available)", said)
@@ -437,3 +440,31 @@ def test_a_long_queue_outlasts_the_timeouts_and_a_takeover(project, slurm):
         project.until_failure(25)
     slurm.admin("scontrol", "release", job)
     assert project.until_ready()[0]["machine"] == job
+
+
+@proof
+def test_doctor_tries_the_state_folder(project):
+    project.write(JOB, f'{project.through_login()}state_dir = "/scratch/alice"')
+    assert "on login, /scratch/alice cannot be written" in project.run("doctor")
+
+
+@proof
+@pytest.mark.parametrize("changer", ["the user", "a submit filter"])
+def test_jobs_with_another_comment_and_name_are_taken_over_and_cancelled(project, slurm, changer):
+    if changer == "a submit filter":
+        project.before("sbatch", 'set -- "$@" --comment=project=42 --job-name=site')
+    project.write(f"{SERVICE}\n[groups.x]\nprovider = 'hpc'\nsbatch = '--hold'\n{SERVICE}")
+    project.start("up", "-d")
+    project.until(lambda nodes: nodes[0]["state"] == "running" and nodes[1]["machine"])
+    jobs, pids = slurm.jobs().keys(), project.sleepers()
+    for job in jobs if changer == "the user" else ():
+        slurm.admin("scontrol", "update", f"JobId={job}", "Comment=mine", "JobName=a|b")
+
+    project.kill()
+    project.start("up", "-d")
+    project.until(lambda nodes: "JobHeldUser" in (nodes[1]["waits_for"] or ""))
+    until(lambda: "here" in project.run("exec", "w-0", "--", "echo", "here", code=None), str)
+
+    assert (slurm.jobs().keys(), project.sleepers()) == (jobs, pids)
+    project.run("down")
+    assert slurm.jobs() == {}

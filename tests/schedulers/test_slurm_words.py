@@ -4,7 +4,7 @@ import pytest
 
 from cluster_reconciler import CommandAddress, ProviderError
 from cluster_reconciler.executors.machines import Throttled
-from cluster_reconciler.executors.providers.remote.programs import Finished
+from cluster_reconciler.executors.providers.remote.programs import Finished, Programs
 from cluster_reconciler.executors.providers.slurm import partitions
 from cluster_reconciler.executors.providers.slurm.clients import failure_of_sbatch
 from cluster_reconciler.executors.providers.slurm.jobs import Job
@@ -112,14 +112,15 @@ def test_a_model_that_the_partition_lacks_is_refused_with_those_that_it_has():
 
 
 def machine(state, reason="None", *, left="1:00", start="N/A", preempted="N/A", status=0, more=""):
-    line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|p|{reason}|cr|{{"a":"|"}}{more}|'
+    line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|p|5|{reason}|cr|{{"a":"|"}}{more}|'
     return Job.read(line).machine(ADDRESS)
 
 
 def test_other_lines_are_no_jobs():
-    fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|None|name|"
-    lines = "CLUSTER: a", "", f"{fields}(null)|", f"{fields}{{broken|", f"7_[1-3]{fields[1:]}{{}}|"
-    assert [Job.read(line) for line in lines] == [None] * 5
+    fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|5|None|name|"
+    lines = "CLUSTER: a", "", f"7_[1-3]{fields[1:]}{{}}|"
+    assert [Job.read(line) for line in lines] == [None] * 3
+    assert [Job.read(fields + comment).tags for comment in ("(null)|", "{broken|")] == [{}, {}]
 
 
 def test_a_running_job_has_its_tags_address_and_time_left():
@@ -142,6 +143,9 @@ def test_only_limits_on_one_job_mean_that_it_never_starts():
     never = {
         "PartitionTimeLimit", "PartitionConfig", "QOSMaxWallDurationPerJobLimit", "QOSMinGRES",
         "AssocMaxCpuPerJobLimit", "QOSMaxGRESPerJob", "DependencyNeverSatisfied",
+        "Job's account not known, so it can't use this partition (owners allows rich)",
+        "Job's account not permitted to use this partition (p denies a including a)",
+        "Job's QOS not permitted to use this partition (p allows high not low)",
     }  # fmt: skip
     passing = {
         "QOSMaxGRESPerUser", "QOSMaxJobsPerUserLimit", "AssocGrpGRES", "AssocMaxJobsLimit",
@@ -151,7 +155,7 @@ def test_only_limits_on_one_job_mean_that_it_never_starts():
 
 
 def test_a_job_may_still_start_in_another_of_its_partitions():
-    job = Job.read("7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|PartitionTimeLimit|cr|{}|")
+    job = Job.read("7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|5|PartitionTimeLimit|cr|{}|")
     assert not job.machine(ADDRESS).never_starts
     assert "PartitionTimeLimit" in job.machine(ADDRESS).waiting
 
@@ -195,3 +199,27 @@ def test_what_a_failure_of_sbatch_means(code, error, meaning):
         "user": failure.error.needs_user,
     }
     assert ([name for name in holds if holds[name]] or ["again"]) == [meaning]
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        ("invalid partition specified: x", "`partition` (Slurm lists cpu, gpu)"),
+        ("Invalid account or account/partition combination specified", "`account`, and whether it may use this `partition`"),
+        ("Requested time limit is invalid (missing or exceeds some limit)", "`time`"),
+        ("Memory specification can not be satisfied\nRequested node configuration is not available", "`memory`"),
+        ("Invalid generic resource (gres) specification", "`gpu`"),
+        ("QOSMaxCpuPerJobLimit\nJob violates accounting/QOS policy (user's size and/or time limits)", "`cpus`"),
+        ("Invalid qos specification", "`qos`"),
+        ("Invalid feature specification", "`sbatch`"),
+        ("Unspecified error", "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"),
+    ],
+)  # fmt: skip
+def test_a_refusal_names_the_key_that_it_points_to(error, advice):
+    failure = failure_of_sbatch(Finished(1, "", error), lambda: ["cpu", "gpu"])
+    assert str(failure).endswith(f"; check {advice}")
+
+
+def test_a_client_that_does_not_answer_is_named():
+    with pytest.raises(ProviderError, match=r"^`squeue` has not answered"):
+        Programs().run(["env", "sleep", "60"], seconds=0.01, name="squeue")

@@ -63,16 +63,25 @@ class Programs:
         self._host: LoginHost | None = None
         self._lock = threading.Lock()
 
-    def run(self, words: Sequence[str], *, input: str = "", seconds: float = 60.0) -> Finished:  # noqa: A002
-        """Any exit code is returned.  Raises NotRun or NoAnswer."""
+    def run(
+        self,
+        words: Sequence[str],
+        *,
+        input: str = "",  # noqa: A002
+        seconds: float = 60.0,
+        name: str = "",
+    ) -> Finished:
+        """Any exit code is returned.  Raises NotRun or NoAnswer.  `name` is for their messages, if
+        the first word only starts the program."""
+        name, data = name or words[0], input.encode("utf-8", "surrogateescape")
         if any("\0" in word for word in words):
-            raise NotRun(f"an argument of `{words[0]}` has a 0 byte; remove it", needs_user=True)
+            raise NotRun(f"an argument of `{name}` has a 0 byte; remove it", needs_user=True)
         with self._turns, ExitStack() as opened:
             try:
                 runner = opened.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
             except OSError as error:
-                raise NotRun(not_started(words[0], error.errno or 0).text) from error
-            return runner.run(self._run(words, input.encode("utf-8", "surrogateescape"), seconds))
+                raise NotRun(not_started(name, error.errno or 0).text) from error
+            return runner.run(self._run(words, name, data, seconds))
 
     def close(self) -> None:
         """Give the connection up.  Another call makes a new one."""
@@ -88,12 +97,12 @@ class Programs:
             self._host = self._host or LoginHost.take(self._login)
             return self._host.started(words, self._unset)
 
-    async def _run(self, words: Sequence[str], data: bytes, seconds: float) -> Finished:
+    async def _run(self, words: Sequence[str], name: str, data: bytes, seconds: float) -> Finished:
         try:
             async with self._start(words) as program:
-                return await _finish(program, words[0], data, seconds)
+                return await _finish(program, name, data, seconds)
         except MayHaveStarted as fault:
-            raise _no_answer(words[0], fault) from fault
+            raise _no_answer(name, fault) from fault
         except Fault as fault:
             raise NotRun(
                 str(fault) if self._login else fault.text, needs_user=fault.lasts

@@ -5,6 +5,7 @@
     request.py     the options of `sbatch` for a group
     partitions.py  the cluster's own name for a GPU model
     jobs.py        what a line of `squeue` says about a machine
+    records.py     recognises a job whose comment or name has been changed
     clients.py     runs Slurm's commands, and says what their failures mean
     diagnosis.py   the checks of `doctor`
 

@@ -2,7 +2,8 @@
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from hashlib import sha256
 
 from cluster_reconciler.executors.machines import CommandAddress, SshAddress, Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -35,6 +36,21 @@ _LOST = re.compile(
 )
 _FULL = re.compile(r"\w*Submit\w*(Limit|PerAccount)|temporarily|try again|partition not available")
 _PASSING = re.compile(r"(?i)authentication|munge|I/O error|configuration source")
+_KEYS = {
+    "account or account/partition": "`account`, and whether it may use this `partition`",
+    "(?:invalid|no) partition": "`partition`",
+    "time limit is invalid|time specification|WallDuration|PartitionTimeLimit": "`time`",
+    "memory|M(?:ax|in)Mem": "`memory`",
+    r"gres|\bGPUs?\b": "`gpu`",
+    "CPU|processors": "`cpus`",
+    "invalid qos|qos not permitted": "`qos`",
+    r"\baccount\b": "`account`",
+    "feature|reservation|licen[sc]e|dependency|unrecognized option|is ambiguous": "`sbatch`",
+    "node configuration": "whether a host of `partition` has so much `gpu`, `cpus` and `memory`",
+    "partition": "`partition`",
+}
+"""What to check after a refusal with these words.  The first that fits counts."""
+_ALL_KEYS = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
 _PREFIX = re.compile(r"^(s[a-z]+: )?((error|fatal): )?(Batch job submission failed: )?")
 
 
@@ -49,12 +65,18 @@ class Clients:
         self._env: tuple[str, ...] = _ENV
         self.close = self._programs.close
 
+    def cluster(self) -> str:
+        """A word that tells it from the user's other clusters."""
+        chosen = sorted(one for one in os.environ.items() if re.fullmatch(_CLUSTER, one[0]))
+        place = (self.login.host, self.login.port, self.login.user) if self.login else chosen
+        return sha256(repr(place).encode()).hexdigest()[:12]
+
     def run(self, *words: str, script: str = "") -> Finished:
         """Any exit code of the command is returned.  Times are printed as seconds since 1970."""
         env = self._env
-        done = self._programs.run((*env, *words), input=script)
+        done = self._programs.run((*env, *words), input=script, name=words[0])
         if done.code == 127 and self.login and self._read_profile() != env:
-            done = self._programs.run((*self._env, *words), input=script)
+            done = self._programs.run((*self._env, *words), input=script, name=words[0])
         if done.code == 127:
             advice = (
                 "check `login`, or add Slurm to the PATH in ~/.bash_profile there"
@@ -66,7 +88,8 @@ class Clients:
 
     def _read_profile(self) -> tuple[str, ...]:
         """Many sites add Slurm to the PATH in the login scripts, which ssh skips for a command."""
-        lines = self._programs.run(("env", "bash", "-lc", "echo; env")).stdout.splitlines()
+        done = self._programs.run(("env", "bash", "-lc", "echo; env"), name="bash -l")
+        lines = done.stdout.splitlines()
         self._env = *_ENV, *(line for line in lines if re.match(rf"(PATH|{_CLUSTER})=", line))
         return self._env
 
@@ -91,7 +114,15 @@ class Clients:
             raise _as_wait(error) from None
         if ids := re.findall(r"(?m)^(\d+)(?:;\S+)?$", done.stdout):
             return str(ids[-1])
-        raise failure_of_sbatch(done)
+        raise failure_of_sbatch(done, self.partitions)
+
+    def partitions(self) -> Sequence[str]:
+        """Their names, or none if Slurm does not tell."""
+        try:
+            output = self.output("sinfo", "--noheader", "--format=partition|%R")
+        except ProviderError:
+            return []
+        return sorted({*re.findall(r"(?m)^partition\|(\S+)", output)})
 
     def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
         """How these words, and those that are appended, run in a job."""
@@ -114,7 +145,9 @@ def said(done: Finished) -> str:
     return text[-500:] or f"exit code {done.code}"
 
 
-def failure_of_sbatch(done: Finished) -> ProviderError:
+def failure_of_sbatch(
+    done: Finished, partitions: Callable[[], Sequence[str]] = list
+) -> ProviderError:
     """It is definite only if sbatch itself says that the job was refused, or never sent."""
     text = said(done)
     if _AWAY.search(text):
@@ -125,5 +158,9 @@ def failure_of_sbatch(done: Finished) -> ProviderError:
         return Throttled(f"Slurm takes no further job now ({text})", retry_after=FULL_S)
     if _PASSING.search(text):
         return ProviderError(f"sbatch has failed: {text}; check whether `sinfo` works there")
-    keys = "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"
+    # This sentence ends every refusal by a limit, whichever that is.
+    own = text.partition("Job violates accounting/QOS policy")[0]
+    keys = next((key for words, key in _KEYS.items() if re.search(f"(?i){words}", own)), _ALL_KEYS)
+    if keys == "`partition`" and (names := partitions()):
+        keys += f" (Slurm lists {', '.join(names)})"
     return ProviderError(f"Slurm refuses the job: {text}; check {keys}", needs_user=True)

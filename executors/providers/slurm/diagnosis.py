@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.remote.channel import last_line
 from cluster_reconciler.executors.providers.slurm import partitions, request
 from cluster_reconciler.executors.providers.slurm.clients import Clients, failure_of_sbatch
 from cluster_reconciler.executors.renting import Finding
@@ -14,12 +15,28 @@ from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 OLDEST = (20, 11)
 """The first release with `srun --overlap`."""
 
+_TRY = """
+import os, sys, tempfile
+base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
+folder = wanted = os.path.abspath(os.path.expanduser(sys.argv[1] or base + "/cluster-reconciler"))
+while not os.path.lexists(folder):
+    folder = os.path.dirname(folder)
+try:
+    os.rmdir(tempfile.mkdtemp(dir=folder))
+except OSError as error:
+    sys.exit("state_dir %s cannot be written: %s" % (wanted, error.strerror))
+"""
+"""Finds out whether `state_dir` can be made and written, and leaves nothing."""
+
 
 def findings(
     clients: Clients,
     groups: Sequence[RunNodeGroupSpec],
     options_of: Callable[[DesiredNodeShape], Sequence[str]],
     all_hosts: Callable[[], Sequence[partitions.Hosts]],
+    *,
+    python: str,
+    state_dir: str,
 ) -> Iterator[Finding]:
     """They end at a fault that all later checks would repeat."""
     topic = "login" if clients.login else "commands"
@@ -36,6 +53,10 @@ def findings(
         yield _failed(topic, error)
         return
     yield Finding(topic, "ok", "it lists your jobs")
+    try:
+        yield _state_dir(clients, python, state_dir)
+    except ProviderError as error:
+        yield _failed("state_dir", error)
     for group in groups:
         topic = f"group {group.group_id}"
         try:
@@ -60,19 +81,32 @@ def _commands(clients: Clients) -> Finding:
 def _check_time(shape: DesiredNodeShape, hosts: Sequence[partitions.Hosts]) -> None:
     """Slurm accepts a time above the partition's limit, and never starts the job."""
     given, chosen = shape.options.get("time"), shape.options.get("partition", "")
-    limits = {one.time_limit for one in partitions.of_partitions(hosts, chosen)}
-    seconds = {request.seconds_on_clock(limit) or 0: limit for limit in limits}
-    if not given or not seconds or 0 in seconds or "qos" in shape.options:  # A QoS may lift it.
+    if not given or "qos" in shape.options:  # A QoS may lift it.
         return
-    if not 0 < request.minutes(given) * 60 <= max(seconds):
-        cause = f"time = {given} is above the partition's limit of {seconds[max(seconds)]}"
-        raise ProviderError(f"{cause}; lower `time`, or change `partition`")
+    if text := partitions.time_above_limit(hosts, chosen, given, request.minutes(given) * 60):
+        raise ProviderError(text)
+
+
+def _state_dir(clients: Clients, python: str, state_dir: str) -> Finding:
+    """Only a warning, because the compute nodes may have what the login node lacks."""
+    done = clients.run("/bin/sh", "-c", f'{python} -I -S -c "$@" || exit 1', "sh", _TRY, state_dir)
+    if not done.code:
+        return Finding("state_dir", "ok", f"it can be written on {clients.place}")
+    cause = last_line(done.stderr.encode())
+    if not cause.startswith("state_dir "):
+        advice = "set `python` to a Python 3.8 or later of the login node and the compute nodes"
+        return Finding("python", "warning", f"it fails on {clients.place}: {cause}", advice)
+    return Finding(
+        "state_dir", "warning", f"on {clients.place}, {cause.removeprefix('state_dir ')}",
+        "set `state_dir` to a folder that you can write; if the compute nodes cannot write this "
+        "one either, every node fails",
+    )  # fmt: skip
 
 
 def _trial(clients: Clients, options: Sequence[str]) -> str:
     done = clients.run("sbatch", "--test-only", *options, script="#!/bin/sh\n")
     if done.code:
-        raise failure_of_sbatch(done)
+        raise failure_of_sbatch(done, clients.partitions)
     found = re.search(r"to start at (\d+) .* in partition (\S+)", done.stderr)
     if found is None:
         return "Slurm would accept its jobs"

@@ -6,12 +6,12 @@ import time
 from typing import NamedTuple, Self
 
 from cluster_reconciler.executors.machines import Address, Machine
-from cluster_reconciler.executors.providers.common.first_process import cause_of_exit
+from cluster_reconciler.executors.providers.common.first_process import GIVEN_BACK, cause_of_exit
 from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
 
 _FIELDS = (
     "JobID", "State", "BatchHost", "TimeLeft", "TimeLimit", "StartTime", "EndTime", "PreemptTime",
-    "RestartCnt", "exit_code", "Partition", "Reason", "Name", "Comment",
+    "RestartCnt", "exit_code", "Partition", "SubmitTime", "Reason", "Name", "Comment",
 )  # fmt: skip
 FORMAT = ",".join(f"{field}:|" for field in _FIELDS)
 """Without a width, no field is cut off."""
@@ -27,8 +27,13 @@ _NEVER = {
         "it asks for more than its QoS or account allows a job; ask for less, or change `qos`"
     ),
     r"QOSMin\w+": "it asks for less than its QoS requires; ask for more, or change `qos`",
-    "InvalidQOS|QOSNotAllowed": "its QoS is not allowed there; change `qos` or `partition`",
-    "AccountNotAllowed": "its account is not allowed there; change `account` or `partition`",
+    # Where Slurm has a sentence, squeue prints that in place of the code.
+    "InvalidQOS|QOSNotAllowed|Job's QOS not (permitted|known).*": (
+        "its QoS is not allowed there; change `qos` or `partition`"
+    ),
+    "AccountNotAllowed|Job's account not (permitted|known).*": (
+        "its account is not allowed there; change `account` or `partition`"
+    ),
     "DependencyNeverSatisfied": "its dependency cannot be met any more; change `sbatch`",
 }
 _WAITS = {
@@ -57,7 +62,7 @@ _ENDS = {
     "NODE_FAIL": "its host has failed",
     "BOOT_FAIL": "its host did not boot",
     "FAILED": "its batch script has failed",
-    "COMPLETED": "its batch script has ended",
+    "COMPLETED": cause_of_exit(GIVEN_BACK),
     "REVOKED": "another cluster has taken it",
 }
 _ENDS_BY_REASON = {
@@ -88,6 +93,7 @@ class Job(NamedTuple):
     restarts: str
     wait_status: str
     partitions: str
+    submitted: str
     reason: str
     name: str
     tags: dict[str, str]
@@ -95,14 +101,15 @@ class Job(NamedTuple):
 
     @classmethod
     def read(cls, line: str) -> Self | None:
-        """None for any other line, and for a job without tags."""
-        *fields, comment = line.removesuffix("|").split("|", len(_FIELDS) - 1)
-        if len(fields) != len(_FIELDS) - 1 or not fields[0].isdecimal() or "{" not in comment:
+        """None for any other line."""
+        *fields, comment = f"{line}|".split("|", len(_FIELDS) - 1)  # A name may end the line.
+        if len(fields) != len(_FIELDS) - 1 or not fields[0].isdecimal():
             return None
+        comment = comment.removesuffix("|").removesuffix("|")
         try:  # A site's plug-in may add to the comment.
             tags, end = json.JSONDecoder().raw_decode(comment, comment.index("{"))
         except (ValueError, RecursionError):
-            return None
+            tags, end = {}, len(comment)
         return cls._make((*fields, tags, comment[end:].partition(NOTE)[2]))
 
     @property
@@ -110,13 +117,18 @@ class Job(NamedTuple):
         """Whether it holds nothing any more."""
         return self.state in _ENDS
 
-    def machine(self, address: Address) -> Machine:
-        """`address` is used if the job runs."""
+    @property
+    def misfits(self) -> bool:
+        """Whether a limit of its partition keeps it queued.  Slurm does not say what that is."""
+        return self.state == "PENDING" and self.reason in {"PartitionConfig", "PartitionTimeLimit"}
+
+    def machine(self, address: Address, misfit: str = "") -> Machine:
+        """`address` is used if the job runs.  `misfit`: the exact cause, if that is known."""
         if cause := self._cause():
             return Machine(self.id, self.name, self.tags, False, cause=cause, is_over=self.is_over)
         if self.state in {"RUNNING", "SIGNALING", "RESIZING"}:
             return Machine(self.id, self.name, self.tags, address=address, time_left=self._left())
-        never = _words(_NEVER, self.reason) if self.state == "PENDING" else None
+        never = misfit or _words(_NEVER, self.reason) if self.state == "PENDING" else None
         return Machine(
             self.id, self.name, self.tags, waiting=f"Slurm job {self.id} {self._wait(never)}",
             is_queued=True, is_placed=self.state == "CONFIGURING",
@@ -160,7 +172,8 @@ class Job(NamedTuple):
             advice = "; set `python` to a Python 3.8 or later of the compute nodes"
             return f"its batch script has failed on {self.host}: {self.note}{advice}"
         how = f" with exit code {code}" if code else f" with signal {signal}" if signal else ""
-        return cause_of_exit(code) or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason})"
+        known = cause_of_exit(code) if code else ""
+        return known or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason})"
 
     def _left(self) -> float | None:
         if self.preempted_at.isdecimal() and self.end.isdecimal():  # It is in its grace time.

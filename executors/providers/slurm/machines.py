@@ -1,9 +1,11 @@
 """Submits, lists and cancels the jobs in which nodes run."""
 
 import json
+import re
 import shlex
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from time import monotonic
 
@@ -17,12 +19,20 @@ from cluster_reconciler.executors.providers.common.first_process import (
 from cluster_reconciler.executors.providers.common.resources import Resources
 from cluster_reconciler.executors.providers.slurm import diagnosis, jobs, partitions
 from cluster_reconciler.executors.providers.slurm.clients import Clients
-from cluster_reconciler.executors.providers.slurm.request import further_options, sbatch_options
+from cluster_reconciler.executors.providers.slurm.records import Records
+from cluster_reconciler.executors.providers.slurm.request import (
+    further_options,
+    sbatch_options,
+    seconds_on_clock,
+)
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
 
 HOSTS_S = 60.0
 """For so long one answer of `sinfo` serves all nodes."""
+_FIRST = "job"
+"""The name of each first process.  Its socket also has the job's id, which nobody can change."""
 
 _SCRIPT = """#!/bin/sh
 cd 2>/dev/null
@@ -44,12 +54,24 @@ class SlurmMachines:
     kind = "slurm"
     settle_time: timedelta
 
-    def __init__(self, clients: Clients, *, python: str, poll_s: float, patience: float) -> None:
+    def __init__(
+        self,
+        clients: Clients,
+        *,
+        python: str,
+        poll_s: float,
+        patience: float,
+        run_name: str = "",
+        state_dir: str = "",
+    ) -> None:
         """A job ends if no reconciler comes within `patience` seconds of its start."""
         self._clients, self._python, self._patience = clients, python, patience
+        self._prefix = re.sub(r"[^\w.-]", "-", run_name)[:24] + "." * bool(run_name)
+        self._state_dir = state_dir
+        self._records = Records(default_state_dir() / "slurm-jobs" / clients.cluster())
         self.traits = Traits(
             Pace(list=poll_s), lists_addresses=True, is_free=True, lists_ends=True,
-            shared_disk=clients.login or CommandAddress((), name="the login node"),
+            shared_disk=clients.login or CommandAddress((), name="the login node"), noun="job",
         )  # fmt: skip
         self.close = clients.close
         self._lock, self._asking = threading.Lock(), threading.Lock()
@@ -63,13 +85,17 @@ class SlurmMachines:
         """See `Machines`."""
         comment = json.dumps(dict(tags), separators=(",", ":"))
         script = _SCRIPT.format(
-            first=shlex.join(first_command(self._python, name, self._patience)),
-            trial=shlex.join(first_command(self._python, f"{name}-trial", 0)),
+            first=shlex.join(first_command(self._python, _FIRST, self._patience)),
+            trial=shlex.join(first_command(self._python, "trial", 0)),
             unattended=UNATTENDED, comment=shlex.quote(comment + jobs.NOTE),
         )  # fmt: skip
-        own = f"--job-name={name}", f"--comment={comment}"
-        job = self._clients.submit((*own, *self._options(shape)), script)
+        name = self._prefix + name
+        options = f"--job-name={name}", f"--comment={comment}", *self._options(shape)
         with self._lock:
+            record = self._records.begin(name, tags)
+        job = self._clients.submit(options, script)
+        with self._lock:
+            self._records.confirm(record, job)
             self._submitted.add(job)
         return job
 
@@ -101,22 +127,31 @@ class SlurmMachines:
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """See `Machines`.  Slurm lists a job for some minutes after its end."""
         ours = (job for job in self._jobs().values() if tags.items() <= job.tags.items())
-        return [job.machine(self._address(job)) for job in ours]
+        return [job.machine(self._address(job), self._misfit(job)) for job in ours]
+
+    def _misfit(self, job: jobs.Job) -> str:
+        if not job.misfits:
+            return ""
+        with suppress(ProviderError):
+            time, hosts = job.time_limit, self._all_hosts()
+            return partitions.time_above_limit(hosts, job.partitions, time, seconds_on_clock(time))
+        return ""
 
     def _jobs(self) -> Mapping[str, jobs.Job]:
         began = monotonic()
         output = self._clients.output(
             "squeue", "--me", "--all", "--states=all", "--noheader", f"--Format={jobs.FORMAT}"
         )
-        listed = {job.id: job for job in map(jobs.Job.read, output.split("\n")) if job}
+        every = [job for job in map(jobs.Job.read, output.split("\n")) if job]
         with self._lock:
+            listed = self._records.recognise(every)
             if self._listed_at is None or began > self._listed_at:
                 self._listed, self._listed_at = listed, began
-                self._submitted -= listed.keys()
+                self._submitted -= {job.id for job in every}
         return listed
 
     def _address(self, job: jobs.Job) -> CommandAddress:
-        return self._clients.step(job.id, job.host, handover_words(self._python, job.name))
+        return self._clients.step(job.id, job.host, handover_words(self._python, _FIRST))
 
     def address(self, machine: str) -> CommandAddress | None:
         """See `Machines`."""
@@ -124,7 +159,7 @@ class SlurmMachines:
         return self._address(job) if job and job.state == "RUNNING" else None
 
     def destroy(self, machine: str) -> bool:
-        """See `Machines`.  Slurm uses ids again, so only a job that has tags is cancelled."""
+        """See `Machines`.  Slurm uses ids again, so only a job that is recognised is cancelled."""
         with self._asking:
             # An id that this object has not made comes from a listing, or is older than all.
             if self._listed_at is None and machine not in self._submitted:
@@ -138,4 +173,8 @@ class SlurmMachines:
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`."""
-        return [*diagnosis.findings(self._clients, groups, self._options, self._all_hosts)]
+        found = diagnosis.findings(
+            self._clients, groups, self._options, self._all_hosts,
+            python=self._python, state_dir=self._state_dir,
+        )  # fmt: skip
+        return [*found]

@@ -1,4 +1,4 @@
-"""Reads what `sinfo` says about the hosts, to find the cluster's own name for a GPU model."""
+"""Reads what `sinfo` says about the hosts: their time limits, and their names for GPU models."""
 
 import re
 from collections import Counter
@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.gpu import is_model
+from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
 
 FORMAT = "hosts|%P|%l|%D|%G|%f"
 
@@ -45,6 +46,17 @@ def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
     return [
         one for one in hosts if (one.partition in names.split(",") if names else one.is_default)
     ]
+
+
+def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int | None) -> str:
+    """A message if none of these partitions allows so many seconds.  None or 0: no limit."""
+    limits = {
+        seconds_on_clock(one.time_limit) or 0: one.time_limit for one in of_partitions(hosts, names)
+    }
+    if not limits or 0 in limits or 0 < (seconds or 0) <= max(limits):
+        return ""
+    cause = f"time = {time} is above the partition's limit of {limits[max(limits)]}"
+    return f"{cause}; lower `time`, or change `partition`"
 
 
 def name_of_model(

@@ -5,15 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.providers.common.first_process import unused_patience
 from cluster_reconciler.executors.providers.remote.checked_machines import SETTLE_TIME
 from cluster_reconciler.executors.providers.remote.commands import full_path
 from cluster_reconciler.executors.providers.remote.host_names import parse_host
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
-
-FIRST_LOGIN_S = 300.0
-"""A job that has started waits at least so long for a reconciler, beyond two listings."""
 
 
 class SlurmProvider(MachinesProvider):
@@ -44,7 +42,8 @@ class SlurmProvider(MachinesProvider):
         away_s = duration("unattended", unattended).total_seconds()
         machines = SlurmMachines(
             Clients(host, python, full_path(ssh_config) if ssh_config else None),
-            python=python, poll_s=poll_s, patience=max(away_s, FIRST_LOGIN_S + 2 * poll_s),
+            python=python, poll_s=poll_s, patience=unused_patience(away_s, poll_s),
+            run_name=others.get("run_name", ""), state_dir=str(others.get("state_dir") or ""),
         )  # fmt: skip
         machines.settle_time = duration("settle_time", settle_time)
         super().__init__(
