@@ -9,3 +9,6 @@ rules:
   - apiGroups: [""]
     resources: [pods/exec]
     verbs: [create, get]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [list]

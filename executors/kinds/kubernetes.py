@@ -4,16 +4,24 @@ import json
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from typing import Annotated
 
 from cluster_reconciler.executors.kinds import login, scheduler
-from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
+from cluster_reconciler.executors.kinds.key import (
+    Findings,
+    Key,
+    Path,
+    PathText,
+    above_zero,
+    declared,
+)
 from cluster_reconciler.executors.kinds.kind import Request, Usage, Values
 from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.text import quoted
 
-_PLACE = ("kubeconfig", "context", "namespace")
+_PLACE = ("kubeconfig", "context", "namespace", "server")
 
 
 def _template(file: str, value: str) -> str:
@@ -99,6 +107,17 @@ class _Settings:
             locates=True,
             looks_up=_current("namespace"),
         ),
+    ]
+    server: Annotated[
+        str | None,
+        Key(
+            "The address that the context must lead to.  Default: that at the start.",
+            looks_up=_current("server"),
+        ),
+    ]
+    start_timeout: Annotated[
+        timedelta | None,
+        Key("How long a pod that has a host may take to start.  Default: 1h.", expected=above_zero),
     ]
 
 

@@ -247,6 +247,11 @@ def test_a_full_quota_is_a_wait_that_holds_no_other_group_up(project):
         ("", {"priorityClassName": "none"}, "no PriorityClass with name none"),
         ("", {"containers": [{"name": "node", "envFrom": [{"secretRef": {"name": "hub"}}]}]},
          'secret "hub" not found'),
+        ("", {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]},
+         'persistentvolumeclaim "data" not found'),
+        ("", {"initContainers": [
+            {"name": "get", "image": IMAGE, "command": ["sh", "-c", "echo no data; exit 3"]}]},
+         "code 3: no data (in 3 pods)"),
     ],
 )  # fmt: skip
 def test_up_ends_with_the_cause_if_no_pod_can_start(project, keys, spec, cause):
@@ -272,6 +277,61 @@ def test_an_image_that_cannot_be_pulled_is_a_wait_until_it_is_there(project):
 
 
 @proof
+def test_a_pod_that_lacks_a_volume_frees_its_gpus_until_a_new_start(project):
+    template = project.template(
+        containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
+        volumes=[{"name": "v", "configMap": {"name": "late"}}],
+    )
+    project.write(provider="start_timeout = '20s'", w=f"{SERVICE}\ngpu = 4\n{template}", b=SERVICE)
+    project.up()
+    project.shows('configmap \\"late\\" not found')
+
+    project.shows("deleted to free its host")
+    project.cluster.until(lambda: len(project.cluster.pods()) == 1)
+    project.cluster.admin("create", "configmap", "late")
+    assert "deleted to free its host" in project.run("status", code=None)
+    project.run("stop", "w-0")
+    project.run("start", "w-0")
+
+    project.says("| started", 2)
+
+
+@proof
+@pytest.mark.parametrize("more", [{}, {"credentialPluginPolicy": "DenyAll"}])
+def test_a_run_outlasts_a_kuberc_lost_labels_and_a_context_that_leads_elsewhere(project, more):
+    options = {"delete": "interactive", "create": "edit", "get": "watch", "exec": "tty"}
+    defaults = [
+        {"command": verb, "options": [{"name": name, "default": "true"}]}
+        for verb, name in options.items()
+    ]
+    kuberc = {"apiVersion": "kubectl.config.k8s.io/v1beta1", "kind": "Preference"}
+    (folder := Path.home() / ".kube").mkdir(exist_ok=True)
+    (folder / "kuberc").write_text(json.dumps(kuberc | {"defaults": defaults} | more))
+    plain = subprocess.run(["kubectl", "delete", "--raw=/none"], capture_output=True, check=False)
+    assert b"--interactive" in plain.stderr
+    project.write("unattended = '5m'", w=SERVICE)
+    project.up()
+    project.says("| started")
+    before, [(name, pod)] = uids(project.cluster), project.cluster.pods().items()
+
+    project.cluster.admin("label", "pod", name, *(f"{key}-" for key in pod["metadata"]["labels"]))
+    project.kill()
+    with project.editing_kubeconfig() as config:
+        config["clusters"][0]["cluster"]["server"] += "/other"
+    assert "but the pods of this run belong on" in project.run("up", code=None)
+    project.kubeconfig.write_text(project.cluster.kubeconfig.read_text())
+    project.up()
+
+    project.shows('"converged":true')
+    assert uids(project.cluster) == before
+    project.run("down")
+    assert not project.cluster.pods()
+    with project.editing_kubeconfig() as config:
+        config["clusters"][0]["cluster"]["server"] += "/other"
+    assert "belong on" not in project.run("up", code=None)
+
+
+@proof
 def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
     project.write(
         w="restart = 'on-failure'\noutputs = ['steps']\nstop_time = '50s'\ncommand = '''"
@@ -281,7 +341,7 @@ def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
     project.up()
     project.says("| started")
     [(name, pod)] = project.cluster.pods().items()
-    assert pod["spec"]["terminationGracePeriodSeconds"] == 60
+    assert pod["spec"]["terminationGracePeriodSeconds"] == 170
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
     path = f"--raw=/api/v1/namespaces/lab/pods/{name}/eviction"
 

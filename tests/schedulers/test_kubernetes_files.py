@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from cluster_reconciler import DesiredNodeShape, KubernetesProvider, ProviderError
+from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers.kubernetes import states
@@ -55,10 +56,20 @@ def test_only_the_content_of_a_template_changes_a_group(tmp_path):
     assert first == same != other
 
 
+def test_a_plan_names_the_fields_of_a_template_that_have_changed(tmp_path):
+    old = loading(tmp_path, "spec: {hostIPC: true, volumes: [{name: b, nfs: {path: /x}}]}")
+    new = loading(tmp_path, "spec: {hostIPC: true, volumes: [{name: b, nfs: {path: /y}}]}")
+
+    _, line = node_lines(plan_report(old, new))
+
+    assert line.endswith('pod_template: spec.volumes[b].nfs.path: "/x" -> "/y"')
+
+
 @pytest.mark.parametrize(
     ("template", "fault"),
     [
         ("spec: [", "not one YAML or JSON document"),
+        ("# Later.", "it is empty"),
         ("- a", "Expected `object`, got `array`"),
         ("kind: Deployment", "it is a Deployment"),
         ("containers: []", "unknown field `containers`"),
@@ -126,7 +137,7 @@ def test_kubeconfigs_are_merged_as_kubectl_does_it(tmp_path, monkeypatch):
 
     target = find()
 
-    assert target == (f"{first}:{second}", "b", "7")
+    assert target == (f"{first}:{second}", "b", "7", "https://cluster.invalid")
     assert target.kubectl()[:3] == ("env", f"KUBECONFIG={first}:{second}", "kubectl")
     assert find(context="a").namespace == "one"
 
@@ -184,7 +195,7 @@ def own(**state):
             {"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]},
          "preempted", 0),
         ({"phase": "Failed", "initContainerStatuses": [
-            {"name": "get", "state": {"terminated": {"exitCode": 2, "message": "no\ndata"}}}]},
+            {"name": "get", "state": {"terminated": {"exitCode": 2, "message": "a\nno data\n"}}}]},
          "init container get has ended with code 2: no data", 0),
         (own(waiting={"reason": "ErrImagePull", "message": "i/o timeout"}), "i/o timeout", 0),
         (own(waiting={"reason": "ErrImagePull", "message": "x:1: not found"}), "check `image`", 1),

@@ -6,6 +6,7 @@
     gpu_labels.py  the labels that a model of GPU stands for
     creator.py     many orders in one call
     states.py      why a pod waits, or has ended
+    starts.py      the limit for a pod that has a host and does not start
     diagnosis.py   the checks of `doctor`
     kubectl.py     the calls, and what their errors mean
 

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -24,7 +25,7 @@ def diagnose(
     kubectl: Kubectl, products: Products, groups: Sequence[RunNodeGroupSpec], manifest: Manifest
 ) -> list[Finding]:
     """Later checks are left out if they could only repeat an error."""
-    _, context, namespace = kubectl.target
+    _, context, namespace, _ = kubectl.target
     try:
         lacking = [right for right in _RIGHTS if not _may(kubectl, right)]
     except ProviderError as error:
@@ -35,6 +36,10 @@ def diagnose(
         text = f"you may not {', '.join(lacking)} in namespace {namespace}"
         return [*findings, Finding("rights", "error", text, f"check `namespace`, or {ROLE}")]
     findings.append(Finding("rights", "ok", f"you may {', '.join(_RIGHTS)}"))
+    with suppress(ProviderError):
+        if not _may(kubectl, "list events"):
+            text = "you may not list events, so a pod that lacks a volume waits without a cause"
+            findings.append(Finding("events", "warning", text, ROLE))
     for group in groups:
         findings += _about_group(kubectl, products, group, manifest)
     return findings
@@ -42,8 +47,9 @@ def diagnose(
 
 def _may(kubectl: Kubectl, right: str) -> bool:
     """The question of `kubectl auth can-i`, whose "no" could not be told from a failure."""
-    verb, _, part = right.partition(" pods")
-    wanted = {"verb": verb, "resource": "pods", "subresource": part.lstrip("/")}
+    verb, _, path = right.partition(" ")
+    resource, _, part = path.partition("/")
+    wanted = {"verb": verb, "resource": resource, "subresource": part}
     spec = {"resourceAttributes": {"namespace": kubectl.target.namespace, **wanted}}
     review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
     return bool(kubectl.ask("create", _REVIEWS, {**review, "spec": spec})["status"]["allowed"])

@@ -5,6 +5,8 @@ Functions raise ProviderError.  No message quotes a kubeconfig, because it holds
 
 import json
 import os
+import re
+from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +19,7 @@ from cluster_reconciler.executors.text import some
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """Where a pod has the credentials of its service account."""
+_PREFERENCES = {"defaults", "overrides", "aliases"}
 
 
 class Target(NamedTuple):
@@ -26,19 +29,27 @@ class Target(NamedTuple):
     """One path, or several as in KUBECONFIG.  Empty: the cluster in which this process runs."""
     context: str
     namespace: str
+    server: str = ""
+    """The address that the context must lead to."""
 
     def kubectl(self) -> tuple[str, ...]:
-        """The first words of each call.  Nothing that the user switches later changes them."""
+        """The first words of a call.  Nothing that the user switches later redirects it."""
+        if self.kubeconfig:
+            find(*self)
         file = self.kubeconfig or _file_for_this_cluster()
-        where = f"--context={self.context or 'in-cluster'}", f"--namespace={self.namespace}"
+        variables, options = _without_preferences()
+        options += [f"--context={self.context or 'in-cluster'}", f"--namespace={self.namespace}"]
         if len(_paths(file)) > 1:  # The option takes only one.
-            return "env", f"KUBECONFIG={file}", "kubectl", *where
-        return "kubectl", f"--kubeconfig={file}", *where
+            variables.append(f"KUBECONFIG={file}")
+        else:
+            options.insert(0, f"--kubeconfig={file}")
+        return *(["env", *variables] if variables else ()), "kubectl", *options
 
 
 def find(
-    kubeconfig: str | None = None, context: str | None = None, namespace: str | None = None
-) -> Target:
+    kubeconfig: str | None = None, context: str | None = None, namespace: str | None = None,
+    server: str | None = None,
+) -> Target:  # fmt: skip
     """Fill in what is not given."""
     named = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")
     files = [os.path.abspath(path) for path in _paths(named) if os.path.exists(path)]
@@ -55,9 +66,22 @@ def find(
         advice = f"set `context` to one of {some(sorted(contexts))}"
         raise _fault(cause, advice if contexts else "log in to your cluster first")
     # Without a server, kubectl would try localhost:8080.
-    if not clusters.get(contexts[context].get("cluster"), {}).get("server"):
+    if not (found := _address(clusters.get(contexts[context].get("cluster"), {}).get("server"))):
         raise _fault(f"the context {context} of {joined} has no server", "set another `context`")
-    return Target(joined, context, namespace or contexts[context].get("namespace") or "default")
+    if server and _address(server) != found:  # There, all pods would seem to be gone.
+        raise _fault(
+            f"the context {context} of {joined} leads to {found}, but the pods of this run belong "
+            f"on {_address(server)}",
+            f'restore the context, or if the cluster has moved, set `server = "{found}"` in the '
+            "provider and start the reconciler again",
+        )
+    namespace = namespace or contexts[context].get("namespace") or "default"
+    return Target(joined, context, namespace, found)
+
+
+def _address(server: object) -> str:
+    """Without a user and a password."""
+    return re.sub(r"//[^/]*@", "//", str(server or "")).rstrip("/")
 
 
 def _paths(text: str) -> list[str]:
@@ -70,7 +94,7 @@ def _merged(files: list[str]) -> tuple[str, dict[str, Any], dict[str, Any]]:
     tables: dict[str, dict[str, Any]] = {"context": {}, "cluster": {}}
     for file in files:
         try:
-            content = yaml.load(Path(file).read_bytes(), _TextLoader) or {}  # noqa: S506
+            content = _parsed(Path(file).read_bytes())
             current = current or content.get("current-context") or ""
             for kind, table in tables.items():
                 for entry in content.get(f"{kind}s") or ():
@@ -89,6 +113,37 @@ class _TextLoader(yaml.SafeLoader):
         first: [one for one in resolvers if one[0].endswith((":null", ":merge"))]
         for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
+
+
+@lru_cache(16)
+def _parsed(content: bytes) -> Any:  # noqa: ANN401
+    """The files are read before each call, and seldom change."""
+    return yaml.load(content, _TextLoader) or {}  # noqa: S506
+
+
+def _without_preferences() -> tuple[list[str], list[str]]:
+    """The variables and options that switch off the default options of a kuberc, if it has any.
+
+    They would make a delete ask, a create a dry run, or give an exec a terminal.  The rest stays in
+    force, such as the list of allowed credential plug-ins.
+    """
+    if os.environ.get("KUBERC") == "off" or os.environ.get("KUBECTL_KUBERC") == "false":
+        return [], []
+    parts: list[dict[str, Any]] = []
+    # kubectl 1.34 reads the second file even if the variable names another.
+    for file in os.environ.get("KUBERC", ""), os.path.expanduser("~/.kube/kuberc"):
+        try:
+            parts += [dict(one) for one in yaml.safe_load_all(Path(file).read_bytes()) if one]
+        except OSError:
+            continue
+        except (yaml.YAMLError, TypeError, ValueError):
+            return [], []  # kubectl says what is wrong with it.
+    kept = [{k: v for k, v in one.items() if k not in _PREFERENCES} for one in parts]
+    if kept == parts:
+        return [], []
+    if rest := [one for one in kept if one.keys() - {"apiVersion", "kind"}]:
+        return [], [f"--kuberc={_stored('kuberc', yaml.safe_dump_all(rest))}"]
+    return ["KUBERC=off"], []  # Unlike the option, it does no harm to an older kubectl.
 
 
 def _of_account(name: str) -> str:
@@ -111,12 +166,17 @@ def _file_for_this_cluster() -> str:
         "context": {"cluster": "in-cluster", "user": "in-cluster"},
     }
     tables = {f"{kind}s": [{"name": "in-cluster", kind: part}] for kind, part in parts.items()}
-    text = json.dumps({"apiVersion": "v1", "kind": "Config", **tables})
-    file = default_state_dir() / f"in-cluster-{sha256(text.encode()).hexdigest()[:12]}.json"
+    return _stored("in-cluster", json.dumps({"apiVersion": "v1", "kind": "Config", **tables}))
+
+
+def _stored(name: str, text: str) -> str:
+    """The path of a file with this text."""
+    file = default_state_dir() / f"{name}-{sha256(text.encode()).hexdigest()[:12]}.yaml"
     try:
-        file.parent.mkdir(0o700, parents=True, exist_ok=True)
-        (new := file.with_suffix(f".{os.urandom(4).hex()}")).write_text(text)
-        new.replace(file)
+        if not file.exists():
+            file.parent.mkdir(0o700, parents=True, exist_ok=True)
+            (new := file.with_suffix(f".{os.urandom(4).hex()}")).write_text(text)
+            new.replace(file)
     except OSError as error:
         raise _fault(f"{file} cannot be written: {error.strerror}", "set XDG_STATE_HOME") from None
     return str(file)

@@ -4,7 +4,9 @@ import json
 import math
 import re
 from collections.abc import Sequence
+from decimal import Decimal
 from time import monotonic
+from urllib.parse import urlsplit
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -19,6 +21,7 @@ REQUEST_S, CALL_S = 20, 60.0
 STARTING_S = 30.0
 """A server that has just come back refuses everybody until it has read the roles."""
 ROLE = "ask for the role of docs/kubernetes.md"
+LEAST_VERSION = "1.31"
 
 _NOISE = re.compile(r"(?m)^([EWI]\d{4} [\d:.]+ |Warning: ).*\n?")
 _START = re.compile(r"(?m)^(?=Error from server|error: |The Pod |Unable to connect)")
@@ -28,6 +31,16 @@ _PREFIX = re.compile(
 )
 _NO_LOGIN = re.compile(r"must be logged in|\(Unauthorized\)|provide credentials|Please enter User")
 _NOT_SENT = re.compile(r"connection refused|was refused|no such host|x509: |failed to verify cert")
+_USAGE = re.compile(
+    r"unknown (shorthand flag|flag|command)|--help' for usage|-h' for help|invalid argument \""
+    r"|--[a-z-]+ .*(can ?not be|mutually exclusive|may not|can only)|cannot specify|^flags? "
+)
+_QUOTA = re.compile(r"exceeded quota: ([^,]*), (requested: (.*), used: .*, limited: (.*))")
+_AMOUNT = re.compile(r"([^\s,=]+)=(\d+(?:\.\d+)?(?:[eE][-+]?\d+)?)([KMGTPE]i|[numkMGTPE]?)")
+_UNITS = {
+    **{unit: Decimal(1000) ** n for n, unit in enumerate([*"num", "", *"kMGTPE"], -3)},
+    **{f"{unit}i": Decimal(1024) ** n for n, unit in enumerate("KMGTPE", 1)},
+}
 _ADVICE = {
     r"violates PodSecurity": "set these fields in `pod_template`",
     r"failed quota: .* must specify": "set `cpus` and `memory`, or resources in `pod_template`",
@@ -39,6 +52,7 @@ _ADVICE = {
     r'serviceaccount "(?!default")[^"]*" not found': "correct `pod_template`",
     r"x509: |failed to verify cert|context .*(not found|not exist)": "check the kubeconfig",
     r"^stat .*no such file|error loading config file": "check the kubeconfig",
+    r"kuberc": "correct your kuberc",
     r"^env: .*kubectl": "install kubectl",
 }
 
@@ -53,19 +67,29 @@ class Kubectl:
     """For any thread.  Methods raise ProviderError."""
 
     def __init__(self, target: Target) -> None:
-        self.target, self.words, self._programs = target, target.kubectl(), Programs()
+        self.target, self._programs = target, Programs()
+        self.words = target.kubectl()
+        """How the latest call began."""
         self.pods = f"/api/v1/namespaces/{target.namespace}/pods"
         self._away_at = -math.inf
 
     def ask(self, verb: str, path: str, body: Json | None = None) -> Json:
         """One request.  With `--raw`, kubectl does not first ask what the server offers."""
-        words = verb, f"--raw={path}", *(["--filename=-"] if body else [])
+        words = [verb, *self._raw(path), *(["--filename=-"] if body else [])]
         answer = self.text(*words, stdin=json.dumps(body) if body else "")
         try:
             return dict(json.loads(answer))
         except (TypeError, ValueError):
             cause = f"the server of context {self.target.context} does not answer like Kubernetes"
             raise ProviderError(f"{cause}; check it", Disposition.AMBIGUOUS) from None
+
+    def _raw(self, path: str) -> list[str]:
+        """Before 1.34, `--raw` drops the path of a server such as https://host/k8s/clusters/c-1,
+        and later ones add it.  A server without a path means the same to all."""
+        server = urlsplit(self.target.server)
+        if not (server.netloc and server.path):
+            return [f"--raw={path}"]
+        return [f"--server={server.scheme}://{server.netloc}", f"--raw={server.path}{path}"]
 
     def text(self, *words: str, stdin: str = "") -> str:
         """What a call prints."""
@@ -92,6 +116,7 @@ class Kubectl:
         return [uids.get(name := pod["metadata"]["name"]) or result(name) for pod in pods]
 
     def _run(self, words: Sequence[str], stdin: str) -> Finished:
+        self.words = self.target.kubectl()
         words = *self.words, f"--request-timeout={REQUEST_S}s", *words
         return self._programs.run(words, input=stdin, seconds=CALL_S)
 
@@ -103,8 +128,9 @@ class Kubectl:
         if _NO_LOGIN.search(error) or "getting credentials" in error:
             cause = f"the credentials of {context} have expired or are not accepted ({text})"
             return ProviderError(f"{cause}; log in to the cluster again", needs_user=True)
-        if quota := re.search(r"exceeded quota: ([^,]*), (requested: .* used: (.*), lim.*)", text):
-            if any(one.partition("=")[2] != "0" for one in quota[3].split(",")):
+        if quota := _QUOTA.search(text):
+            limits = _amounts(quota[4])
+            if all(one <= limits.get(name, one) for name, one in _amounts(quota[3]).items()):
                 return Throttled(f"the quota {quota[1]} is used up ({quota[2]})")
             cause = f"the quota {quota[1]} is too small for one node ({quota[2]})"
             return ProviderError(f"{cause}; ask for less, or have it raised", needs_user=True)
@@ -118,10 +144,18 @@ class Kubectl:
             refused = Refused(text)
             refused.reason = reason
             return refused
+        if not reason and _USAGE.search(text):
+            advice = f"it must be {LEAST_VERSION} or later, and no wrapper may add options"
+            return ProviderError(f"kubectl refuses the call: {text}; {advice}", needs_user=True)
         self._away_at = monotonic()
         disposition = Disposition.DEFINITE if _NOT_SENT.search(text) else Disposition.AMBIGUOUS
         cause = f"the API server of {context} has failed or does not answer: {text}"
         return ProviderError(f"{cause}; check the network and the cluster", disposition)
+
+
+def _amounts(text: str) -> dict[str, Decimal]:
+    """Of a text such as `cpu=500m,memory=2Gi`."""
+    return {name: Decimal(number) * _UNITS[unit] for name, number, unit in _AMOUNT.findall(text)}
 
 
 def _errors(done: Finished) -> list[str]:

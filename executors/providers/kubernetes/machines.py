@@ -5,14 +5,19 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from time import monotonic
 from urllib.parse import quote
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Address, Machine, Pace, Traits
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.common.first_process import first_command
+from cluster_reconciler.executors.providers.common.first_process import (
+    first_command,
+    unused_patience,
+)
 from cluster_reconciler.executors.providers.common.resources import Resources
 from cluster_reconciler.executors.providers.kubernetes import gpu_labels, states
 from cluster_reconciler.executors.providers.kubernetes.creator import Creator
@@ -24,12 +29,14 @@ from cluster_reconciler.executors.providers.kubernetes.manifest import (
     labels_of,
     manifest_of,
 )
+from cluster_reconciler.executors.providers.kubernetes.starts import Starts
 from cluster_reconciler.executors.providers.kubernetes.template import Json
 from cluster_reconciler.executors.renting import Finding
-from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
+from cluster_reconciler.messages import BootSpec, DesiredNodeShape, Disposition, RunNodeGroupSpec
 
-GRACE_S, KILL_S = 30, 10
-"""The least time between TERM and KILL for a pod, and what is added to its group's `stop_time`."""
+GRACE_S, KILL_S, FETCH_S = 30, 10, 120
+"""The least time between TERM and KILL for a pod, and what is added to its group's `stop_time`,
+without outputs and with some.  A pod ends as soon as its work is done."""
 NOTICE_S = 30.0
 """A keeper notices within this time that nobody is there."""
 OVERDUE_S = 20.0
@@ -37,6 +44,7 @@ OVERDUE_S = 20.0
 ALONE = "cluster-reconciler/seconds-alone"
 """An annotation, for a later process with a shorter `unattended`."""
 
+_SOON = {"gracePeriodSeconds": 1}
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 
 
@@ -48,6 +56,7 @@ class _Known(Struct):
     since: float
     deleted_at: float | None = None
     """When the server first accepted our request to delete it."""
+    has_labels: bool = True
 
 
 class KubernetesMachines:
@@ -58,19 +67,25 @@ class KubernetesMachines:
 
     def __init__(
         self, target: Target, *, python: str, alone: float, poll_interval: float,
-        stop_time_of: Callable[[Mapping[str, str]], float],
+        start_timeout: float, boot_of: Callable[[Mapping[str, str]], BootSpec | None],
         is_unused: Callable[[Mapping[str, str]], bool],
     ) -> None:  # fmt: skip
         """`alone`: the seconds for which nodes go on without a reconciler.  The two functions get
         the tags of a pod; it is unused if no command can have started there.  Raises ProviderError.
         """
         self.traits = Traits(
-            Pace(list=poll_interval), lists_addresses=True, lists_ends=True, is_free=True
+            Pace(list=poll_interval),
+            lists_addresses=True,
+            lists_ends=True,
+            is_free=True,
+            noun="pod",
         )
-        self._python, self._alone, self._stop_time_of = python, alone, stop_time_of
+        self._python, self._alone, self._boot_of = python, alone, boot_of
         self._is_unused, self._kubectl = is_unused, Kubectl(target)
         self._creator = Creator(self._kubectl)
+        self._starts = Starts(self._kubectl, start_timeout, partial(self._delete, **_SOON))
         self._known: dict[str, _Known] = {}
+        self._has_seen_all = False
         self._lock = threading.Lock()
         self._products = gpu_labels.Products(self._kubectl.text)
 
@@ -95,7 +110,7 @@ class KubernetesMachines:
     def _manifest(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> Json:
         if not shape.image:
             raise ProviderError("its group has no image; set `image`", needs_user=True)
-        patience = self._alone + self.traits.pace.list + NOTICE_S
+        patience = unused_patience(self._alone, self.traits.pace.list)
         try:
             model = Resources.of(shape.options).gpu_model
             products = self._products.of(model) if model else ()
@@ -103,7 +118,10 @@ class KubernetesMachines:
             pod = manifest_of(name, tags, shape, command, products)
         except ValueError as error:
             raise ProviderError(f"its pod cannot be made: {error}", needs_user=True) from None
-        grace = max(GRACE_S, round(self._stop_time_of(tags)) + KILL_S)
+        grace = GRACE_S
+        if boot := self._boot_of(tags):
+            after = FETCH_S if boot.lifecycle and boot.lifecycle.outputs else KILL_S
+            grace = max(grace, round(boot.stop_time.total_seconds()) + after)
         pod["spec"].setdefault("terminationGracePeriodSeconds", grace)
         pod["metadata"]["annotations"][ALONE] = str(round(self._alone))
         return pod
@@ -111,10 +129,11 @@ class KubernetesMachines:
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """Kubernetes forgets a deleted pod at once.  Here it stays, with the last cause that was
         seen, until it is destroyed."""
-        began = monotonic()
-        selector = quote(",".join(f"{key}={value}" for key, value in labels_of(tags).items()))
-        pods = self._kubectl.ask("get", f"{self._kubectl.pods}?labelSelector={selector}")["items"]
-        listed = {pod["metadata"]["name"]: self._machine(pod) for pod in pods}
+        began, pods = monotonic(), self._pods(tags)
+        listed = {
+            pod["metadata"]["name"]: self._starts.judged(pod, self._machine(pod)) for pod in pods
+        }
+        gone = []
         with self._lock:
             for pod in pods:
                 name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
@@ -123,14 +142,48 @@ class KubernetesMachines:
                     known.machine = listed[name]
                 elif known is None or known.since < began:
                     self._known[name] = _Known(uid, listed[name], monotonic())
+                self._known[name].has_labels = _has_labels(pod, tags)
             for name, known in [*self._known.items()]:
                 is_due = known.since < began and tags.items() <= known.machine.tags.items()
                 if is_due and name not in listed:
                     if known.deleted_at is None:
-                        listed[name] = states.vanished(known.machine)
+                        listed[name] = known.machine = states.vanished(known.machine)
                     else:
                         del self._known[name]
+                    gone.append(known.uid)
+        for uid in gone:
+            self._starts.forget(uid)
         return [one for one in listed.values() if tags.items() <= one.tags.items()]
+
+    def _pods(self, tags: Mapping[str, str]) -> Sequence[Json]:
+        """Somebody may have removed a pod's labels.  So the whole namespace is listed the first
+        time, before a live pod counts as gone, and while one lacks its labels."""
+        with self._lock:
+            known = [k for k in self._known.values() if tags.items() <= k.machine.tags.items()]
+        if self._has_seen_all and all(one.has_labels or one.machine.is_over for one in known):
+            selector = quote(",".join(f"{key}={value}" for key, value in labels_of(tags).items()))
+            path = f"{self._kubectl.pods}?labelSelector={selector}"
+            pods: Sequence[Json] = self._kubectl.ask("get", path)["items"]
+            alive = {one.uid for one in known if one.machine.alive and one.deleted_at is None}
+            if alive <= {pod["metadata"]["uid"] for pod in pods}:
+                return pods
+        pods = self._kubectl.ask("get", self._kubectl.pods)["items"]
+        self._has_seen_all = True
+        return [
+            pod for pod in pods
+            if tags.items() <= self._tags(pod).items()
+            if _has_labels(pod, tags) or self._is_original(pod)
+        ]  # fmt: skip
+
+    def _tags(self, pod: Json) -> Mapping[str, str]:
+        known = self._known.get(pod["metadata"]["name"])
+        is_known = known is not None and known.uid == pod["metadata"]["uid"]
+        return known.machine.tags if known and is_known else states.tags_of(pod)
+
+    def _is_original(self, pod: Json) -> bool:
+        """A copy, as by `kubectl debug`, has our annotation too, and the key of another name."""
+        key = first_command(self._python, pod["metadata"]["name"], 0)[-2]
+        return any(key in one.get("command", ()) for one in pod["spec"]["containers"])
 
     def address(self, machine: str) -> Address | None:
         """`MachinesProvider` takes it from the listing instead."""
@@ -145,10 +198,11 @@ class KubernetesMachines:
             with self._lock:
                 self._known[machine] = known
         # Process 1 does not get a TERM that comes while it is still loading.
-        soon = {"gracePeriodSeconds": 1} if self._is_unused(known.machine.tags) else {}
+        soon = _SOON if self._is_unused(known.machine.tags) else {}
         if (pod := self._delete(machine, known.uid, **soon)) is None:
             with self._lock:
                 self._known.pop(machine, None)
+            self._starts.forget(known.uid)
             return True
         known.deleted_at = known.deleted_at or monotonic()
         if monotonic() > known.deleted_at + OVERDUE_S:
@@ -200,8 +254,14 @@ class KubernetesMachines:
             raise
 
     def _machine(self, pod: Json) -> Machine:
-        return states.machine_of(pod, self._kubectl.words, self._python)
+        return replace(
+            states.machine_of(pod, self._kubectl.words, self._python), tags=self._tags(pod)
+        )
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`."""
         return diagnose(self._kubectl, self._products, groups, self._manifest)
+
+
+def _has_labels(pod: Json, tags: Mapping[str, str]) -> bool:
+    return labels_of(tags).items() <= dict(pod["metadata"].get("labels", {})).items()

@@ -48,7 +48,8 @@ def manifest_of(
         spec.setdefault("automountServiceAccountToken", False)
     own["image"] = shape.image
     own["command"] = [word.replace("$", "$$") for word in command]  # $(NAME) would be expanded.
-    own.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
+    for container in (own, *spec["initContainers"]):
+        container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
     _add_resources(spec, own, Resources.of(shape.options))
     _add_volumes(spec, own)
     if products:

@@ -10,7 +10,9 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import find
 from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
 from cluster_reconciler.executors.providers.kubernetes.manifest import VOLUME
+from cluster_reconciler.executors.providers.kubernetes.starts import START_S
 from cluster_reconciler.executors.providers.remote.provider import LOST_AFTER, MachinesProvider
+from cluster_reconciler.messages import BootSpec
 
 
 class KubernetesProvider(MachinesProvider):
@@ -22,7 +24,9 @@ class KubernetesProvider(MachinesProvider):
         kubeconfig: Path | str | None = None,
         context: str | None = None,
         namespace: str | None = None,
+        server: str | None = None,
         poll_interval: timedelta | float = 0,
+        start_timeout: timedelta | float = START_S,
         python: str = "python3",
         state_dir: str = f"{VOLUME}/state",
         lost_after: timedelta | float = LOST_AFTER,
@@ -31,16 +35,19 @@ class KubernetesProvider(MachinesProvider):
     ) -> None:
         """Make a provider; this connects nowhere.  Durations are timedeltas or seconds.
 
-        Of the first three, what is left out is looked up now, as kubectl would.  `others` are the
+        Of the first four, what is left out is looked up now, as kubectl would.  `others` are the
         arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
         """
         alone = max(duration("lost_after", lost_after), duration("unattended", unattended))
         self.machines = KubernetesMachines(
-            find(os.fspath(kubeconfig or ""), context, namespace),
+            find(os.fspath(kubeconfig or ""), context, namespace, server),
             python=python,
             alone=alone.total_seconds(),
             poll_interval=duration("poll_interval", poll_interval).total_seconds(),
-            stop_time_of=self._stop_time_of,
+            start_timeout=duration(
+                "start_timeout", start_timeout, above=timedelta(0)
+            ).total_seconds(),
+            boot_of=self._boot_of,
             is_unused=self._is_unused,
         )
         super().__init__(
@@ -48,10 +55,10 @@ class KubernetesProvider(MachinesProvider):
             unattended=unattended, **others,
         )  # fmt: skip
 
-    def _stop_time_of(self, tags: Mapping[str, str]) -> float:
+    def _boot_of(self, tags: Mapping[str, str]) -> BootSpec | None:
         identity = self._ownership.identity(tags)
         spec = self._spec(identity) if identity else None
-        return spec.boot.stop_time.total_seconds() if spec else 0.0
+        return spec.boot if spec else None
 
     def _is_unused(self, tags: Mapping[str, str]) -> bool:
         identity = self._ownership.identity(tags)

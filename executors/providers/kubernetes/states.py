@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.machines import CommandAddress, Machine
 from cluster_reconciler.executors.providers.common.first_process import (
     cause_of_exit,
+    for_people,
     handover_words,
 )
 from cluster_reconciler.executors.providers.kubernetes.gpu_labels import PRODUCT
@@ -16,7 +18,8 @@ from cluster_reconciler.executors.providers.kubernetes.manifest import TAGS
 from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
 from cluster_reconciler.executors.text import printable, shortened, some
 
-SLOW_S = 60.0
+STARTING = "the volumes of its pod, and the pull of its image"
+CREATE_IT = "correct `pod_template`, or create what it names"
 
 _DISRUPTIONS = {
     "PreemptionByScheduler": "its pod was preempted for one with a higher priority",
@@ -29,8 +32,11 @@ _NO_IMAGE = re.compile(r"(?i): not found|manifest unknown|access denied|40[13] (
 _WRONG = {
     "InvalidImageName": "correct `image`",
     "ErrImageNeverPull": "load the image into the cluster, or change imagePullPolicy",
-    "CreateContainerConfigError": "correct `pod_template`, or create what it names",
+    "CreateContainerConfigError": CREATE_IT,
 }
+_NO_VOLUME = re.compile(r'(secret|configmap) "[^"]*" not found|references non-existent \w+ key')
+_PROGRESS = {"Pulling", "Pulled", "Created", "Started"}
+"""Events that come only when all volumes are mounted."""
 _NO_PYTHON = re.compile(r"not found|[Pp]ermission denied|needs Python|No such file|SyntaxError")
 
 
@@ -51,7 +57,9 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
 
 
 def vanished(last: Machine) -> Machine:
-    """A pod that the server does not have any more."""
+    """A pod that the server does not have any more.  One that never starts is not replaced."""
+    if last.never_starts and not last.alive:
+        return last
     cause = last.cause or "its pod was deleted or evicted"
     return Machine(last.id, last.name, last.tags, alive=False, cause=cause, is_over=True)
 
@@ -84,6 +92,12 @@ def _said(part: Json) -> str:
     return printable(shortened(text.rstrip(". "), 400))
 
 
+def _last_line(end: Json) -> str:
+    """The message of a container that has failed is the end of its log."""
+    lines = str(end.get("message") or "").strip().splitlines()
+    return _said(end | {"message": lines[-1] if lines else ""})
+
+
 def _ended(machine: Machine, pod: Json, end: Json | None) -> Machine | None:
     """An injected sidecar can keep a pod in the phase Running after our container's end."""
     status, host = pod.get("status", {}), pod["spec"].get("nodeName", "its host")
@@ -104,14 +118,18 @@ def _ended(machine: Machine, pod: Json, end: Json | None) -> Machine | None:
     elif end:
         cause, never_starts = _why_exited(pod, end)
     else:
-        cause = _failed_init(status) or "its pod has failed"
-    return replace(machine, alive=False, cause=cause, never_starts=never_starts)
+        cause = failed_init(pod) or "its pod has failed"
+    words = (end or {}).get("message", "")
+    return replace(machine, alive=False, cause=cause, never_starts=never_starts, last_words=words)
 
 
 def _why_exited(pod: Json, end: Json) -> tuple[str, bool]:
     """The cause, and whether another pod would end alike."""
     own = next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
-    code, said = end.get("exitCode", 0), _said(end)
+    code, said = (
+        end.get("exitCode", 0),
+        _said(end | {"message": for_people(end.get("message", ""))}),
+    )
     if end.get("reason") == "OOMKilled" and not cause_of_exit(code):  # It may mean an earlier kill.
         limit = own.get("resources", {}).get("limits", {}).get("memory")
         advice = f" (the limit is {limit}); raise `memory`" if limit else "; set `memory`"
@@ -124,18 +142,35 @@ def _why_exited(pod: Json, end: Json) -> tuple[str, bool]:
     return cause_of_exit(code) or f"its container has ended with code {code}: {said}", False
 
 
-def _failed_init(status: Json) -> str:
-    for one in status.get("initContainerStatuses", ()):
-        if code := (end := one.get("state", {}).get("terminated", {})).get("exitCode"):
-            return f"its init container {one['name']} has ended with code {code}: {_said(end)}"
+def _init_states(pod: Json) -> dict[str, Json]:
+    """Without the sidecars, which run all the time and are killed at the pod's end."""
+    declared = pod["spec"].get("initContainers", ())
+    sidecars = {one["name"] for one in declared if one.get("restartPolicy") == "Always"}
+    statuses = pod.get("status", {}).get("initContainerStatuses", ())
+    return {one["name"]: one.get("state", {}) for one in statuses if one["name"] not in sidecars}
+
+
+def failed_init(pod: Json) -> str:
+    """Empty if no init container has failed."""
+    for name, state in _init_states(pod).items():
+        if code := (end := state.get("terminated", {})).get("exitCode"):
+            return f"its init container {name} has ended with code {code}: {_last_line(end)}"
     return ""
 
 
+def running_init(pod: Json) -> str:
+    """The name of the init container that is at work, if one is."""
+    return next((name for name, state in _init_states(pod).items() if "running" in state), "")
+
+
 def _waiting(machine: Machine, pod: Json) -> Machine:
-    """No such wait has a time limit: a large image may take an hour, and a GPU a day."""
+    """`starts.py` limits the wait of a pod that has a host."""
     machine, status = replace(machine, is_queued=True), pod.get("status", {})
-    if not (host := pod["spec"].get("nodeName")):
-        return replace(machine, waiting=_why_unscheduled(pod))
+    if not pod["spec"].get("nodeName"):
+        text = _why_unscheduled(pod)
+        if re.search(r'persistentvolumeclaim "[^"]*" not found', text):
+            return replace(machine, waiting=f"{text}; {CREATE_IT}", never_starts=True)
+        return replace(machine, waiting=text)
     for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         wait = one.get("state", {}).get("waiting", {})
         reason, said = wait.get("reason", ""), _said(wait)
@@ -150,14 +185,29 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
             text = f"container {one['name']} cannot start: {said}; {_WRONG[reason]}"
             return replace(machine, waiting=text, never_starts=True)
         if reason not in {"", "ContainerCreating", "PodInitializing"}:
+            if last := one.get("lastState", {}).get("terminated"):
+                said = _last_line(last)
             text = f"container {one['name']} does not start ({reason}): {said}"
             return replace(machine, waiting=text, is_queued=False)
-    text = "the pull of its image, and the start of its pod"
-    if "startTime" not in status or seconds_since(status["startTime"]) < SLOW_S:
-        return replace(machine, waiting=text, is_placed=True)
-    # Only the pod's events tell of a volume that cannot be mounted.
-    look = f"kubectl describe pod {machine.id} -n {pod['metadata']['namespace']}"
-    return replace(machine, waiting=f"{text} on {host}; `{look}` says more", is_placed=True)
+    text = f"its init container {name}" if (name := running_init(pod)) else STARTING
+    return replace(machine, waiting=text, is_placed=True)
+
+
+def explained(machine: Machine, events: Sequence[Json]) -> Machine:
+    """Only the events of a pod that waits for `STARTING` tell of its volumes and its network."""
+    faults: list[Json] = []
+    for one in sorted(
+        events, key=lambda one: (one.get("lastTimestamp") or "", one.get("type") != "Warning")
+    ):
+        if one.get("type") == "Warning":
+            faults.append(one)
+        elif one.get("reason") in _PROGRESS:
+            faults.clear()
+    if missing := [one for one in faults if _NO_VOLUME.search(one.get("message", ""))]:
+        return replace(machine, waiting=f"{_said(missing[-1])}; {CREATE_IT}", never_starts=True)
+    if faults:
+        return replace(machine, waiting=f"the start of its pod: {_said(faults[-1])}")
+    return machine
 
 
 def _why_unscheduled(pod: Json) -> str:

@@ -87,7 +87,9 @@ def read(value: str) -> Json:
         if not is_content(value) and not os.path.isfile(value):
             raise ValueError(f"{value} is no file; give the path of a Pod manifest")
         found = json.loads(value) if is_content(value) else yaml.safe_load(Path(value).read_bytes())
-        pod: Json = _without_nulls(json.loads(json.dumps(found or {}, default=str)))
+        if found is None:
+            raise ValueError("it is empty; write a Pod manifest into it, or remove the key")
+        pod: Json = _without_nulls(json.loads(json.dumps(found, default=str)))
         if isinstance(pod, dict) and pod.get("kind", "Pod") != "Pod":
             raise ValueError(f"it is a {pod['kind']}; write only a pod's `metadata` and `spec`")
         msgspec.convert(pod, _Pod)
