@@ -93,7 +93,7 @@ def change_words(change: plans.ValueChange) -> str:
     """Return the path, the old value and the new value as text."""
     values = change.old, change.new
     if change.path.endswith("pod_template") and (parts := _changed_fields(change)):
-        return f"{printable(change.path)}: {some(parts, 8, '; ')}"
+        return f"{printable(change.key or change.path)}: {some(parts, 8, '; ')}"
     rounded = [
         float(f"{value:.3g}") if type(value) is float and value < 1 else value for value in values
     ]
@@ -112,7 +112,7 @@ def _changed_fields(change: plans.ValueChange) -> list[str]:
     except ValueError:
         return []
     return [
-        change_words(replace(change, path=path[1:], old=old.get(path), new=new.get(path)))
+        change_words(replace(change, path=path[1:], key=None, old=old.get(path), new=new.get(path)))
         for path in sorted(old | new)
         if old.get(path) != new.get(path)
     ]
