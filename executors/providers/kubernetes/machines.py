@@ -44,7 +44,6 @@ OVERDUE_S = 20.0
 ALONE = "cluster-reconciler/seconds-alone"
 """An annotation, for a later process with a shorter `unattended`."""
 
-_SOON = {"gracePeriodSeconds": 1}
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 
 
@@ -83,7 +82,9 @@ class KubernetesMachines:
         self._python, self._alone, self._boot_of = python, alone, boot_of
         self._is_unused, self._kubectl = is_unused, Kubectl(target)
         self._creator = Creator(self._kubectl)
-        self._starts = Starts(self._kubectl, start_timeout, partial(self._delete, **_SOON))
+        self._starts = Starts(
+            self._kubectl, start_timeout, partial(self._delete, gracePeriodSeconds=1)
+        )
         self._known: dict[str, _Known] = {}
         self._has_seen_all = False
         self._lock = threading.Lock()
@@ -198,7 +199,7 @@ class KubernetesMachines:
             with self._lock:
                 self._known[machine] = known
         # Process 1 does not get a TERM that comes while it is still loading.
-        soon = _SOON if self._is_unused(known.machine.tags) else {}
+        soon = {"gracePeriodSeconds": 1} if self._is_unused(known.machine.tags) else {}
         if (pod := self._delete(machine, known.uid, **soon)) is None:
             with self._lock:
                 self._known.pop(machine, None)
