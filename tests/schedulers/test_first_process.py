@@ -112,6 +112,45 @@ def test_the_patience_of_the_latest_reconciler_counts_once_nobody_is_left(stack,
     assert first.wait(60) == words.UNATTENDED
 
 
+def test_it_ends_soon_after_a_keeper_has_given_it_back(stack, name):
+    first, address = first_process(stack, name), address_of(name)
+    keeper, agent = connected(stack, address, b"k"), connected(stack, address, b"r600")
+    for packet in (b"wdone\n", b"i0.01"):
+        keeper.send(packet)
+
+    keeper.close()
+    agent.close()
+
+    assert first.wait(60) == words.GIVEN_BACK == program.GIVEN_BACK
+    assert first.stderr.read() == b"done\nno reconciler was there for 0.01 s\n"
+
+
+@pytest.mark.parametrize(
+    ("packets", "minutes"),
+    [
+        ([b"r259200"], 15),
+        ([b"r259200", b"k"], 72 * 60),
+        ([b"r259200", b"k", b"i"], 15),
+        ([b"r600", b"k", b"h3600"], 70),
+        ([b"r600", b"k", b"h3600", b"h0"], 10),
+        ([b"r259200", b"k", b"i60", b"k"], 72 * 60),
+    ],
+)
+def test_its_wait_depends_on_what_has_run_and_on_what_it_holds(stack, packets, minutes):
+    first = program.FirstProcess("waits", 900)
+    stack.callback(first.listener.close)
+
+    for packet in packets:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as peer:
+            peer.connect(f"\0{first.address}")
+            peer.send(packet)
+            first.accept()
+            first.read(number := next(iter(first.peers)))
+            first.drop(number)
+
+    assert round(first.time_left() / 60) == minutes
+
+
 def test_after_term_it_tells_keepers_and_agents_and_serves_until_they_have_ended(stack, name):
     first, address = first_process(stack, name), address_of(name)
     peers = connected(stack, address, b"k"), connected(stack, address, b"r600")

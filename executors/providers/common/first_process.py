@@ -75,4 +75,5 @@ def _key(name: str) -> str:
 
 @cache
 def _source(module: str) -> str:
-    return _FOR_READERS.sub("", files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8"))
+    text = _FOR_READERS.sub("", files(PACKAGE).joinpath(f"{module}.py").read_text("utf-8"))
+    return re.sub(r"(?m)^(    )+", lambda indent: " " * (len(indent[0]) // 4), text)
