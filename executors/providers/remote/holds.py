@@ -45,6 +45,7 @@ class Holds(Queued):
     """See `executors.provider.Provider`."""
 
     _marking: dict[Node, asyncio.Task[None]]
+    _cut_off: set[AttemptIdentity]
 
     async def _new_node(self, identity: AttemptIdentity, rental: Rental, address: Address) -> Node:
         node = await super()._new_node(identity, rental, address)
@@ -70,6 +71,7 @@ class Holds(Queued):
     def _forget(self, identity: AttemptIdentity) -> None:
         if (node := self._nodes.get(identity)) is not None:
             self._marking.pop(node, None)
+        self._cut_off.discard(identity)
         super()._forget(identity)
 
     # -- after the machine's end ------------------------------------------------------------------
@@ -107,7 +109,21 @@ class Holds(Queued):
         end = super().stop_command(identity, lease, life)
         if end is None and (told := self._last_words(identity)) is not None:
             return replace(told[0], is_last=True)
+        if end is None and (node := self._cut_off_by_server(identity)) is not None:
+            raise ProviderError(f"its result cannot be read: {node.link.trouble()}", retry_after=0)
         return end
+
+    def _cut_off_by_server(self, identity: AttemptIdentity) -> Node | None:
+        """A job that may have succeeded during an outage.  Its machine cannot be replaced before
+        that ends, and its link returns a little later than the listing."""
+        node, rental = self._nodes.get(identity), self._rentals.get(identity)
+        if self._queue is None or self._disk is not None or node is None or rental is None:
+            return None
+        if node.link.up.is_set() or rental.has_died or not self._lifecycle(identity).is_job:
+            return None
+        if self._queue.listing.trouble(identity.run_id):
+            self._cut_off.add(identity)
+        return node if identity in self._cut_off else None
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str

@@ -105,7 +105,7 @@ class MachinesProvider(Holds):
         )
         self._listing = self._lookout.listing
         self._watch_endings()
-        self._marking = {}
+        self._marking, self._cut_off = {}, set()
         if self._slots is None:
             self._links.broke = self._lookout.wake
 
