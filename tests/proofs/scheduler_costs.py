@@ -7,6 +7,7 @@ memory    of the reconciler and its clients (PSS), with 2 and with 32 running no
 
 import json
 import shutil
+import signal
 import statistics
 import tempfile
 import time
@@ -91,7 +92,7 @@ def listings(alice, _turns):
         up = alice.up()
         time.sleep(QUEUED_S)
         assert len(alice.machines()) == count, "not all are queued"
-        assert up.interrupt() == 130 and not alice.machines()
+        assert up.interrupt() in {130, -signal.SIGINT} and not alice.machines()
         lines = calls.read_text().splitlines()
         found = sum(alice.is_slurm or " get " in f" {line} " for line in lines)
         print(f"listings: {found} for {count} queued nodes")
