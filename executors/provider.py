@@ -66,8 +66,8 @@ class ProviderError(PicklableError):
 
     `retry_after` is the least time until the next call, as a timedelta or in seconds.  `needs_user`
     says that no retry helps until somebody acts, as with a wrong key, no credit or no quota.
-    `is_away` says of a fetch that the machine cannot be destroyed now either, so that
-    `fetch_timeout` does not run out.
+    `is_away` says of a fetch or a stop that the machine cannot be destroyed now either, so that
+    `fetch_timeout` and `cancel_timeout` do not run out.
     """
 
     def __init__(

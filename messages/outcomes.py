@@ -134,7 +134,7 @@ class EffectError(Struct, frozen=True, gc=False):
     needs_user: bool = False
     """No retry helps until somebody acts."""
     is_away: bool = False
-    """Of a fetch: the provider's service does not answer, so a destroy would fail as well."""
+    """Of a fetch or a stop: the service does not answer, so a destroy would fail as well."""
 
 
 @final

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.shapes.plans import NodePlan, PlanReport, PlanWit
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.fleet import ChangesSettings
-from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import (
@@ -54,9 +54,11 @@ def refuse_to_move(
 
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
-    """Nobody knows what the arguments of a plug-in mean, so they only wait for a new start."""
+    """The kinds of version 0.2.0 accept such settings, which then wait for a new start."""
     if old.kind != new.kind:
         return "kind"
+    if not (old.kind in BUILT_IN and kind_of(old.kind).machines_stay):
+        return None
     was, now = old.whereabouts(), new.pinning(old).whereabouts()
     return next((key for key in kind_of(old.kind).settings if was.get(key) != now.get(key)), None)
 

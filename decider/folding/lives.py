@@ -38,8 +38,8 @@ from cluster_reconciler.messages import (
 
 FETCH_POLL = timedelta(milliseconds=200)
 """Between two questions about a fetch.  A provider waits for a few seconds before it answers."""
-FETCH_GRACE = timedelta(minutes=2)
-"""A fetch gets at least so long after a service was away."""
+AWAY_GRACE = timedelta(minutes=2)
+"""A fetch or a stop gets at least so long after a service was away."""
 BILLED_AWAY_MAX = timedelta(hours=24)
 """A machine that costs money is kept at most so much longer than `fetch_timeout` for that."""
 
@@ -184,8 +184,8 @@ def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
     if node.bill and now - (node.deleting_since or now) - BILLED_AWAY_MAX >= timeout:
         return life
     since = life.stuck_since or now
-    if later(since, timeout) < later(now, FETCH_GRACE):
-        since = later(now, FETCH_GRACE) - timeout
+    if later(since, timeout) < later(now, AWAY_GRACE):
+        since = later(now, AWAY_GRACE) - timeout
     return replace(life, stuck_since=since)
 
 

@@ -21,6 +21,7 @@ from cluster_reconciler.decider.folding.failures import (
     progress_is_due,
 )
 from cluster_reconciler.decider.folding.lives import (
+    AWAY_GRACE,
     fold_end,
     fold_failed_fetch,
     fold_failed_stop,
@@ -28,7 +29,7 @@ from cluster_reconciler.decider.folding.lives import (
     fold_stopped,
 )
 from cluster_reconciler.decider.folding.sessions import become_ready, end_session, fold_kept
-from cluster_reconciler.decider.retry import deadline_after
+from cluster_reconciler.decider.retry import deadline_after, later
 from cluster_reconciler.decider.state import (
     BOOTSTRAP_RUNNING,
     ENDPOINT_KNOWN,
@@ -389,6 +390,10 @@ def _failure_of_cleanup(
         return count_failure(node, error.reason, now, retry, error.retry_after)
     failures = node.cancel_failures + 1
     node = count_failure(node, error.reason, now, retry, error.retry_after)
+    if error.is_away and node.cancel_deadline is not None and not node.bill:
+        # No destroy can succeed meanwhile, and the machine may know of a success.
+        grace = later(node.retry.next_effect_at or now, AWAY_GRACE)
+        node = replace(node, cancel_deadline=max(node.cancel_deadline, grace))
     return replace(node, cancel_failures=failures, retry=_until_it_gives_way(node, now))
 
 

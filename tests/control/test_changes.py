@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from cluster_reconciler import connect
+from cluster_reconciler.actors.service import live_settings
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from tests.cli.process_kit import until
 from tests.control.test_jobs import starts, write_jobs
 
@@ -21,11 +25,10 @@ def test_a_run_does_not_move_and_keeps_successes_through_new_resources(user):
 
     # when its provider is to move, then nothing changes
     docker = '[providers.lab]\nkind = "docker"\nimage = "python"'
-    for key, table in ("kind", docker), ("state_dir", LAB + 'state_dir = "elsewhere"'):
-        write_jobs(user, "other", JOB + table, count=2)
-        said = " ".join(user("apply --yes", 2).split())
-        assert f"providers.lab.{key} has changed" in said
-        assert "`down` and start it with `up -d --failed`" in said
+    write_jobs(user, "other", JOB + docker, count=2)
+    said = " ".join(user("apply --yes", 2).split())
+    assert "providers.lab.kind has changed" in said
+    assert "`down` and start it with `up -d --failed`" in said
     assert run.status().generation == generation
 
     # when it only gets other resources, then only the second task runs again
@@ -36,6 +39,13 @@ def test_a_run_does_not_move_and_keeps_successes_through_new_resources(user):
     run.apply(plan)
     until(lambda: len(starts()) == 3)
     assert starts() == ["task-0", "task-1", "task-1"]
+
+
+@pytest.mark.parametrize(("kind", "refused"), [("slurm", "state_dir"), ("process", None)])
+def test_only_a_kind_that_was_never_released_refuses_another_place(kind, refused):
+    old, new = (ProviderEntry(kind, {"state_dir": folder}) for folder in ("/a", "/b"))
+
+    assert live_settings._moving_key(old, new) == refused
 
 
 def test_a_plan_has_the_short_keys_of_a_kind(user):

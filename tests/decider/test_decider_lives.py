@@ -463,6 +463,24 @@ def test_outputs_outlast_an_outage_of_their_service_and_a_slow_reconnect():
     assert world.states == {"g-0": "succeeded"} and not world.live
 
 
+def test_a_success_during_a_long_outage_of_its_service_is_not_repeated():
+    world, back = World(job(retries=1)), []
+    faults = iter([refuses("no link yet")])
+
+    def stop(call, effect):
+        success = LifeEnd(1, EndCause.EXIT, "exited", 0)
+        return next(faults, lambda *_: success)(call, effect) if back else is_away(call, effect)
+
+    world.provider.script.stop("g-0").play(stop, None)
+    world.provider.lose(world.identity("g-0"), "it does not answer")
+
+    world.run(1000)
+    back.append(True)
+    world.run(200)
+
+    assert world.states == {"g-0": "succeeded"} and world.commands() == [(1, "run")]
+
+
 @pytest.mark.parametrize(("code", "warnings"), [(0, ["g-0 has no output a"]), (1, [])])
 def test_only_a_job_that_has_succeeded_is_expected_to_have_its_outputs(code, warnings):
     world = World(job(outputs=("a",), retries=0))

@@ -106,12 +106,14 @@ class Holds(Queued):
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
         """See `Queued`.  Without a shared disk, the listing may know the end."""
-        end = super().stop_command(identity, lease, life)
-        if end is None and (told := self._last_words(identity)) is not None:
-            return replace(told[0], is_last=True)
-        if end is None and (node := self._cut_off_by_server(identity)) is not None:
-            raise ProviderError(f"its result cannot be read: {node.link.trouble()}", retry_after=0)
-        return end
+        with self._noting_outage(identity):
+            end = super().stop_command(identity, lease, life)
+            if end is None and (told := self._last_words(identity)) is not None:
+                return replace(told[0], is_last=True)
+            if end is None and (node := self._cut_off_by_server(identity)) is not None:
+                cause = f"its result cannot be read: {node.link.trouble()}"
+                raise ProviderError(cause, retry_after=0)
+            return end
 
     def _cut_off_by_server(self, identity: AttemptIdentity) -> Node | None:
         """A job that may have succeeded during an outage.  Its machine cannot be replaced before

@@ -4,8 +4,8 @@ No call waits for a listing that the pace does not allow soon.  It answers from 
 which `QueueLookout` keeps recent, and says when to ask again.
 """
 
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -250,8 +250,13 @@ class Queued(Endings):
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
         """See `Endings`.  A fault during an outage of the service says so, also on a cloud."""
-        try:
+        with self._noting_outage(identity):
             return super().fetch_outputs(identity, lease, paths, folder)
+
+    @contextmanager
+    def _noting_outage(self, identity: AttemptIdentity) -> Iterator[None]:
+        try:
+            yield
         except ProviderError as error:
             if self._slots is None and self._listing.error(identity.run_id):
                 error.error = replace(error.error, is_away=True)
