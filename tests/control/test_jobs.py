@@ -16,6 +16,8 @@ from cluster_reconciler.actors.control.launch import PROGRAM
 from tests.cli.process_kit import until
 from tests.variants import proofs
 
+pytestmark = pytest.mark.slow
+
 TRAINING = f"""
 name = "train"
 retry = {{ initial_delay = "20ms" }}

@@ -446,8 +446,9 @@ def is_away(_call, _effect):
     raise ProviderError("log in again", is_away=True)
 
 
-def test_outputs_outlast_an_outage_of_their_service_and_a_slow_reconnect():
-    world, back = World(job(outputs=("a",), fetch_timeout=10)), []
+@pytest.mark.parametrize("timeout", [10, 600])
+def test_outputs_outlast_an_outage_of_their_service_and_a_slow_reconnect(timeout):
+    world, back = World(job(outputs=("a",), fetch_timeout=timeout)), []
     faults = iter([refuses("no link yet")])
 
     def fetch(call, effect):

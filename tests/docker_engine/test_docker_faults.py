@@ -19,6 +19,8 @@ from tests.docker_engine.docker_kit import IDLE, Node, Told, free_port, seconds,
 from tests.docker_engine.engines import IMAGE, own_engine, root_files, until
 from tests.docker_engine.servers import Registry, Relay, own_sshd, serving
 
+pytestmark = pytest.mark.slow
+
 COUNT = "n=0; while :; do echo $((n += 1)); sleep 0.05; done"
 
 
@@ -223,7 +225,6 @@ def test_a_node_reaches_another_at_its_endpoint():
             assert f"{chosen['HostIp']}:{chosen['HostPort']}->80/tcp" in server.endpoint().ports
 
 
-@pytest.mark.slow
 def test_the_example_runs_and_ctrl_c_leaves_nothing(repository, tmp_path, monkeypatch):
     log, command = tmp_path / "log", ["up", "examples/docker.toml", "--logs"]
     with own_engine(own_network=True) as engine, log.open("w") as out:
@@ -257,7 +258,6 @@ def test_an_engine_that_shuts_down_gives_one_warning(relay):
         assert engine.version().text and heard[-1] is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "advice"),
     [(429, "limits pulls; wait"), (503, "is down; try again"), (None, "cannot reach its registry")],
@@ -295,7 +295,6 @@ def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
         assert {"me", "word"} <= {*json.loads(base64.urlsafe_b64decode(header)).values()}
 
 
-@pytest.mark.slow
 def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, make):
     logged, retry = [], RetryPolicy(initial_delay=seconds(0.02), max_delay=seconds(0.05))
     with Cluster.start(shape(count=2), providers=[make(host=relay.host)], retry=retry) as cluster:

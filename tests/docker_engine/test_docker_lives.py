@@ -13,6 +13,8 @@ from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetche
 from tests.docker_engine.docker_kit import IDLE, Lives, Node, seconds, shape
 from tests.docker_engine.engines import root_files, until
 
+pytestmark = pytest.mark.slow
+
 POLITE = "trap 'exit 0' TERM; echo on; sleep 1000 & wait"
 EACH_SHELL = ["busybox", *(pytest.param(one, marks=pytest.mark.proof) for one in ("sh", "bash"))]
 

@@ -91,8 +91,10 @@ def host(request, tmp_path):
 
 
 def test_a_whole_life(host):
-    command = f"echo ü $KEY; touch up; {SLEEP}"
-    node = host.start(command, verify=["true"], ready=READY, env={"KEY": "k3y!"}, secrets=["k3y!"])
+    command, ready = f"echo ü $KEY; {SLEEP}", READY | {"command": f"test -e '{host.folder}/up'"}
+    node = host.start(command, verify=["true"], ready=ready, env={"KEY": "k3y!"}, secrets=["k3y!"])
+    node.until(text="ü ***")
+    (host.folder / "up").touch()
     node.until(stage="ready")
 
     node.send(STOP)

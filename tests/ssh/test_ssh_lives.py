@@ -21,6 +21,8 @@ from tests.process.process_kit import SLEEP, wait_until
 from tests.ssh.lives_kit import Job, patiently
 from tests.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, workers
 
+pytestmark = pytest.mark.slow
+
 
 class Here:
     """A cloud whose machines are this one."""
