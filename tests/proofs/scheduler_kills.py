@@ -71,7 +71,7 @@ class Witness(socketserver.ThreadingTCPServer):
         name, version, mark = line.split()
         with self.lock:
             if name in self.running and _is_open(self.running[name][0]):
-                self.doubles.append(name)
+                self.doubles.append(f"{name}@{self.running[name][1]} and @{version}")
             self.starts[name, version] += 1
             self.marks[name], self.running[name] = mark, (link, int(version))
         link.recv(1)

@@ -30,7 +30,8 @@ _SET_UP = f"""
 set -e
 hostname box
 ip link set lo up
-ip link add br0 type bridge
+# Without an address of its own it changes with each new pod, and the others' packets are lost.
+ip link add br0 address 02:00:00:00:00:01 type bridge
 ip address add {ADDRESS}/24 dev br0
 ip link set br0 up
 mount -t tmpfs -o mode=755 none /run
