@@ -123,7 +123,8 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
                 put("outputs", os.path.realpath(folder))  # It lends its mode and time.
             put(top := f"outputs/{os.path.basename(given)}", os.path.realpath(folder))
             put_content(f"{top}/", folder)
-        lister = Lister()
+        # A fetched file may be a hard link to that of a local node, which is removed meanwhile.
+        lister = Lister(checks_ctime=False)
         taken = tuple(f"{name}/" for name in life.named_inputs)
         holders = {folder for name in life.named_inputs for folder in named_inputs.above(name)}
         for path, full in found.items():
@@ -136,9 +137,7 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
         named_inputs.add_to(lister, {} if are_linked else life.named_inputs, stop)
     except OSError as error:
         raise ProviderError(f"one of its inputs cannot be read: {error}; check `inputs`") from error
-    # A fetched file may be a hard link to that of a local node, whose removal changes its ctime.
-    sources = {key: Source(one.path, one.version[:-1]) for key, one in lister.tree.sources.items()}
-    return Tree([*map(fingerprints.writable, lister.tree.entries)], sources)
+    return Tree([*map(fingerprints.writable, lister.tree.entries)], lister.tree.sources)
 
 
 def until_steady(work: Callable[[], T]) -> T:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import select
 import time
@@ -21,6 +22,7 @@ BEGIN, FAILED = b"\nthe transfer begins\n", "the transfer has failed: "
 
 def serve_bulk(request: dict[str, Any], work: Callable[[Peer], object]) -> NoReturn:
     """Do the work, and end the process.  An error of the work is told to the other end."""
+    gc.disable()  # Collections would walk the list of files again and again, and find nothing.
     try:
         work(Peer(request["silence"]))
     except (OSError, ImportError, RecursionError, BadStream) as error:

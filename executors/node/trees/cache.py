@@ -33,6 +33,16 @@ _MODE, _TIME_NS = stat.S_IFREG | 0o400, 10**18
 _NO_CONTENT = Entry("", _MODE)
 
 
+class _Sources(dict):  # type: ignore[type-arg]
+    """Made on demand, since all of them would take as much memory as the entries."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+
+    def __missing__(self, key: str) -> Source:
+        return Source(f"{self._folder}/{key}")
+
+
 class Cache:
     """For one delivery, during which the caller holds `locked`."""
 
@@ -43,23 +53,24 @@ class Cache:
         ask, so the files are moved out and take room only once."""
         self._files = os.path.join(folder, boot_id() or "boot")
         self._keeps = is_shared
-        self._needed = [entry for entry in entries if entry.size and entry not in present]
-        self._uses = Counter(entry.key for entry in self._needed)
-        self._stored = [
-            Entry(entry.key, _MODE, entry.size, _TIME_NS, entry.holes)
-            if entry.size and entry not in present
-            else _NO_CONTENT
-            for entry in entries
-        ]
-        self.tree = Tree([*entries], {key: Source(f"{self._files}/{key}") for key in self._uses})
+        self._present = present
+        self._uses: Counter[str] = Counter()
+        self.tree = Tree([*entries], _Sources(self._files))
         if not os.path.isdir(self._files):
             empty(folder)
             os.mkdir(self._files, 0o700)
 
     def receiver(self, progress: Progress) -> Receiver:
         """For what is lacking.  The files that were used least recently make room for it."""
-        receiver = Receiver(self._files, self._stored, progress)
-        copies, free = room_for(self._needed), free_bytes(self._files)
+        stored = [
+            Entry(entry.key, _MODE, entry.size, _TIME_NS, entry.holes)
+            if entry.size and entry not in self._present
+            else _NO_CONTENT
+            for entry in self.tree.entries
+        ]
+        self._uses.update(entry.path for entry in stored if entry.size)
+        receiver = Receiver(self._files, stored, progress)
+        copies, free = room_for(stored), free_bytes(self._files)
         if receiver.wanted or copies > free:
             others, held = self._others()
             capacity = free + held + sum(size for _, size, _ in others)

@@ -130,12 +130,13 @@ def deliver(
     os.makedirs(work, 0o700, exist_ok=True)
     work, record = os.path.realpath(work), os.path.join(folder, kind)
     earlier, same = set(brought(folder, kind)), in_place(folder, work, kind)
-    paths = {entry.path for entry in tree.entries}
+    folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
     write_anew(f"{record}.name", b"")
     write_anew(f"{record}.entries", b"")
-    _take_back(work, earlier - paths)
-    others = _folders_of_others(tree, work, earlier)
-    write_anew(f"{record}.list", os.fsencode("".join(f"{p}\0" for p in sorted(paths - others))))
+    _take_back(work, earlier.difference(entry.path for entry in tree.entries))
+    others = _folders_of_others(folders, work, earlier)
+    paths = sorted(entry.path for entry in tree.entries if entry.path not in others)
+    write_anew(f"{record}.list", os.fsencode("\0".join([*paths, ""])))
     for entry in tree.entries:
         full = f"{work}/{entry.path}"
         if stat.S_ISDIR(entry.mode):
@@ -147,18 +148,18 @@ def deliver(
             except FileExistsError:  # It is replaced and not written to: it may be a link.
                 (os.rmdir if is_folder(full) else os.unlink)(full)
                 _make(tree, entry, work, make)
-    for entry in reversed(tree.entries):
-        if stat.S_ISDIR(entry.mode) and entry.path not in others:
+    for entry in reversed(folders):
+        if entry.path not in others:
             stamp(f"{work}/{entry.path}", entry)
     with suppress(OSError):  # It only saves work.
         write_anew(f"{record}.entries", b"".join(packed(tree.entries)))
     write_anew(f"{record}.name", os.fsencode(name))
 
 
-def _folders_of_others(tree: Tree, work: str, earlier: set[str]) -> set[str]:
+def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
     """Folders, and links to folders, that no tree has brought.  They stay as they are."""
     others, staying = set(), {""}
-    for path in (entry.path for entry in tree.entries if stat.S_ISDIR(entry.mode)):
+    for path in (entry.path for entry in folders):
         if os.path.dirname(path) in staying and os.path.isdir(full := f"{work}/{path}"):
             if path not in earlier:
                 others.add(path)

@@ -10,6 +10,7 @@ import errno
 import os
 import stat
 import struct
+import sys
 
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 
@@ -26,6 +27,8 @@ PIECE_BYTES = 256 * 1024
 PERMISSIONS = 0o1777
 _FIELDS = struct.Struct("!IQqQHHB")
 _TIME_MAX = 2**63 - 1
+_CODEC, _ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
+"""Those of `os.fsencode`, which takes three times as long as the method that it calls."""
 ZEROS = bytes(PIECE_BYTES)
 
 
@@ -95,36 +98,35 @@ def version_of(about: os.stat_result) -> tuple[int, ...]:
 class Lister:
     """Builds a `Tree` from files on this disk.  Methods raise OSError."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, checks_ctime: bool = True) -> None:
+        """Without `checks_ctime`, a file may gain or lose a hard link until it is read."""
         from hashlib import sha256  # noqa: PLC0415 - each keeper would carry it
 
-        self.tree, self._hash = Tree([], {}), sha256
+        self.tree, self._hash, self._checks_ctime = Tree([], {}), sha256, checks_ctime
         self._first_names: dict[tuple[int, int], str] = {}
 
     def add(self, path: str, full: str, about: os.stat_result) -> None:
         """List the file `full` under this path.  With a `stat` as `about`, a link is followed."""
-        mode = stat.S_IFMT(about.st_mode) | about.st_mode & PERMISSIONS
-        entry = Entry(path, mode, 0, max(-_TIME_MAX, min(about.st_mtime_ns, _TIME_MAX)))
-        if stat.S_ISLNK(mode):
-            entry = entry._replace(link=os.readlink(full))
-        elif stat.S_ISREG(mode):
-            entry = self._file(entry, full, about)
-        elif not stat.S_ISDIR(mode):
+        kind, size, holes, link, key = stat.S_IFMT(about.st_mode), 0, 0, "", ""
+        if kind == stat.S_IFREG:
+            if about.st_nlink > 1:
+                first = self._first_names.setdefault((about.st_dev, about.st_ino), path)
+                link = "" if first == path else first
+            if about.st_size and not link:
+                size, key = about.st_size, self._key(full, version_of(about))
+                holes = max(0, size - 512 * about.st_blocks)
+        elif kind == stat.S_IFLNK:
+            link = os.readlink(full)
+        elif kind != stat.S_IFDIR:
             return
-        self.tree.entries.append(entry)
+        mode = kind | about.st_mode & PERMISSIONS
+        mtime_ns = max(-_TIME_MAX, min(about.st_mtime_ns, _TIME_MAX))
+        self.tree.entries.append(Entry(path, mode, size, mtime_ns, holes, link, key))
 
-    def _file(self, entry: Entry, full: str, about: os.stat_result) -> Entry:
-        if about.st_nlink > 1:
-            first = self._first_names.setdefault((about.st_dev, about.st_ino), entry.path)
-            if first != entry.path:
-                return entry._replace(link=first)
-        if not about.st_size:
-            return entry
-        version = version_of(about)
-        key = self._hash(os.fsencode(f"{version}{full}")).hexdigest()[:32]
-        self.tree.sources[key] = Source(full, version)
-        holes = max(0, about.st_size - 512 * about.st_blocks)
-        return Entry(entry.path, entry.mode, about.st_size, entry.mtime_ns, holes, "", key)
+    def _key(self, full: str, version: tuple[int, ...]) -> str:
+        key = self._hash(f"{version}{full}".encode(_CODEC, _ERRORS)).hexdigest()[:32]
+        self.tree.sources[key] = Source(full, version if self._checks_ctime else version[:-1])
+        return key
 
 
 def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[int, bytes]]:
@@ -160,11 +162,12 @@ def _next_data(descriptor: int, start: int, entry: Entry) -> tuple[int, int]:
 
 def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
     """One record for each.  Raises OSError for a path beyond the limits."""
-    for entry in entries:
-        path, link, key = os.fsencode(entry.path), os.fsencode(entry.link), entry.key.encode()
+    for name, mode, size, mtime_ns, holes, target, key in entries:
+        path, link = name.encode(_CODEC, _ERRORS), target.encode(_CODEC, _ERRORS)
         if why := why_too_long(path):
-            raise OSError(f"{entry.path[:200]} {why}; shorten it")
-        yield _FIELDS.pack(*entry[1:5], len(path), len(link), len(key)) + path + link + key
+            raise OSError(f"{name[:200]} {why}; shorten it")
+        fields = _FIELDS.pack(mode, size, mtime_ns, holes, len(path), len(link), len(key))
+        yield fields + path + link + key.encode()
 
 
 def name_of(entries: Iterable[Entry]) -> str:
@@ -185,12 +188,13 @@ def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
         while at < len(block):
             if (start := at + _FIELDS.size) > len(block):
                 raise BadStream("the list of files is cut short")
-            mode, size, mtime_ns, holes, *lengths = _FIELDS.unpack_from(block, at)
-            link_at = start + lengths[0]
-            key_at = link_at + lengths[1]
-            if (at := key_at + lengths[2]) > len(block):
+            mode, size, mtime_ns, holes, of_path, of_link, of_key = _FIELDS.unpack_from(block, at)
+            link_at = start + of_path
+            key_at = link_at + of_link
+            if (at := key_at + of_key) > len(block):
                 raise BadStream("the list of files is cut short")
-            path, link = os.fsdecode(block[start:link_at]), os.fsdecode(block[link_at:key_at])
+            path = block[start:link_at].decode(_CODEC, _ERRORS)
+            link = block[link_at:key_at].decode(_CODEC, _ERRORS)
             key = block[key_at:at].decode("latin-1")
             if bool(size) != (key.isascii() and key.isalnum()):
                 raise BadStream(f"{path[:200]!r} has a size and a key that do not agree")
@@ -207,28 +211,27 @@ class Checker:
     """
 
     def __init__(self) -> None:
-        self._types, self._bytes = {"": stat.S_IFDIR}, 0
+        self._modes, self._bytes = {"": stat.S_IFDIR}, 0
 
     def add(self, entry: Entry) -> None:
         """Raises BadStream."""
-        self._bytes += len(os.fsencode(entry.path + entry.link + entry.key))
-        if len(self._types) > ENTRIES_MAX or self._bytes > NAMES_BYTES_MAX:
+        path = entry.path.encode(_CODEC, _ERRORS)
+        self._bytes += len(path) + len(entry.link.encode(_CODEC, _ERRORS)) + len(entry.key)
+        if len(self._modes) > ENTRIES_MAX or self._bytes > NAMES_BYTES_MAX:
             limits = f"{ENTRIES_MAX} files and {NAMES_BYTES_MAX // 10**6} MB of names"
             raise TooLarge(f"the list is beyond the limit of {limits}; put files into an archive")
-        if why := self._why_not(entry):
+        if why := self._why_not(entry) or why_too_long(path):
             raise BadStream(f"{entry.path[:200]!r} {why}")
-        self._types[entry.path] = stat.S_IFMT(entry.mode)
+        self._modes[entry.path] = entry.mode
 
     def _why_not(self, entry: Entry) -> str | None:
         above, slash, name = entry.path.rpartition("/")
-        is_inside = self._types.get(above) == stat.S_IFDIR and bool(above or not slash)
+        is_inside = stat.S_ISDIR(self._modes.get(above, 0)) and bool(above or not slash)
         if not is_inside or name in {"", ".", ".."} or "\0" in name:
             return "is outside what was asked for"
-        if entry.path in self._types:
+        if entry.path in self._modes:
             return "comes twice"
-        if not self._is_possible(entry):
-            return "is no file, folder or link that can be made"
-        return why_too_long(os.fsencode(entry.path))
+        return None if self._is_possible(entry) else "is no file, folder or link that can be made"
 
     def _is_possible(self, entry: Entry) -> bool:
         kind = entry.mode & ~PERMISSIONS
@@ -239,12 +242,14 @@ class Checker:
         if kind == stat.S_IFLNK:
             return 0 < len(os.fsencode(entry.link)) < 4096 and "\0" not in entry.link
         if kind == stat.S_IFREG:
-            return self._types.get(entry.link) == stat.S_IFREG
+            return stat.S_ISREG(self._modes.get(entry.link, 0))
         return kind == stat.S_IFDIR and not entry.link
 
 
 def why_too_long(path: bytes) -> str | None:
     """The limit that it is beyond, in words that follow the path."""
+    if len(path) < DEPTH_MAX:  # The least of the limits.
+        return None
     if len(path) > PATH_BYTES_MAX:
         return f"has a path of more than {PATH_BYTES_MAX} bytes"
     if path.count(b"/") >= DEPTH_MAX:

@@ -41,10 +41,12 @@ CHECK_BYTES = 16 * 1024 * 1024
 REASON_BYTES_MAX = 500
 _BLOCK, _WANT, _RECORD = struct.Struct("!BI"), struct.Struct("!IQ"), struct.Struct("!BIQI")
 _PLAIN, _COMPRESSED, _END = range(3)
-_DATA, _WHOLE, _UNREADABLE, _CHANGED = range(4)
+_DATA, _UNREADABLE, _CHANGED = range(3)
+"""The last record of a file is the one that reaches its size.  After a hole, that has no data."""
 BEAT = _BLOCK.pack(_PLAIN, 0)
 """May stand between any two blocks, to show that a busy side is still there."""
 END = _BLOCK.pack(_END, 0)
+_IF_POSSIBLE = suppress(OSError, OverflowError)
 
 
 def plain(data: bytes) -> bytes:
@@ -58,10 +60,10 @@ def section(records: Iterable[bytes]) -> Iterator[bytes]:
     for record in records:
         held.append(record)
         if (size := size + len(record)) >= PIECE_BYTES:
-            yield compressor.block(held)
+            yield from compressor.block(held)
             held, size = [], 0
     if held:
-        yield compressor.block(held)
+        yield from compressor.block(held)
     yield END
 
 
@@ -70,13 +72,11 @@ class _Compressor:
 
     def __init__(self) -> None:
         self._seconds, self._bytes = 0.1, 1e6  # Until more is known, the connection is slow.
-        self._handed_over: float | None = None
         self._rests = self._pause = 0
 
-    def block(self, records: list[bytes]) -> bytes:
+    def block(self, records: list[bytes]) -> Iterator[bytes]:
+        """Yields once.  The time until it goes on is that of the connection."""
         begun, size = time.monotonic(), sum(map(len, records))
-        if self._handed_over is not None:
-            self._seconds += begun - self._handed_over
         kind, self._rests = _PLAIN, self._rests - 1
         if self._rests < 0:
             smaller = zlib.compress(b"".join(records), 1)
@@ -85,10 +85,10 @@ class _Compressor:
             self._rests = self._pause = 0 if pays else min(2 * self._pause + 4, 256)
             if len(smaller) < size:
                 kind, records, size = _COMPRESSED, [smaller], len(smaller)
-        self._seconds, self._bytes = 0.98 * self._seconds, 0.98 * self._bytes + size
-        block = b"".join([_BLOCK.pack(kind, size), *records])
-        self._handed_over = time.monotonic()
-        return block
+        handed_over = time.monotonic()
+        yield b"".join([_BLOCK.pack(kind, size), *records])
+        self._seconds = 0.98 * self._seconds + time.monotonic() - handed_over
+        self._bytes = 0.98 * self._bytes + size
 
 
 class Reader:
@@ -164,14 +164,14 @@ def content(
 
     records = _records_of(tree, wanted, progress, read)
     progress.begin(tree.entries, wanted)
-    return section(_RECORD.pack(*one[:3], len(one[3])) + one[3] for one in records)
+    return section(_RECORD.pack(kind, n, at, len(data)) + data for kind, n, at, data in records)
 
 
 def _records_of(
     tree: Tree, wanted: dict[int, int], progress: Progress, read: Read
 ) -> Iterator[_Record]:
     for index, position in wanted.items():
-        entry, kind, reason, at = tree.entries[index], _WHOLE, b"", position
+        entry, kind, reason, at = tree.entries[index], _DATA, b"", position
         try:
             for offset, piece in read(entry, tree.sources[entry.key], position):
                 yield _DATA, index, offset, piece
@@ -179,7 +179,8 @@ def _records_of(
         except OSError as error:
             kind = _CHANGED if isinstance(error, (Changed, FileNotFoundError)) else _UNREADABLE
             reason = os.fsencode(error.strerror or str(error))[-REASON_BYTES_MAX:]
-        yield kind, index, entry.size, reason
+        if at < entry.size:
+            yield kind, index, entry.size, reason
         progress.files, progress.size = progress.files + 1, progress.size + entry.size - at
 
 
@@ -197,11 +198,12 @@ class Receiver:
         self.failed: dict[int, OSError] = {}
         """By index: why the sender could not read a file.  It may be `Changed`."""
         self._unchecked = 0
-        paths = set()
+        paths, names = set(), set(os.listdir(folder))  # That saves a look for each new file.
         for index, entry in enumerate(entries):
             if entry.size and entry.path not in paths:
                 paths.add(entry.path)
-                if (present := self._present(entry)) < entry.size:
+                present = self._present(entry) if entry.path.partition("/")[0] in names else 0
+                if present < entry.size:
                     self.wanted[index] = present
         progress.begin(entries, self.wanted)
 
@@ -260,24 +262,23 @@ class Receiver:
         return 0
 
     def _fill(self, descriptor: int, index: int, position: int, records: Iterator[_Record]) -> None:
-        entry, end = self._entries[index], position
+        entry = self._entries[index]
         for kind, its_index, offset, data in records:
             size = len(data) if kind == _DATA else 0
             if its_index != index or not position <= offset <= entry.size - size:
                 raise BadStream(f"the stream has what was not asked for in {entry.path[:200]!r}")
             self._progress.size += offset + size - position
             position = offset + size
-            if kind == _DATA:
-                self._write(descriptor, offset, data)
-                end = position if size else end
-            elif kind == _WHOLE:
-                if end < entry.size:
-                    os.ftruncate(descriptor, entry.size)
-                stamp(descriptor, entry)
-                return
-            else:
+            if kind != _DATA:
                 reason = os.fsdecode(bytes(data[:REASON_BYTES_MAX]))
                 self.failed[index] = (Changed if kind == _CHANGED else OSError)(reason)
+                return
+            if size:
+                self._write(descriptor, offset, data)
+            if position == entry.size:
+                if not size:
+                    os.ftruncate(descriptor, entry.size)
+                stamp(descriptor, entry)
                 return
         raise BadStream(f"the stream lacks {entry.path[:200]!r}")
 
@@ -318,9 +319,9 @@ def write_at(descriptor: int, offset: int, data: bytes | memoryview) -> None:
 
 def stamp(file: int | str, entry: Entry) -> None:
     """Give a file or folder its mode and time, as far as its disk has them."""
-    with suppress(OSError):
+    with _IF_POSSIBLE:
         os.chmod(file, entry.mode & PERMISSIONS)
-    with suppress(OSError, OverflowError):
+    with _IF_POSSIBLE:
         os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))
 
 
