@@ -12,8 +12,10 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
+import subprocess
 from collections import Counter
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 
 from cluster_reconciler.executors.node.machine import boot_id
 from cluster_reconciler.executors.node.trees.delivery import copy_file
@@ -31,6 +33,7 @@ BYTES_MAX = 200 * 10**9
 LOCK = "lock"
 _MODE, _TIME_NS = stat.S_IFREG | 0o400, 10**18
 _NO_CONTENT = Entry("", _MODE)
+_BOOT_OF_MACOS = "/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"
 
 
 class _Sources(dict):  # type: ignore[type-arg]
@@ -51,7 +54,7 @@ class Cache:
     ) -> None:
         """`present`: the entries that the node has already.  Unless `is_shared`, no other node will
         ask, so the files are moved out and take room only once."""
-        self._files = os.path.join(folder, boot_id() or "boot")
+        self._files = os.path.join(folder, boot_id() or _boot_without_proc())
         self._keeps = is_shared
         self._present = present
         self._uses: Counter[str] = Counter()
@@ -109,6 +112,16 @@ class Cache:
                 os.unlink(source.path)
             stamp(full, entry)
         self._uses[entry.key] -= 1
+
+
+@lru_cache(maxsize=None)
+def _boot_without_proc() -> str:
+    """A boot that is not known counts as a new one in each process."""
+    with suppress(OSError, subprocess.SubprocessError):
+        said = subprocess.run(_BOOT_OF_MACOS, input=b"", capture_output=True, check=True, timeout=5)
+        if boot := said.stdout.strip():
+            return boot.hex()
+    return os.urandom(16).hex()
 
 
 @contextmanager

@@ -4,6 +4,8 @@ import errno
 import os
 from types import SimpleNamespace
 
+import pytest
+
 from cluster_reconciler.executors.node.agent.uploads import Caches
 from cluster_reconciler.executors.node.trees import cache, stream
 from cluster_reconciler.executors.node.trees.delivery import deliver
@@ -69,6 +71,26 @@ def test_files_of_an_earlier_boot_are_not_trusted(tmp_path, monkeypatch):
 
     assert bring(tmp_path, "a", "second") == 1
     assert held(tmp_path) == [1000]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "sent"),
+    [("echo A", "echo A", 0), ("echo A", "echo B", 1), ("false", "false", 1), ("true", "true", 1)],
+)
+def test_a_host_without_proc_trusts_only_a_boot_that_sysctl_names(
+    tmp_path, monkeypatch, first, second, sent
+):
+    def bring_in_a_new_process(node, sysctl):
+        monkeypatch.setattr(cache, "_BOOT_OF_MACOS", sysctl.split())
+        monkeypatch.setattr(cache, "_boot_without_proc", ask)
+        return bring(tmp_path, "a", node)
+
+    ask = cache._boot_without_proc.__wrapped__
+    monkeypatch.setattr(cache, "boot_id", str)
+    make(tmp_path, a=1000)
+    bring_in_a_new_process("first", first)
+
+    assert bring_in_a_new_process("second", second) == sent
 
 
 def test_a_cache_is_removed_from_a_disk_that_keeps_open_files_under_another_name(
