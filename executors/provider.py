@@ -411,7 +411,7 @@ class Wait(Struct, frozen=True, gc=False):
     what: str
     """It follows the words "waits for"."""
     seconds: float | None = None
-    """How long from now at most.  None: until the reconciler's own limit."""
+    """How long from now at most.  None: until the reconciler's own limit.  Infinite: no limit."""
     unreachable: bool = False
     """Its machine does not answer, so nobody knows whether it still runs."""
     in_line: bool = False

@@ -3,6 +3,7 @@
 Only a loss passes through the driver: nothing is decided by the rest.
 """
 
+import math
 import threading
 from collections.abc import Callable
 from datetime import datetime, timedelta
@@ -69,7 +70,9 @@ class ProviderNotices:
             (wait, since), until = waits[node.node, node.attempt], node.until
             if node.wait_kind is WaitKind.POLL:  # It ends with the next question, not the answer.
                 until = None
-            if wait.seconds is not None:
+            if wait.seconds == math.inf:
+                until = None
+            elif wait.seconds is not None:
                 until = status.at + timedelta(seconds=wait.seconds) - (now - since)
             return replace(
                 node,

@@ -503,8 +503,8 @@ class Node:
         left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle else ()
         saved, title = life.code if life else "", os.path.basename(session.copy) or CODE
 
-        def show(what: str, has_moved: bool) -> None:
-            self.waits(Wait(what))
+        def show(wait: Wait, has_moved: bool) -> None:
+            self.waits(wait)
             if has_moved:
                 session.copying()
 

@@ -6,6 +6,7 @@ thread of its own.  Both send only what the machine lacks, and so go on after a 
 
 import asyncio
 import base64
+import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -19,7 +20,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.node.agent.uploads import run_of
 from cluster_reconciler.executors.node.trees import listing, stream
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, Source, Tree
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Unreachable
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
@@ -33,6 +34,8 @@ INLINE_ENTRIES_MAX, INLINE_TREE_BYTES_MAX = 5000, 10**9
 TRIES_MAX = 3
 """So many connections in a row may bring nothing, and so often a file may change under us."""
 SHOW_S, RETRY_S = 1.0, 0.5
+STALLED_S = 10.0
+"""After so long without progress, the status shows the time limit, which all progress renews."""
 
 
 class Cargo(Struct, frozen=True):
@@ -54,7 +57,7 @@ class Uploader:
     """Of one node.  Belongs to the links' thread."""
 
     def __init__(
-        self, link: Link, name: str, tags: Mapping[str, str], show: Callable[[str, bool], None]
+        self, link: Link, name: str, tags: Mapping[str, str], show: Callable[[Wait, bool], None]
     ) -> None:
         """`show` gets what the node waits for, and whether that has made progress."""
         self._link, self._show = link, show
@@ -92,11 +95,14 @@ class Uploader:
                     line.first = None
 
         sending, seen = asyncio.create_task(send()), (line.first or upload).mark
+        moved_at = monotonic()
         try:
             while not sending.done():
                 first = line.first or upload
                 mark = first.mark
-                self._show(first.words(), mark != seen)
+                moved_at = moved_at if mark == seen else monotonic()
+                limit = math.inf if monotonic() - moved_at < STALLED_S else None
+                self._show(Wait(first.words(), limit), mark != seen)
                 seen = mark
                 await asyncio.wait([sending], timeout=SHOW_S)
             sending.result()

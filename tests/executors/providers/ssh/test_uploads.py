@@ -102,6 +102,7 @@ def test_a_slow_upload_outlasts_join_timeout_shows_its_progress_and_goes_on_afte
         wait_until(lambda: " of 12 MB, " in str(cluster.status().nodes), "its progress shows")
         wait_until(lambda: line.sent > 5 * MB, "a part has arrived")
         assert not (host.home / "size").exists()
+        assert cluster.status().nodes[0].until is None
         host.hang_up()
         [node] = cluster.wait_finished(100).nodes
 

@@ -1,11 +1,15 @@
 """A small upload, whose two requests hold no lock between them."""
 
 import asyncio
+import math
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+import pytest
+
 from cluster_reconciler.executors.code import tree_in
 from cluster_reconciler.executors.node.agent.uploads import Upload
+from cluster_reconciler.executors.providers.remote.agent import upload
 from cluster_reconciler.executors.providers.remote.agent.upload import Cargo, Uploader
 from tests.kits.file_trees import read, write
 
@@ -39,3 +43,15 @@ def test_a_beginning_that_the_machine_has_lost_does_not_become_zeros(tmp_path):
     asyncio.run(uploader.bring(lambda *_: Cargo("code", "app", name, tree)))
 
     assert read(tmp_path / "node/work") == {"a": "all of it"}
+
+
+@pytest.mark.parametrize(("stalled_s", "limit"), [(math.inf, math.inf), (0, None)])
+def test_only_a_stalled_upload_shows_a_time_limit(tmp_path, monkeypatch, stalled_s, limit):
+    monkeypatch.setattr(upload, "STALLED_S", stalled_s)
+    name, tree = tree_in(write(tmp_path / "app", {"a": "all of it"}))
+    shown = []
+    uploader = Uploader(Machine(tmp_path / "node"), "node", {}, lambda wait, _: shown.append(wait))
+
+    asyncio.run(uploader.bring(lambda *_: Cargo("code", "app", name, tree)))
+
+    assert {wait.seconds for wait in shown} == {limit}
