@@ -132,6 +132,12 @@ class Stamp:
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
+    def own(self, folder: str) -> Iterator[str]:
+        """The `places` of the folder that hold what this very job has made."""
+        for place in places(folder):
+            if (found := read(place)) and _job_of(found) == _job_of(self._describe(self.id)):
+                yield place
+
     @contextmanager
     def placing(self, staged: str, folder: str) -> Iterator[None]:
         """Around the sync of `staged` and its move to `folder`, which so never lacks its record."""
@@ -150,6 +156,10 @@ class Stamp:
             before = origin.ids if (origin := read(folder)) else ()
             write(folder, replace(self._describe(self.id), ids=(self.id, *before)[:IDS_MAX]))
             sync_folder(folder, is_optional=True)
+
+
+def _job_of(origin: Origin) -> object:
+    return _as_text((origin.run, origin.file, origin.run_id, origin.node))
 
 
 def placing(stamp: Stamp | None, staged: str, folder: str) -> AbstractContextManager[None]:

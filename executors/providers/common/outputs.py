@@ -22,7 +22,7 @@ import stat
 import tarfile
 import threading
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 from cluster_reconciler.executors import origins
@@ -46,6 +46,7 @@ from cluster_reconciler.executors.node.trees.stream import (
 from cluster_reconciler.executors.node.trees.tar import TarStream, entry_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
+from cluster_reconciler.executors.providers.common.base_folder import Base, Sender, Taking, base_of
 from cluster_reconciler.executors.providers.common.staging import (
     Staging,
     are_same,
@@ -65,8 +66,12 @@ STAGED, FLUSH_BYTES = staging.STAGED, CHECK_BYTES
 class Transfer:
     """One fetch into one folder.  Its methods belong to the thread of that fetch."""
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, base: Base | None = None) -> None:
         self.folder = os.path.abspath(folder)
+        self.base = base
+        """`listed` takes from it what it can."""
+        self.recent: Container[int] = ()
+        """The indexes of listed files that are so new that a change may leave their keys alone."""
         self.progress = Progress()
         self.trouble: str | None = None
         """While the provider sets this, polls raise it, but the fetch goes on."""
@@ -115,6 +120,17 @@ class Transfer:
         """Its path in `staged`, which differs if that disk takes its name for an earlier one."""
         return self._staging.place_of(path) if self._staging else path
 
+    def own_base(self) -> Base | None:
+        """What this job has fetched last.  Its files are copied, because a user may edit them."""
+        own = next(self._stamp.own(self.folder), None) if self._stamp else None
+        return Base(own) if own else None
+
+    def as_base(self, *, links: bool) -> Base:
+        """After a complete `run`, its folder as the base of the next transfer from this sender.
+        Remove older folders first: a file that loses a link counts as changed, and is read."""
+        steady = (one for index, one in enumerate(self._listed) if index not in self.recent)
+        return base_of(self.folder, steady, links=links)
+
     def receive(
         self, pieces: Iterable[bytes], rename: Callable[[tarfile.TarInfo], str | None] | None = None
     ) -> None:
@@ -149,11 +165,13 @@ class Transfer:
         unreadable: Mapping[str, str],
         large: Mapping[str, int],
         at_hand: Mapping[str, str] | None = None,
+        sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
         """These are all the outputs, in place of an earlier list; see `files.Outputs`.  The block
         gives the receiver what it wants.  None: there is nothing to bring.
 
         `at_hand`: by key, files of this machine that are linked if they are on the same disk.
+        `sender`: without it, `base` is not used.
         """
         self._listed, self._receiver = entries, None
         self._failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -173,6 +191,9 @@ class Transfer:
             for key, path in (at_hand or {}).items():
                 with suppress(OSError):
                     os.link(path, f"{content}/{key}")
+            if self.base and sender:
+                self.done = 0
+                Taking(self.base, entries, content).take(sender, self._count)
             by_key = [entry._replace(path=entry.key) for entry in entries]
             receiver = Receiver(content, by_key, self.progress)
             check_room(content, receiver.needs, len(entries) - self.progress.files)
@@ -285,6 +306,7 @@ class Transfer:
         self.progress.files += bool(entry.size)
 
     def _count(self, size: int) -> None:
+        self.raise_if_cancelled()
         self.progress.size += size
 
     def _from_sender(self, pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -3,7 +3,7 @@
 import itertools
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from time import monotonic
 
@@ -11,12 +11,13 @@ import msgspec
 from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.agent.send import naming
 from cluster_reconciler.executors.node.files import has_room, may_be_mistyped
 from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
-from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, wanted_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
-from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, open_bulk
+from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, Bulk, open_bulk
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
@@ -51,6 +52,25 @@ class _About(Struct, frozen=True):
     large_links: dict[str, int]
 
 
+class _Sender(Struct):
+    """See `base_folder.Sender`."""
+
+    bulk: Bulk
+    reader: Reader
+    beat_s: float
+    beaten_at: float = 0.0
+
+    def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
+        for block in naming(indexes):
+            self.bulk.write(block)
+        return self.reader.section()
+
+    def keep_waiting(self) -> None:
+        if monotonic() > self.beaten_at + self.beat_s:
+            self.beaten_at = monotonic()
+            self.bulk.write(BEAT)
+
+
 class Download:
     """One fetch.  It runs on the thread of that fetch, and only reads the link's state."""
 
@@ -62,13 +82,14 @@ class Download:
 
     def poll(self, fetches: Fetches, identity: AttemptIdentity, folder: str) -> FetchAnswer:
         """Begin it unless the attempt has one under way, and say how far that has come."""
-        return fetches.poll(identity, folder, self._run)
+        return fetches.poll(identity, folder, self.bring)
 
-    def _run(self, transfer: Transfer) -> Sequence[str]:
-        """Returns the globs that match nothing.  Raises ProviderError."""
+    def bring(self, transfer: Transfer) -> Sequence[str]:
+        """For `Transfer.run`.  Returns the globs that match nothing.  Raises ProviderError."""
         link, tries, most = self._link, 0, 0
         if link.settings.shares_hosts or link.settings.shares_disk:
             transfer.kept_on = link.name
+        transfer.base = transfer.base or transfer.own_base()
         while True:
             try:
                 return transfer.until_steady(lambda as_it_is: self._try(transfer, as_it_is))
@@ -87,12 +108,16 @@ class Download:
 
     def _try(self, transfer: Transfer, as_it_is: bool) -> Sequence[str]:
         request = {"t": "send", "name": self._directory, "paths": self._paths, "as_it_is": as_it_is}
+        request["compares"] = transfer.base is not None
         with open_bulk(self._link, request, transfer.cancelled) as bulk:
             transfer.trouble, reader = None, Reader(bulk.pieces())
             lines = [*itertools.islice(reader.section(), 2)]
             about = msgspec.json.decode(b"".join(lines), type=_About)
             entries = unpacked(reader.section())
-            with transfer.listed(entries, about.unreadable, about.large_links) as receiver:
+            transfer.recent = wanted_in(reader.section(), entries).keys()
+            sender = _Sender(bulk, reader, self._link.silence / 5)
+            listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
+            with listed as receiver:
                 if receiver is not None:
                     if self._smallest_first:
                         by_size = sorted(receiver.wanted, key=lambda index: entries[index].size)

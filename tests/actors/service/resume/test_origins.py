@@ -11,6 +11,7 @@ import pytest
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.node.trees.stream import Receiver
 from tests.kits.ssh.hosts import Lab
 
 TRAIN = 'echo "$WHO" >> ckpt; test -e "$WHO_DIR/$WHO.fixed"'
@@ -202,6 +203,35 @@ def test_equal_files_of_two_runs_belong_to_both(user):
     for name in "ab":
         user(f"{run} {name} --failed -- sh train", code=5)
         assert checkpoint() == ["step", "step"]
+
+
+@pytest.mark.slow
+def test_a_resumed_job_on_a_host_sends_only_its_new_outputs(user, monkeypatch):
+    sent, receive = [], Receiver.receive
+
+    def receiving(receiver, blocks):
+        sent.append(receiver.needs)
+        receive(receiver, blocks)
+
+    monkeypatch.setattr(Receiver, "receive", receiving)
+    with Lab(user.folder / "lab") as lab:
+        host = lab.host()
+        monkeypatch.setenv("HOME", str(user.folder))
+        Path(".ssh").mkdir()
+        shutil.copy(lab.config, ".ssh/config")
+        Path("project").mkdir()
+        monkeypatch.chdir("project")
+        Path("train").write_text(
+            "mkdir ckpt || { echo 2 > ckpt/2; exit; }; head -c 900000 /dev/urandom > ckpt/1; false"
+        )
+        run = f"run --name a --hosts {host.name} --outputs ckpt"
+        user(f"{run} -- sh train", code=5)
+
+        user(f"{run} --failed -- sh train")
+
+    new, (old,) = Path("outputs/job-0/ckpt/1"), Path("outputs/earlier").glob("*/ckpt/1")
+    assert sent == [900_000, 2]
+    assert new.read_bytes() == old.read_bytes() and not new.samefile(old)
 
 
 def write_sweep(count, script, value=1):

@@ -1,0 +1,165 @@
+"""A fetch sends only what its base lacks, and never takes a file that differs."""
+
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from queue import SimpleQueue
+from types import SimpleNamespace
+
+import pytest
+
+from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.node.agent import send
+from cluster_reconciler.executors.node.trees.stream import Receiver
+from cluster_reconciler.executors.providers.common import base_folder
+from cluster_reconciler.executors.providers.common.base_folder import Base
+from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.executors.providers.remote.agent import download
+from tests.kits.file_trees import read, write
+from tests.kits.origin_kit import stamped
+
+
+class Machine:
+    """Both real ends of a fetch, on two threads."""
+
+    def __init__(self, top, monkeypatch):
+        self.work, self.sent, self.hashed = top / "work", [], []
+        self.work.mkdir()
+        files.note_start(str(top), ["*"])
+        receive, digest_of = Receiver.receive, send._digest_of
+
+        def receiving(receiver, blocks):
+            self.sent += [receiver._entries[index].size for index in receiver.wanted]
+            receive(receiver, blocks)
+
+        def hashing(entry, source):
+            self.hashed.append(entry.path)
+            return digest_of(entry, source)
+
+        @contextmanager
+        def open_bulk(_link, request, _cancelled):
+            there, back = SimpleQueue(), SimpleQueue()
+            with ThreadPoolExecutor(1) as pool:
+                peer = end_of(there, back)
+                sending = pool.submit(send.send_outputs, str(top), str(self.work), request, peer)
+                yield end_of(back, there)
+                sending.result()
+
+        monkeypatch.setattr(Receiver, "receive", receiving)
+        monkeypatch.setattr(send, "_digest_of", hashing)
+        monkeypatch.setattr(download, "open_bulk", open_bulk)
+
+    def fetch(self, folder, base=None, run="a"):
+        self.sent, self.hashed = [], []
+        link = SimpleNamespace(name="h", silence=10, settings=SimpleNamespace(shares_hosts=True))
+        with stamped(run):
+            transfer = Transfer(str(folder), base)
+        transfer.run(download.Download(link, "", ["*"]).bring)
+        assert read(folder) == read(self.work)
+        return transfer
+
+
+def end_of(incoming, outgoing):
+    return SimpleNamespace(
+        write=outgoing.put, pieces=lambda: iter(lambda: incoming.get(timeout=30), None)
+    )
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    return Machine(tmp_path, monkeypatch)
+
+
+def forge(path, text):
+    """Other bytes, with the size, time and inode of before."""
+    before = path.stat()
+    while path.stat().st_ctime_ns == before.st_ctime_ns:
+        path.write_text(text)
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def test_only_what_differs_on_either_side_is_sent_again(machine, tmp_path):
+    write(machine.work, {"d/same": "1", "there": "22", "here": "333", "gone": "4444", "old": "x"})
+    machine.fetch(out := tmp_path / "out/n-0")
+    forge(machine.work / "there", "ab")
+    forge(out / "here", "abc")
+    (out / "gone").unlink()
+    (machine.work / "old").unlink()
+    write(machine.work, {"new": "55555"}).joinpath("d/same").chmod(0o700)
+
+    machine.fetch(out)
+
+    (earlier,) = (tmp_path / "out/earlier").iterdir()
+    assert sorted(machine.sent) == [2, 3, 4, 5]
+    assert read(earlier) == {"d/same": "1", "there": "22", "here": "abc", "old": "x"}
+    assert ((out / "d/same").stat().st_nlink, (out / "d/same").stat().st_mode) == (1, 0o100700)
+
+
+def test_only_the_folder_of_this_job_is_a_base_wherever_it_has_moved(machine, tmp_path):
+    write(machine.work, {"model": "1"})
+    machine.fetch(out := tmp_path / "out/n-0")
+    write(machine.work, {"log": "22"})
+
+    machine.fetch(out, run="b")
+    assert (machine.sent, machine.hashed) == ([2, 1], [])
+
+    machine.fetch(out)
+    assert machine.sent == [2]
+
+
+def test_nothing_is_read_through_a_link_in_the_base(machine, tmp_path):
+    write(machine.work, {"d/a": "1", "b": "22"})
+    (base := tmp_path / "base").mkdir()
+    for name in "db":
+        (base / name).symlink_to(machine.work / name)
+
+    machine.fetch(tmp_path / "out/n-0", Base(str(base)))
+
+    assert (machine.sent, machine.hashed) == ([2, 1], [])
+
+
+def test_a_row_of_linked_copies_neither_sends_nor_reads_what_is_unchanged(
+    machine, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(send, "COARSE_NS", -(10**9))  # No file is recent.
+    write(machine.work, {"same": "1", "there": "22", "here": "333"})
+    base = machine.fetch(tmp_path / "out/1").as_base(links=True)
+    forge(machine.work / "there", "ab")
+    forge(tmp_path / "out/1/here", "abc")
+
+    second = machine.fetch(tmp_path / "out/2", base)
+
+    assert (machine.sent, machine.hashed) == ([3, 2], ["here", "there"])
+    assert (tmp_path / "out/2/same").samefile(tmp_path / "out/1/same")
+
+    shutil.rmtree(tmp_path / "out/1")
+    monkeypatch.setattr(base_folder, "content_of", None)
+    machine.fetch(tmp_path / "out/3", second.as_base(links=True))
+
+    assert (machine.sent, machine.hashed) == ([], [])
+
+
+def test_a_file_that_was_new_at_its_listing_needs_a_digest(machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(send, "COARSE_NS", 3600 * 10**9)
+    write(machine.work, {"model": "1"})
+    base = machine.fetch(tmp_path / "out/1").as_base(links=True)
+
+    machine.fetch(tmp_path / "out/2", base)
+
+    assert (machine.sent, machine.hashed) == ([], ["model"])
+    assert (tmp_path / "out/2/model").samefile(tmp_path / "out/1/model")
+
+
+def test_a_link_changes_no_mode_in_the_base_and_joins_no_files(machine, tmp_path):
+    write(machine.work, {"a": "1", "mode": "22"}).joinpath("mode").chmod(0o600)
+    os.link(machine.work / "a", machine.work / "b")
+    base = machine.fetch(tmp_path / "out/1").as_base(links=True)
+    (machine.work / "b").unlink()
+    shutil.copy2(machine.work / "a", machine.work / "b")
+    (machine.work / "mode").chmod(0o700)
+
+    machine.fetch(out := tmp_path / "out/2", base)
+
+    assert machine.sent == [] and not (out / "a").samefile(out / "b")
+    assert [(tmp_path / f"out/{n}/mode").stat().st_mode & 0o777 for n in "12"] == [0o600, 0o700]

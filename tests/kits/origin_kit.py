@@ -1,0 +1,21 @@
+"""Fetches that leave the record of a run, without that run."""
+
+from contextlib import contextmanager
+from datetime import UTC, datetime
+
+from cluster_reconciler.executors.origins import STAMP, Origin, Stamp
+
+
+@contextmanager
+def stamped(run):
+    """For each `Transfer` that is made within."""
+
+    def describe(id_):
+        now = datetime.now(UTC)
+        return Origin(ids=(id_,), run=run, run_id=1, node="n-0", attempt=1, fetched_at=now)
+
+    token = STAMP.set(Stamp(describe))
+    try:
+        yield
+    finally:
+        STAMP.reset(token)
