@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import ChangesSettings, HasHosts, KeepsSlots
 from cluster_reconciler.executors.images import RunsImages
-from cluster_reconciler.executors.inside import OpensNodes
+from cluster_reconciler.executors.inside import OpensNodes, SyncsNodes
 from cluster_reconciler.executors.machines import Prepaid, traits_of
 from cluster_reconciler.executors.outages import HasOutages, KeepsOutputs, RescuesFiles
 from cluster_reconciler.executors.provider import (
@@ -63,6 +63,7 @@ class Capabilities(Struct, frozen=True):
     runs: ListsRuns | None = None
     slots: KeepsSlots | None = None
     stop_time: LimitsStopTime | None = None
+    syncs: SyncsNodes | None = None
     takeover: KeepsNodes | None = None
     usage: MeasuresNodes | None = None
 

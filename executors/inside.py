@@ -70,6 +70,18 @@ class Write(Struct, frozen=True, tag="write"):
 Request = Run | Connect | Read | Write
 
 
+class Sync(Struct, frozen=True, tag="sync"):
+    """A `Read` or `Write` of only what the target lacks; see `node/sync.py`."""
+
+    path: bytes
+    name: bytes = b""
+    """What the client's file or folder is called.  Empty: the node sends."""
+    is_lenient: bool = False
+    """See `sync.Sender`."""
+    is_large: bool = False
+    """It should not share a connection with heartbeats."""
+
+
 @runtime_checkable
 class OpensNodes(Protocol):
     """Optional: a provider whose nodes `exec`, `cp` and `port-forward` can reach."""
@@ -83,8 +95,20 @@ class OpensNodes(Protocol):
         """
 
 
+@runtime_checkable
+class SyncsNodes(Protocol):
+    """For the built-in providers that run our own program on a node."""
+
+    def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
+        """As `open_node`."""
+
+
 class VisitFailed(PicklableError):
     """The text gives the cause, then what to do."""
+
+
+class VisitBroken(VisitFailed):
+    """It has ended without a last frame."""
 
 
 class Visit:
@@ -130,7 +154,7 @@ class Visit:
                 return
             elif kind == Kind.FAILED:
                 raise VisitFailed(data.decode("utf-8", "replace"))
-        raise VisitFailed(BROKEN)
+        raise VisitBroken(BROKEN)
 
     def receive_files(
         self, source: bytes, path: str | os.PathLike[str], progress: Callable[[int], object] = int

@@ -44,6 +44,10 @@ class NodeError(ControlError):
     """A node cannot be reached, the connection to it has broken, or a copy has failed."""
 
 
+class NodeConnectionLost(NodeError):
+    """The way to the node has broken during a command or copy."""
+
+
 class CommandFailed(ControlError):
     """The command of `exec` has not succeeded, or not within its timeout."""
 

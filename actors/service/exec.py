@@ -5,6 +5,7 @@ cost it nothing.
 """
 
 import socket
+from functools import partial
 
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.client.run import unknown_name
@@ -14,9 +15,9 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.executors.capabilities import by_kind
+from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.foreign_code import kind_of
-from cluster_reconciler.executors.inside import OpensNodes, Request
+from cluster_reconciler.executors.inside import OpensNodes, Request, Sync
 from cluster_reconciler.executors.node.frames import HOLD
 from cluster_reconciler.executors.operations.checked_provider import said, writable
 from cluster_reconciler.executors.provider import ProviderError
@@ -62,12 +63,18 @@ class ExecRouter:
             raise RequestRefused(f"no node of {name} has a machine: {self._why_not(members[0])}")
         return protocol.Members(tuple(n.node for n in members if n.node not in idle), idle)
 
-    def _open(self, name: str, request: Request) -> socket.socket:
+    def _open(self, name: str, request: Request | Sync) -> socket.socket:
         if (found := self._find(name)) is None:
             raise self._refusal(name)
         provider, identity = found
+        if not isinstance(request, Sync):
+            begin = partial(provider.open_node, identity, request)
+        elif syncs := Capabilities.of(provider).syncs:
+            begin = partial(syncs.sync_node, identity, request)
+        else:
+            raise RequestRefused(f"{name} takes files only as a tar stream")
         try:
-            session: object = provider.open_node(identity, request)
+            session: object = begin()
         except ProviderError as error:
             raise NodeError(f"{name}: {writable(str(error))}") from None
         except Exception as error:  # noqa: BLE001 - foreign code

@@ -32,7 +32,16 @@ from cluster_reconciler.messages import DestroyHandle, LeaseCreated, LeaseFacts,
 
 T = TypeVar("T")
 
-_WITHHELD = {"credit", "hosts", "kept_outputs", "live_settings", "outages", "rescues", "slots"}
+_WITHHELD = {
+    "credit",
+    "hosts",
+    "kept_outputs",
+    "live_settings",
+    "outages",
+    "rescues",
+    "slots",
+    "syncs",
+}
 """The capabilities whose names a plug-in may use for something else."""
 _PROTOCOLS = (
     Machines,

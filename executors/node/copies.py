@@ -1,4 +1,4 @@
-"""Both ends of `cp`, on a node or on the client: a file or folder as a tar stream, and back.
+"""`cp` as a tar stream, and back: for Docker, plug-ins and earlier releases.  See also `sync.py`.
 
 The stream's first member is what was named, and all others lie in it.  Modes, times, hard links and
 holes are kept.  A link that was named is followed; links in a folder stay links.  Functions raise
@@ -7,47 +7,32 @@ OSError.
 
 from __future__ import annotations
 
-import errno
 import io
 import os
 import stat
 import tarfile
-from contextlib import contextmanager, suppress
 from typing import IO, Callable, Iterator
 
 from cluster_reconciler.executors.node.files import parts_of
-from cluster_reconciler.executors.node.trees.delivery import is_folder, make_bare, write_file
-from cluster_reconciler.executors.node.trees.listing import (
-    PIECE_BYTES,
-    BadStream,
-    Checker,
-    Entry,
-    Lister,
+from cluster_reconciler.executors.node.sync import (
+    CONTENTS,
+    PAGE_BYTES_MAX,
+    PARTIAL,
+    TOP,
+    UNSIZED_BYTES_MAX,
+    destination_of,
+    listed,
+    name_of,
+    replacing,
+    to_its_end,
+    why,
 )
+from cluster_reconciler.executors.node.trees.delivery import is_folder, make_bare, write_file
+from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream, Checker, Entry
 from cluster_reconciler.executors.node.trees.stream import Room, stamp
 from cluster_reconciler.executors.node.trees.tar import END, TarStream, entry_of, member_of
 
-CONTENTS = "."
-"""The name of a folder of which only the contents are copied."""
-PARTIAL = ".copying-"
-"""A file has such a name until it is whole."""
-_TOP = "PATH"
-"""Stands for the first member in the paths that are checked."""
-PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
-"""The files of /proc and /sys have no blocks, and claim to be empty or a page long."""
-
-
-def name_of(path: str) -> str:
-    """What its copy is called in another folder."""
-    name = os.path.basename(path.rstrip("/"))
-    return CONTENTS if name in {"", "..", "~"} else name
-
-
-def why(error: OSError) -> str:
-    """The error in words, with its file."""
-    if error.filename is None or not error.strerror:
-        return error.strerror or str(error)
-    return f"{os.fsdecode(error.filename)}: {error.strerror}"
+__all__ = ["CONTENTS", "PARTIAL", "UNSIZED_BYTES_MAX", "Packed", "name_of", "unpack", "why"]
 
 
 class Packed:
@@ -57,22 +42,8 @@ class Packed:
     def __init__(self, path: str, progress: Callable[[int], object] = int) -> None:
         self.files = self.size = 0
         """What has been sent."""
-        self._progress = progress
-        about = os.stat(path)
-        if not (stat.S_ISDIR(about.st_mode) or stat.S_ISREG(about.st_mode)):
-            raise OSError(f"{path} is neither a file nor a folder")
-        # All are listed first, because the copy may be made in this very folder.
-        lister, self._path, self._name = Lister(), path, name_of(path)
-        self._entries, waiting = lister.tree.entries, [(self._name, path, about)]
-        while waiting:  # Depth first, because tar gives a folder its time when it leaves it.
-            name, full, about = waiting.pop()
-            with suppress(FileNotFoundError):
-                lister.add(name, full, about)
-            inside = os.listdir(full) if stat.S_ISDIR(about.st_mode) else ()
-            for inner in sorted(inside, reverse=True):
-                with suppress(FileNotFoundError):
-                    below = os.path.join(full, inner)
-                    waiting.append((f"{name}/{inner}", below, os.lstat(below)))
+        self._progress, self._path, self._name = progress, path, name_of(path)
+        self._entries = listed(path, self._name).entries
 
     def __iter__(self) -> Iterator[bytes]:
         """Each piece fills a frame."""
@@ -109,7 +80,7 @@ class Packed:
         about = os.fstat(file.fileno())
         size = about.st_size
         if not about.st_blocks and size <= PAGE_BYTES_MAX:
-            whole = _to_its_end(file)
+            whole = to_its_end(file)
             file, size = io.BytesIO(whole), len(whole)
         entry = Entry(name, about.st_mode, size, about.st_mtime_ns)
         yield from member_of(entry, self._content(entry, file))
@@ -123,19 +94,6 @@ class Packed:
             yield offset, piece
             offset, self.size = offset + len(piece), self.size + len(piece)
             self._progress(self.size)
-
-
-def _to_its_end(file: IO[bytes]) -> bytes:
-    data = bytearray()
-    try:
-        os.set_blocking(file.fileno(), False)  # Some wait for news instead of ending.
-        while len(data) <= UNSIZED_BYTES_MAX and (piece := file.read(PAGE_BYTES_MAX)):
-            data += piece
-    except OSError as error:
-        raise OSError(error.errno, error.strerror, file.name) from error
-    if len(data) > UNSIZED_BYTES_MAX:
-        raise OSError(f"{file.name} has no size and does not end; read it with `exec`")
-    return bytes(data)
 
 
 def unpack(
@@ -155,7 +113,8 @@ def unpack(
         members = stream.members()
         if (top := next(members, None)) is None:
             raise BadStream("the archive is empty")
-        copy = _Copy(_destination(target, name or name_of(top.name), top), top, progress)
+        destination = destination_of(target, name or name_of(top.name), of_folder=top.isdir())
+        copy = _Copy(destination, top, progress)
         copy.add(top, stream)
         for member in members:
             copy.add(member, stream)
@@ -165,15 +124,6 @@ def unpack(
     for _ in pieces:  # The sender may still have a fault to tell.
         pass
     return copy.files, copy.size
-
-
-def _destination(target: str, name: str, top: tarfile.TarInfo) -> str:
-    if os.path.isdir(target):
-        return os.path.join(target, name)
-    above = os.path.dirname(target.rstrip("/") if top.isdir() else target) or "."
-    if not os.path.isdir(above):
-        raise OSError(f"there is no folder {above}; create it first")
-    return os.path.realpath(target) if os.path.islink(target) else target.rstrip("/")
 
 
 class _Copy:
@@ -189,7 +139,7 @@ class _Copy:
         first = self._path(member.linkname) if member.islnk() else ""
         if (entry := entry_of(member, self._path(member.name), first)) is None:
             return
-        if entry.path == _TOP and entry.link:
+        if entry.path == TOP and entry.link:
             raise BadStream(f"the archive has a link that cannot be made: {member.name!r}")
         try:
             self._checker.add(entry)
@@ -197,7 +147,7 @@ class _Copy:
             raise BadStream(f"the archive is refused: {error}") from error
         full = self._full(entry.path)
         if not member.isdir():
-            with _replacing(full) as new:
+            with replacing(full) as new:
                 self._make(entry, new, stream)
             self.files += 1
         elif not os.path.lexists(full):
@@ -215,10 +165,10 @@ class _Copy:
         parts = parts_of(name)
         if parts[: len(self._top)] != self._top:
             raise BadStream(f"the archive has {name[:200]!r}, which is outside what was asked for")
-        return "/".join([_TOP, *parts[len(self._top) :]])
+        return "/".join([TOP, *parts[len(self._top) :]])
 
     def _full(self, path: str) -> str:
-        return self._destination + path[len(_TOP) :]
+        return self._destination + path[len(TOP) :]
 
     def _make(self, entry: Entry, new: str, stream: TarStream) -> None:
         self._room.take(new, entry.size)
@@ -233,21 +183,3 @@ class _Copy:
     def _count(self, size: int) -> None:
         self.size += size
         self._progress(self.size)
-
-
-@contextmanager
-def _replacing(full: str) -> Iterator[str]:
-    """A name beside it, for the file that takes its place if the block succeeds."""
-    with suppress(FileNotFoundError):
-        if stat.S_IFMT(os.lstat(full).st_mode) not in {stat.S_IFREG, stat.S_IFLNK}:
-            raise OSError(f"{full} is in the way of a file; remove it, or copy elsewhere")
-    new = os.path.join(os.path.dirname(full), PARTIAL + os.urandom(6).hex())
-    try:
-        yield new
-        os.replace(new, full)
-    except OSError as error:
-        advice = "; make room there" if error.errno in {errno.ENOSPC, errno.EDQUOT} else ""
-        raise OSError(f"{full} cannot be written: {error.strerror or error}{advice}") from error
-    finally:
-        with suppress(OSError):
-            os.unlink(new)

@@ -25,9 +25,9 @@ class Kind(IntEnum):
     """Unknown ones are ignored."""
 
     DATA = 0
-    """Both ways: standard input or output, the bytes of a port, or a tar stream."""
+    """Both ways: standard input or output, the bytes of a port, or files."""
     END = 1
-    """To the node: no more DATA follows."""
+    """To the node: no more DATA follows.  In a `Sync` it ends only a turn."""
     RESIZE = 2
     """To the node: a `SIZE`."""
     SIGNAL = 3

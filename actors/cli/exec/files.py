@@ -77,8 +77,9 @@ def cp(options: Options, output: Output) -> int:
     elif (done := [result for result in results if not result.error]) and not options.quiet:
         files, size = sum(one.files for one in done), sum(one.size for one in done)
         way, names = "to" if target.name else "from", [*dict.fromkeys(one.node for one in done)]
+        same = f" ({count} unchanged)" if (count := sum(one.unchanged for one in done)) else ""
         output.tell_lines(
-            f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}"
+            f"copied {counted(files, 'file')}, {_amount(size)}, {way} {listed(names)}{same}"
         )
     return code
 

@@ -116,7 +116,7 @@ class Open(_Message, frozen=True):
     """Begin an exec session.  `Done` comes with its own socket, which carries the streams."""
 
     node: str
-    request: inside.Request
+    request: inside.Request | inside.Sync
 
 
 class Hosts(_Message, frozen=True):

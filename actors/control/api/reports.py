@@ -355,12 +355,14 @@ class ExecReport(Struct, frozen=True, tag_field="type", tag="exec"):
 
 
 class CopyResult(Struct, frozen=True):
-    """A copy to or from one node.  `size` is in bytes."""
+    """A copy to or from one node.  `size` is in bytes.  `unchanged`: so many of the `files` were
+    there already, and not sent."""
 
     node: str
     files: int = 0
     size: int = 0
     error: str | None = None
+    unchanged: int = 0
 
 
 class CopyReport(Struct, frozen=True, tag_field="type", tag="cp"):

@@ -15,7 +15,12 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.reports import CopyResult, ExecResult
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.errors import ControlError, NodeError, RequestRefused
+from cluster_reconciler.actors.control.errors import (
+    ControlError,
+    NodeConnectionLost,
+    NodeError,
+    RequestRefused,
+)
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.inside import Visit, VisitFailed
@@ -25,7 +30,7 @@ COMMAND_BYTES_MAX = 128 * 1024
 OPENING_MAX = 8
 """Far below the reconciler's limit of clients, so that a burst of sessions pushes nobody out."""
 TIDY_S = 2.0
-"""The time that an interrupted copy gets to remove its unfinished file."""
+"""The time that an interrupted copy gets to tidy up."""
 SIGNAL_S = 1.0
 """At its timeout, a command gets so long to end after each signal."""
 
@@ -59,18 +64,22 @@ class ExecSessions:
         return first
 
     @contextmanager
-    def open(self, node: str, request: inside.Request) -> Iterator[Visit]:
-        """It is hung up at the end of the block, at the timeout, or by `close`."""
+    def open(
+        self, node: str, request: inside.Request | inside.Sync, spent: float = 0.0
+    ) -> Iterator[Visit]:
+        """It is hung up at the end of the block, at the timeout, or by `close`.  `spent`: the
+        seconds of the timeout that earlier tries have taken."""
         with self._opening:
             self._refuse_if_closed(node)
             session = Visit(self.run.ask(protocol.Open(node, request), socket.socket))
         self._sessions.add(session)
         try:
-            with session, _limited(session, node, request, self._timeout):
+            with session, _limited(session, node, request, self._timeout, spent):
                 self._refuse_if_closed(node)
                 yield session
         except VisitFailed as error:
-            raise NodeError(f"{node}: {error}") from None
+            kind = NodeConnectionLost if isinstance(error, inside.VisitBroken) else NodeError
+            raise kind(f"{node}: {error}") from None
         finally:
             self._sessions.discard(session)
 
@@ -175,14 +184,32 @@ class ExecSessions:
 
     def upload(self, node: str, source: str, target: str, progress: Progress = int) -> CopyResult:
         """Copy a file or folder of this machine to a node."""
-        with self.open(node, inside.Write(_encoded(target or "."))) as session:
+        request = inside.Write(_encoded(target or "."))
+        if result := self._sync(node, request, source, progress):
+            return result
+        with self.open(node, request) as session:
             return CopyResult(node, *session.send_files(source, progress))
 
     def download(self, node: str, source: str, target: str, progress: Progress = int) -> CopyResult:
         """Copy a file or folder of a node to this machine."""
         request = inside.Read(_encoded(source or "."))
+        if result := self._sync(node, request, target, progress):
+            return result
         with self.open(node, request) as session:
             return CopyResult(node, *session.receive_files(request.path, target, progress))
+
+    def _sync(
+        self, node: str, request: inside.Read | inside.Write, local: str, progress: Progress
+    ) -> CopyResult | None:
+        from cluster_reconciler.actors.control.client import sync  # noqa: PLC0415 - slow for `exec`
+
+        began, limit = monotonic(), self._timeout or timedelta.max
+
+        def may_retry() -> bool:
+            return not self._is_closed and monotonic() - began < limit.total_seconds()
+
+        copy = sync.NodeCopy(node, request, local, progress)
+        return copy.run(lambda asked: self.open(node, asked, monotonic() - began), may_retry)
 
 
 def command_of(arguments: Sequence[str], terminal: inside.Terminal | None = None) -> inside.Run:
@@ -246,7 +273,7 @@ def _encoded(text: str) -> bytes:
 
 @contextmanager
 def _limited(
-    session: Visit, node: str, request: inside.Request, timeout: timedelta | None
+    session: Visit, node: str, request: object, timeout: timedelta | None, spent: float
 ) -> Iterator[None]:
     if timeout is None:
         yield
@@ -262,7 +289,7 @@ def _limited(
                 break
         session.close()
 
-    timer = threading.Timer(min(timeout.total_seconds(), threading.TIMEOUT_MAX), end)
+    timer = threading.Timer(min(timeout.total_seconds() - spent, threading.TIMEOUT_MAX), end)
     timer.daemon = True
     timer.start()
     try:

@@ -3,8 +3,8 @@
 The agent lives as long as that connection.  It takes node directories, starts keepers, and passes
 their reports on.  Keepers outlive it, and the next agent attaches to them.  See `node/protocol.py`.
 
-Outputs and large uploads do not take this way: an agent on another connection gets `send` or
-`receive` as its only request.
+Outputs, large uploads and large copies do not take this way: an agent on another connection gets
+`send`, `receive` or `sync` as its only request.
 
 Closing an SSH channel does not stop a process that has no terminal, so the agent ends when its
 standard input does.
@@ -17,7 +17,7 @@ import time
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from cluster_reconciler.executors.node.agent.bulk import serve_bulk
+from cluster_reconciler.executors.node.agent.bulk import Peer, serve_bulk
 from cluster_reconciler.executors.node.agent.send import send_outputs
 from cluster_reconciler.executors.node.agent.uploads import Caches, Upload
 from cluster_reconciler.executors.node.agent.usage import measure
@@ -60,6 +60,7 @@ from cluster_reconciler.executors.node.shared_directories import (
     outcome,
     survey,
 )
+from cluster_reconciler.executors.node.sync import in_node, serve
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
 
 TYPE_CHECKING = False
@@ -386,6 +387,16 @@ class Agent:
         self._directories.root, name = request["root"], request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         serve_bulk(request, partial(send_outputs, folder, work, request))
+
+    def on_sync(self, request: Message) -> NoReturn:
+        """See `sync.serve`.  After a cut link it ends soon, because the next one waits."""
+
+        def work(peer: Peer) -> None:
+            os.chdir(request["work"])
+            path = in_node(bytes.fromhex(request["path"]), request["home"])
+            serve(path, request, peer.pieces(), peer.say)
+
+        serve_bulk({"silence": request["silence"] / (4 if request["name"] else 1)}, work)
 
     # -- what they share --------------------------------------------------------------------------
 

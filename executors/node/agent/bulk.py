@@ -10,11 +10,11 @@ from _thread import allocate_lock, start_new_thread
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.trees.listing import PIECE_BYTES, BadStream
-from cluster_reconciler.executors.node.trees.stream import BEAT
+from cluster_reconciler.executors.node.trees.stream import BEAT, END, plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Callable, Iterator, NoReturn
+    from typing import Any, Callable, Iterable, Iterator, NoReturn
 
 BEGIN, FAILED = b"\nthe transfer begins\n", "the transfer has failed: "
 """The first comes before the stream.  The second begins a line on standard error."""
@@ -55,6 +55,12 @@ class Peer:
                 self._wait([], [1])
                 with suppress(BlockingIOError):
                     rest = rest[os.write(1, rest) :]
+
+    def say(self, blocks: Iterable[bytes]) -> None:
+        """As a section of their own, so that a relay sees where they end without reading them."""
+        for block in blocks:
+            self.write(plain(block))
+        self.write(END)
 
     def _wait(self, reads: list[int], writes: list[int]) -> None:
         # After a cut link nobody is there, and sshd may not notice that for hours.

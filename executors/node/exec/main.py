@@ -14,7 +14,7 @@ import signal
 import socket
 import threading
 from contextlib import suppress
-from typing import Iterator, Literal, NoReturn, TypedDict
+from typing import Iterable, Iterator, Literal, NoReturn, TypedDict
 
 from cluster_reconciler.executors.node.frames import (
     DATA_BYTES_MAX,
@@ -35,12 +35,15 @@ FRAME_S = 0.5
 class Order(TypedDict, total=False):
     """It has secrets, so it is never written to the disk."""
 
-    t: Literal["run", "connect", "read", "write"]
+    t: Literal["run", "connect", "read", "write", "sync"]
     folder: str
     work: str
     """Where commands start."""
     port: int
     path: bytes
+    name: str
+    """Of a sync, in hex.  See `inside.Sync`, also for the next."""
+    is_lenient: bool
     words: list[bytes]
     terminal: bytes | None
     """Its `frames.SIZE`."""
@@ -138,17 +141,23 @@ def _serve(order: Order, client: Client) -> int:
         from cluster_reconciler.executors.node.exec.command import run  # noqa: PLC0415
 
         return run(order, client)
-    from cluster_reconciler.executors.node.copies import Packed, unpack, why  # noqa: PLC0415
+    from cluster_reconciler.executors.node.sync import in_node, serve, why  # noqa: PLC0415
 
-    path = os.fsdecode(order["path"]) or "."
-    if path.partition("/")[0] == "~":
-        path = (order["env"].get("HOME") or os.path.expanduser("~")) + (path[1:] or "/.")
+    def say(blocks: Iterable[bytes]) -> None:
+        for block in blocks:
+            client.send(Kind.DATA, block)
+
+    path = in_node(order["path"], order["env"].get("HOME"))
+    if order["t"] == "sync":
+        serve(path, {**order}, (data for turn in iter(client.input, None) for data in turn), say)
+        return 0
+    from cluster_reconciler.executors.node.copies import Packed, unpack  # noqa: PLC0415
+
     try:
         if order["t"] == "write":
             unpack(client.input(), path)
         else:
-            for piece in Packed(path):
-                client.send(Kind.DATA, piece)
+            say(Packed(path))
     except OSError as error:
         raise OSError(why(error)) from error
     return 0

@@ -6,7 +6,7 @@ import shlex
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Write
+from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
 from cluster_reconciler.executors.node.exec.main import Order
 from cluster_reconciler.executors.node.frames import SIZE, Kind, framed
 from cluster_reconciler.executors.node.protocol import Spec
@@ -47,13 +47,13 @@ class Setting(Struct, frozen=True):
         return self.env | ({"TERM": run.terminal.name} if run.terminal else {})
 
 
-def check(request: Request) -> None:
+def check(request: Request | Sync) -> None:
     """Raises ProviderError for what no node can do."""
     match request:
         case Connect(port):
             if not 0 < port < 65536:
                 raise ProviderError(f"a port is a number from 1 to 65535, found {port}")
-        case Read(path) | Write(path):
+        case Read(path) | Write(path) | Sync(path):
             if b"\0" in path:
                 raise ProviderError("the path has a NUL character; remove it")
         case Run(words, terminal):
@@ -67,7 +67,9 @@ def check(request: Request) -> None:
                 raise ProviderError("a terminal has at most 65535 rows and columns")
 
 
-def first_bytes(request: Request, setting: Setting, where: Order, *, compiled: bool) -> bytes:
+def first_bytes(
+    request: Request | Sync, setting: Setting, where: Order, *, compiled: bool
+) -> bytes:
     """The exec program and its order.  `where` has what only the provider knows.  Raises
     OSError or ProviderError."""
     check(request)
@@ -79,6 +81,9 @@ def first_bytes(request: Request, setting: Setting, where: Order, *, compiled: b
             order = {"t": "read", "path": path, "env": setting.env}
         case Write(path):
             order = {"t": "write", "path": path, "env": setting.env}
+        case Sync(path, name, is_lenient):
+            order = {"t": "sync", "path": path, "env": setting.env}
+            order |= {"name": name.hex(), "is_lenient": is_lenient}
         case Run(_, terminal):
             size = SIZE.pack(terminal.rows, terminal.columns) if terminal else None
             words = [*(setting.shell or ["/bin/sh"]), *setting.arguments(request)]

@@ -47,6 +47,7 @@ _AGENTS = (
     "trees.stream",
     "trees.delivery",
     "trees.cache",
+    "sync",
     "files",
     "directories",
     "shared_directories",
@@ -61,12 +62,13 @@ _AGENTS = (
     "agent.agent",
 )
 _UP_TO_LOGS = MODULES[: MODULES.index("keeper.logs") + 1]
-_TREES = "trees.listing", "trees.stream", "trees.delivery"
+_TREES = "trees.listing", "trees.stream", "trees.delivery", "sync"
 _COPYING = (*_UP_TO_LOGS, "keeper.life", *_TREES, "files"), ("trees.tar", "copies")
 _EXEC_NEEDS = {
     "run": (("loop", "machine", "containment", "exec.records"), ("exec.command",)),
     "read": _COPYING,
     "write": _COPYING,
+    "sync": ((*_UP_TO_LOGS, *_TREES), ()),
 }
 
 ARGUMENTS = ("-I", "-S", "-c", "exec(eval(open(0,'rb',0,closefd=False).readline()))", "keeper")

@@ -7,7 +7,7 @@ import threading
 from contextlib import suppress
 from time import monotonic
 
-from cluster_reconciler.executors.inside import Request
+from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.node.exec.main import Order
 from cluster_reconciler.executors.node.exec.records import END_S, end_commands
 from cluster_reconciler.executors.node.protocol import Spec
@@ -36,7 +36,7 @@ class ExecSessions:
         """Later commands run as this one does."""
         self._settings[identity] = Setting.of(spec)
 
-    def open(self, identity: AttemptIdentity, request: Request) -> socket.socket:
+    def open(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:
         """See `OpensNodes`."""
         self._sessions.refuse_if_closed()
         path = self._leases.path(identity)

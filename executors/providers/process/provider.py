@@ -18,7 +18,7 @@ from pathlib import Path
 from cluster_reconciler.executors.code import fingerprint_in
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import Demand
-from cluster_reconciler.executors.inside import Request
+from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.node.agent.usage import measure
 from cluster_reconciler.executors.node.exec.records import end_commands
 from cluster_reconciler.executors.node.files import (
@@ -522,6 +522,10 @@ class ProcessProvider:
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
         """See `OpensNodes`."""
+        return self._exec_sessions.open(identity, request)
+
+    def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
+        """See `SyncsNodes`."""
         return self._exec_sessions.open(identity, request)
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:

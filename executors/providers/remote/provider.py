@@ -11,7 +11,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import format_duration
-from cluster_reconciler.executors.inside import Request
+from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import (
@@ -263,6 +263,13 @@ class MachinesProvider:
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
         """See `OpensNodes`."""
+        return self._open_exec(identity, request)
+
+    def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
+        """See `SyncsNodes`."""
+        return self._open_exec(identity, request)
+
+    def _open_exec(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:
         if (node := self._runner.nodes.get(identity)) is None:
             raise ProviderError(NO_MACHINE)
         return self._links.run(open_exec(node, request))

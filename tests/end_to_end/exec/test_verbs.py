@@ -14,6 +14,7 @@ import pytest
 from cluster_reconciler import connect
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.server import CLIENTS_MAX
+from cluster_reconciler.executors.node import sync
 from tests.kits.cli.process_kit import until
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.ssh.hosts import free_port
@@ -187,18 +188,22 @@ def test_several_sources_need_a_folder(user):
     assert user("exec w-0 -- cat mark a:1 b").out == "w-0\na:1b"
 
 
-def test_a_long_copy_shows_progress_and_its_interruption_keeps_the_old_file(user):
-    connect().exec("w-0", ["truncate", "-s", "8G", "huge"], check=True)
+def test_a_long_copy_shows_progress_and_the_next_goes_on_after_its_interruption(user):
+    connect().exec("w-0", ["sh", "-c", "echo new >huge"], check=True)
     (target := user.folder / "kept").mkdir()
     (target / "huge").write_text("old")
+    another_copy = sync._lock(str(target / (sync.PARTIAL + sync._hashed("huge")[:12])))
     with user.at_terminal("cp w-0:huge kept") as terminal:
-        until(lambda: len(os.listdir(target)) == 2)
         terminal.shows("B/s")
 
         terminal.process.terminate()
 
         assert terminal.exit_code() == 143
-    assert {one.name: one.stat().st_size for one in target.iterdir()} == {"huge": len("old")}
+    os.close(another_copy)
+    assert (target / "huge").read_text() == "old"
+    user("cp w-0:huge kept")
+    assert "4 B, from w-0 (1 unchanged)" in user("cp w-0:huge kept").said
+    assert {one.name: one.read_text() for one in target.iterdir()} == {"huge": "new\n"}
 
 
 def test_a_busy_local_port_gets_a_hint(user):

@@ -1,24 +1,31 @@
 """Runs `exec` in nodes on other machines, through the link that is open already.
 
-A login would take longer than most commands.  `node/exec/tunnels.py` is the other end.
+A login would take longer than most commands.  `node/exec/tunnels.py` is the other end.  Only a
+large copy gets a connection of its own.
 """
 
 import asyncio
 import base64
 import socket
+import threading
 import uuid
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from functools import partial
 
-from cluster_reconciler.executors.inside import Request
-from cluster_reconciler.executors.node.exec.main import Order
+from cluster_reconciler.executors.inside import Request, Sync
+from cluster_reconciler.executors.node.exec.main import Client, Ended, Order
 from cluster_reconciler.executors.node.exec.tunnels import PIECE_BYTES
-from cluster_reconciler.executors.node.frames import LOOK_S, has_left
+from cluster_reconciler.executors.node.frames import LOOK_S, Kind, has_left
+from cluster_reconciler.executors.node.trees.listing import BadStream
+from cluster_reconciler.executors.node.trees.stream import Reader
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.exec import Setting, first_bytes
-from cluster_reconciler.executors.providers.remote.agent.link import Link, Message
+from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
+from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Message
 from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
 PIECES_AT_ONCE = 24
 """In each direction.  More would be faster over a long distance, but other requests wait behind
@@ -28,7 +35,7 @@ _relays: set[asyncio.Task[None]] = set()
 """An event loop does not keep its tasks alive."""
 
 
-async def open_exec(node: Node, request: Request) -> socket.socket:
+async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
     """See `OpensNodes`."""
     link, folder = node.link, f"{node.link.machine.get('root')}/{node.name}"
     if not link.up.is_set():
@@ -41,10 +48,44 @@ async def open_exec(node: Node, request: Request) -> socket.socket:
         ours, theirs = socket.socketpair()
     except OSError as error:
         raise ProviderError(f"no connection can be made: {error}; see `ulimit -a`") from error
-    relay = _Relay(link, ours).run(first, name=node.name)
-    _relays.add(task := asyncio.create_task(relay))
-    task.add_done_callback(_relays.discard)
+
+    def on_link() -> None:
+        _relays.add(task := asyncio.create_task(_Relay(link, ours).run(first, name=node.name)))
+        task.add_done_callback(_relays.discard)
+
+    if isinstance(request, Sync) and request.is_large:
+        order = {"t": "sync", "work": where["work"], "home": setting.env.get("HOME")}
+        order |= {"path": request.path.hex(), "name": request.name.hex()}
+        instead = partial(asyncio.get_running_loop().call_soon_threadsafe, on_link)
+        given = node, {**order, "is_lenient": request.is_lenient}, Client(ours), instead
+        threading.Thread(target=_relay_beside, args=given, name="exec", daemon=True).start()
+    else:
+        on_link()
     return theirs
+
+
+def _relay_beside(
+    node: Node, order: Message, client: Client, instead: Callable[[], object]
+) -> None:
+    """Pass each turn on.  After a break it only hangs up, and the client begins again."""
+    bulk = None
+    try:
+        with open_bulk(node.link, order, node.is_leaving) as bulk:
+            reader, turn = Reader(bulk.pieces()), client.input() if order["name"] else ()
+            while True:
+                for data in turn:
+                    bulk.write(data)
+                for data in reader.section():
+                    client.send(Kind.DATA, data)
+                turn = client.input()
+    except (AgentFailed, BadStream) as error:
+        client.fail(str(error))
+    except (Ended, Fault, ProviderError, OSError):
+        if bulk is None:  # A host may refuse more logins just when its files must be saved.
+            with suppress(RuntimeError):  # The provider is closed.
+                instead()
+                return
+    client.connection.close()
 
 
 class _Relay:

@@ -132,6 +132,8 @@ class Node:
     ) -> None:
         """Unless `is_inherited`, this process has made its machine, so nothing runs there yet."""
         self.link, self.name = link, name
+        self.is_leaving = threading.Event()
+        """It ends the copies that have a connection of their own."""
         self.session: Session | None = None
         self.code = ""
         """The fingerprint of the code that it was given."""
@@ -264,6 +266,7 @@ class Node:
 
     async def remove(self) -> list[str]:
         """End its processes and remove its directory.  Returns some files that are lost with it."""
+        self.is_leaving.set()
         is_heard = self.session is not None and (self.session.was_heard or self.session.position)
         if (unread := self._links.unread) is not None and self._takes_over and not is_heard:
             with suppress(ProviderError):  # The removal matters more.
@@ -343,6 +346,7 @@ class Node:
 
     async def forget(self) -> None:
         """Its machine is gone."""
+        self.is_leaving.set()
         self.is_forgotten = True
         self.link.listeners.pop(self.name, None)
         self.waits(None)

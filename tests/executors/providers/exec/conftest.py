@@ -8,9 +8,11 @@ from functools import partial
 import pytest
 
 from cluster_reconciler import DesiredNodeShape, DockerProvider, ProcessProvider, SshProvider
+from cluster_reconciler.actors.control.client.exec import ExecSessions
+from cluster_reconciler.actors.control.errors import NodeError, RequestRefused
 from cluster_reconciler.executors.conformance import Subject, clean_up
 from cluster_reconciler.executors.conformance.trial import STAY, Trial
-from cluster_reconciler.executors.inside import Read, Run, Visit, Write
+from cluster_reconciler.executors.inside import Run, Sync, Visit, VisitFailed
 from cluster_reconciler.messages import Lifecycle, LifeSpec
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.ssh.hosts import QUICK, Lab
@@ -21,6 +23,8 @@ KINDS = [*slow_variants("process", "ssh", "docker"), *proofs("subreaper", "docke
 
 
 class Node:
+    takes_only_tar = False
+
     def __init__(self, trial, command=STAY, **boot):
         """It has an hour to stop, so a stop that waits for a visit fails the test."""
         boot = trial.boot(
@@ -51,13 +55,27 @@ class Node:
         assert code == 0, printed
         return os.fsdecode(printed)
 
-    def put(self, local, path):
-        with self.open(Write(os.fsencode(path))) as visit:
-            return visit.send_files(local)
+    def ask(self, message, _kind):
+        """As the run of a client."""
+        provider, request = self.trial.provider, message.request
+        if not isinstance(request, Sync):
+            return provider.open_node(self.lease.identity, request)
+        if self.takes_only_tar or not hasattr(provider, "sync_node"):
+            raise RequestRefused("not understood")
+        return provider.sync_node(self.lease.identity, request)
 
-    def get(self, path, local):
-        with self.open(Read(os.fsencode(path))) as visit:
-            return visit.receive_files(os.fsencode(path), local)
+    def put(self, local, path, progress=int):
+        return self._copy(ExecSessions(self).upload, local, path, progress)
+
+    def get(self, path, local, progress=int):
+        return self._copy(ExecSessions(self).download, path, local, progress)
+
+    def _copy(self, copy, source, target, progress):
+        try:
+            self.copied = copy("node", os.fspath(source), os.fspath(target), progress)
+        except NodeError as error:
+            raise VisitFailed(str(error)) from error
+        return self.copied.files, self.copied.size
 
 
 @contextmanager

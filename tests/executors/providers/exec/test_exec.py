@@ -215,6 +215,15 @@ def test_a_port_on_loopback_is_reached(node, host):
 # -- files ----------------------------------------------------------------------------------------
 
 
+@pytest.fixture(params=["tree", "tar"])
+def either(request, node, monkeypatch):
+    """The client of an earlier release sends tar streams, and its reconciler takes no other."""
+    if node.is_container and request.param == "tree":
+        pytest.skip("a container takes only tar streams")
+    monkeypatch.setattr(node, "takes_only_tar", request.param == "tar")
+
+
+@pytest.mark.usefixtures("either")
 def test_files_with_odd_names_go_there_and_back(node, tmp_path):
     for name in NAMES[2:]:
         (tmp_path / "sent").write_text(repr(name))
@@ -229,6 +238,7 @@ def test_files_with_odd_names_go_there_and_back(node, tmp_path):
         assert (tmp_path / name).read_text() == repr(name)
 
 
+@pytest.mark.usefixtures("either")
 def test_a_copy_goes_into_a_folder_and_otherwise_gets_the_name(node, tmp_path):
     (tmp_path / "d/inner").mkdir(parents=True)
     (tmp_path / "d/inner/.f").write_text("12345")
@@ -247,6 +257,7 @@ def test_a_copy_goes_into_a_folder_and_otherwise_gets_the_name(node, tmp_path):
 
 
 @pytest.mark.parametrize("path", ["/proc/version", "/sys/devices/system/cpu/possible"])
+@pytest.mark.usefixtures("either")
 def test_a_file_of_the_kernel_arrives_with_its_contents(node, tmp_path, path):
     if not node.has_tar:  # The engine sees only the container's disk.
         with pytest.raises(VisitFailed, match="read it with `exec`"):
@@ -258,6 +269,7 @@ def test_a_file_of_the_kernel_arrives_with_its_contents(node, tmp_path, path):
     assert (tmp_path / "copy").read_text() == node.sh(f"cat {path}") != ""
 
 
+@pytest.mark.usefixtures("either")
 def test_a_copy_that_cannot_be_made_says_why_and_changes_nothing(node, tmp_path):
     (tmp_path / "folder").write_text("a file")
     (tmp_path / "file").mkdir()

@@ -17,6 +17,7 @@ from cluster_reconciler.executors.node.exec.main import Client, Ended
 from cluster_reconciler.executors.node.frames import Kind
 from cluster_reconciler.executors.providers.process import spawning
 from cluster_reconciler.executors.providers.remote.agent import link
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
 from cluster_reconciler.messages import LifeSpec
 from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker.engines import IMAGE, until
@@ -49,6 +50,57 @@ def test_a_visit_needs_no_login_and_ends_with_the_link_but_the_node_does_not(lab
                 all_of(visit)
         until(lambda: not host.processes("tail"))
         assert host.processes("sleep") and not node.session.ends()
+
+
+@pytest.mark.slow
+def test_a_large_copy_has_its_own_connection_and_goes_on_after_a_break(lab, tmp_path):
+    host, data = lab.host(), os.urandom(40_000_000)
+    (tmp_path / "d").mkdir()
+    (tmp_path / "d/model").write_bytes(data)
+    with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
+        node = Node(trial)
+        for copy in partial(node.put, tmp_path / "d", "new"), partial(node.get, "new", tmp_path):
+            seen, logins = [0], host.logins()
+
+            def cut_once(size, seen=seen, logins=logins):
+                if max(seen) <= 20_000_000 < size:
+                    assert host.logins() == logins + 1
+                    host.hang_up()
+                if size:
+                    seen.append(size)
+
+            copy(cut_once)
+
+            after = seen[next(n for n, size in enumerate(seen) if size > 20_000_000) :]
+            assert host.logins() >= logins + 3 and min(after) > 5_000_000
+        logins = host.logins()
+        node.get("new", tmp_path)
+
+        assert (host.logins(), node.copied.unchanged) == (logins, 1)
+        assert os.listdir(tmp_path / "new") == ["model"]
+        assert (tmp_path / "new/model").read_bytes() == data
+
+
+@pytest.mark.slow
+def test_a_large_copy_tells_its_fault_and_takes_the_link_if_no_login_works(
+    lab, tmp_path, monkeypatch
+):
+    def refuse(_link):
+        raise Fault(Phase.LOGIN, "too many")
+
+    host = lab.small_host(20)
+    (tmp_path / "huge").write_bytes(b"x" * 30_000_000)
+    (tmp_path / "sent").write_bytes(data := os.urandom(500_000))
+    with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
+        node = Node(trial)
+        with pytest.raises(VisitFailed, match=r"huge cannot be written: .* make room there"):
+            node.put(tmp_path / "huge", ".")
+        monkeypatch.setattr(link.Link, "open_another", refuse)
+
+        node.put(tmp_path / "sent", ".")
+        node.get("sent", tmp_path / "back")
+
+        assert (tmp_path / "back").read_bytes() == data and node.sh("ls -A") == "sent\n"
 
 
 DETACH = f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $PPID"
@@ -145,6 +197,7 @@ def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_
         run("tc", "qdisc", "add", "dev", host.cable, *slow)
         run(*host._prefix[:4], "tc", "qdisc", "add", "dev", "eth0", *slow)
 
+        node.takes_only_tar = True  # Any other copy of this size leaves the link.
         node.put(tmp_path / "sent", "there")
         node.get("there", tmp_path / "back")
 

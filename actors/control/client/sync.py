@@ -1,0 +1,117 @@
+"""The client's side of a `cp` that sends only what the target lacks; see `node/sync.py`."""
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+from time import monotonic, sleep
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.reports import CopyResult
+from cluster_reconciler.actors.control.errors import (
+    ControlError,
+    NodeConnectionLost,
+    NodeError,
+    RequestRefused,
+)
+from cluster_reconciler.executors.inside import Read, Sync, Visit, Write
+from cluster_reconciler.executors.node.sync import Copy, Sender, name_of, why
+from cluster_reconciler.executors.node.trees.listing import BadStream, Changed
+
+SMALL_BYTES_MAX = 128 * 1024
+"""A copy of so much saves a login, and heartbeats wait behind it."""
+RECONNECT_S, RETRY_S = 60.0, 1.0
+"""A copy is given up so long after a break, unless it has made progress since."""
+CHANGES_MAX = 3
+
+Open = Callable[[Sync], AbstractContextManager[Visit]]
+
+
+class _Large(Exception):
+    """A copy needs a connection of its own."""
+
+
+class NodeCopy:
+    """One copy.  The target's files are its only state, so it just begins again when it turns out
+    to be large, after a break, and when a file has changed."""
+
+    def __init__(
+        self, node: str, request: Read | Write, local: str, progress: Callable[[int], object]
+    ) -> None:
+        self._node, self._local, self._progress = node, local, progress
+        name = os.fsencode(name_of(local)) if isinstance(request, Write) else b""
+        self._request, self._copy = Sync(request.path, name), Copy(self._take)
+        self._sender: Sender | None = None
+        self._bytes, self._has_begun = 0, False
+
+    def run(self, opened: Open, may_retry: Callable[[], bool]) -> CopyResult | None:
+        """None: it takes a tar stream, as with Docker, plug-ins and the reconcilers of earlier
+        releases.  Raises ControlError."""
+        copy, changes, most, until = self._copy, 0, -1, 0.0
+        while True:
+            try:
+                if not (failed := self._try(opened)):
+                    return CopyResult(self._node, copy.files, copy.size, None, copy.unchanged or 0)
+                changes, self._sender = changes + 1, None
+                lasting = [one for one in failed if not isinstance(one, Changed)]
+                if lasting or changes >= CHANGES_MAX:
+                    more = f"; {len(failed) - 1} more files were not copied" if failed[1:] else ""
+                    raise NodeError(f"{self._node}: {(lasting or failed)[0]}{more}")
+                self._request = replace(self._request, is_lenient=True)
+            except _Large:
+                self._request = replace(self._request, is_large=True)
+            except ControlError as error:
+                if isinstance(error, RequestRefused) and not self._has_begun:
+                    return None
+                # The reconciler's errors are no NodeError.  They may pass after a break.
+                if isinstance(error, RequestRefused | NodeError) and not isinstance(
+                    error, NodeConnectionLost
+                ):
+                    raise
+                if isinstance(error, NodeConnectionLost) and copy.progress.size > most:
+                    most, until = copy.progress.size, monotonic() + RECONNECT_S
+                # A copy that may stand already would be made again inside itself.
+                if copy.is_sent or monotonic() > until or not may_retry():
+                    raise
+                sleep(RETRY_S)
+
+    def _try(self, opened: Open) -> list[OSError]:
+        request, self._copy.is_sent = self._request, False
+        try:
+            with opened(request) as session:
+                self._has_begun = True
+                pieces, say = (
+                    self._passed(d for _, d in session.output()),
+                    partial(self._say, session),
+                )
+                if request.name:
+                    self._sender = self._sender or Sender(
+                        self._local, is_lenient=request.is_lenient
+                    )
+                    return self._copy.send(self._sender, pieces, say)
+                name = name_of(os.fsdecode(request.path))
+                return self._copy.receive(self._local, name, pieces, say)
+        except OSError as error:
+            raise NodeError(f"{self._node}: {why(error)}") from None
+        except BadStream as error:
+            raise NodeError(f"{self._node}: what it has sent is refused: {error}") from None
+
+    def _say(self, session: Visit, blocks: Iterable[bytes]) -> None:
+        if all(map(session.send, self._passed(blocks))):
+            session.end_input()
+        elif self._request.name:  # A receiver learns the cause when it reads, or needs no more.
+            for _ in session.output():
+                pass
+
+    def _passed(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        for piece in pieces:
+            if self._copy.unchanged is None:  # It is the list; `Copy` announces the content.
+                self._take(len(piece))
+            self._progress(self._copy.progress.size)
+            yield piece
+
+    def _take(self, size: int) -> None:
+        self._bytes += size
+        if self._bytes > SMALL_BYTES_MAX and not self._request.is_large:
+            raise _Large

@@ -1,0 +1,414 @@
+"""Both ends of `cp`, on a node or on the client, with the sections of `trees/stream.py`.
+
+The two sides speak in turns: the list, the request, the content, and an empty section when the copy
+stands.  The list's first entry is what was named, and all others lie in it.  Content gathers in a
+hidden folder at the target, where the next copy finds it, and whole files are renamed into place.
+
+A link that was named is followed; links in a folder stay links.  Functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+import time
+from contextlib import contextmanager, suppress
+
+from cluster_reconciler.executors.node.machine import boot_id
+from cluster_reconciler.executors.node.trees.delivery import copy_file, is_folder, make_bare
+from cluster_reconciler.executors.node.trees.listing import (
+    PIECE_BYTES,
+    BadStream,
+    Changed,
+    Entry,
+    Lister,
+    Source,
+    content_of,
+    packed,
+    unpacked,
+)
+from cluster_reconciler.executors.node.trees.stream import (
+    END,
+    Progress,
+    Reader,
+    Receiver,
+    check_room,
+    content,
+    section,
+    stamp,
+    wanted_in,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import IO, Any, Callable, Iterable, Iterator, Sequence
+
+    from cluster_reconciler.executors.node.trees.listing import Tree
+
+CONTENTS = "."
+"""The name of a folder of which only the contents are copied."""
+PARTIAL = ".copying-"
+"""What is not whole yet has such a name, with 12 more characters."""
+TOP = "PATH"
+"""Stands for what was named in the paths of a list."""
+PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
+"""The files of /proc and /sys have no blocks, and claim to be empty or a page long."""
+BUSY_S = 10.0
+_LOCK = "lock"
+
+
+def name_of(path: str) -> str:
+    """What its copy is called in another folder."""
+    name = os.path.basename(path.rstrip("/"))
+    return CONTENTS if name in {"", "..", "~"} else name
+
+
+def why(error: OSError) -> str:
+    """The error in words, with its file."""
+    if error.filename is None or not error.strerror:
+        return error.strerror or str(error)
+    return f"{os.fsdecode(error.filename)}: {error.strerror}"
+
+
+def in_node(path: bytes, home: str | None) -> str:
+    """The path of a request, for a process in the node's folder."""
+    text = os.fsdecode(path) or "."
+    if text.partition("/")[0] == "~":
+        return (home or os.path.expanduser("~")) + (text[1:] or "/.")
+    return text
+
+
+def serve(
+    path: str,
+    order: dict[str, Any],
+    pieces: Iterable[bytes],
+    say: Callable[[Iterable[bytes]], None],
+) -> None:
+    """The node's side of an `inside.Sync`.  The client knows of the files that have failed."""
+    try:
+        if order["name"]:
+            Copy().receive(path, os.fsdecode(bytes.fromhex(order["name"])), pieces, say)
+        else:
+            Copy().send(Sender(path, is_lenient=order["is_lenient"]), pieces, say)
+    except BadStream as error:
+        raise OSError(str(error)) from error
+    except OSError as error:
+        raise OSError(why(error)) from error
+
+
+def listed(path: str, top: str) -> Tree:
+    """It is complete before anything is sent, because the copy may be made in this very folder.
+    Sockets, pipes, devices and unfinished copies in a folder are left out."""
+    about = os.stat(path)
+    if not (stat.S_ISDIR(about.st_mode) or stat.S_ISREG(about.st_mode)):
+        raise OSError(f"{path} is neither a file nor a folder")
+    lister, waiting = Lister(), [(top, path, about)]
+    while waiting:  # Depth first, because tar gives a folder its time when it leaves it.
+        name, full, about = waiting.pop()
+        inside: Sequence[str] = ()
+        with suppress(FileNotFoundError):
+            lister.add(name, full, about)
+            inside = os.listdir(full) if stat.S_ISDIR(about.st_mode) else ()
+        for inner in sorted(inside, reverse=True):
+            with suppress(FileNotFoundError):
+                if not _is_partial(inner):
+                    below = os.path.join(full, inner)
+                    waiting.append((f"{name}/{inner}", below, os.lstat(below)))
+    return lister.tree
+
+
+def _is_partial(name: str) -> bool:
+    return len(name) == len(PARTIAL) + 12 and name.lower().startswith(PARTIAL)
+
+
+def to_its_end(file: IO[bytes]) -> bytes:
+    """For a file whose size says nothing."""
+    data = bytearray()
+    try:
+        os.set_blocking(file.fileno(), False)  # Some wait for news instead of ending.
+        while len(data) <= UNSIZED_BYTES_MAX and (piece := file.read(PAGE_BYTES_MAX)):
+            data += piece
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, file.name) from error
+    if len(data) > UNSIZED_BYTES_MAX:
+        raise OSError(f"{file.name} has no size and does not end; read it with `exec`")
+    return bytes(data)
+
+
+class Sender:
+    """A file or folder as a tree.  A file that changes after the listing fails.
+
+    With `is_lenient` it is sent up to its listed size unless it was replaced, and the small files
+    that a running node keeps changing are read at once.
+    """
+
+    def __init__(self, path: str, *, is_lenient: bool) -> None:
+        self.tree, self._is_lenient = listed(path, TOP), is_lenient
+        self.failed: list[OSError] = []
+        self._held: dict[str, bytes] = {}
+        room, now = UNSIZED_BYTES_MAX if is_lenient else 0, time.time()
+        for index, entry in enumerate(self.tree.entries):
+            is_unsized = entry.holes == entry.size and entry.size in {0, os.sysconf("SC_PAGESIZE")}
+            is_busy = entry.size <= min(room, PIECE_BYTES) and abs(now - entry.mtime) < BUSY_S
+            if stat.S_ISREG(entry.mode) and not entry.link and (is_unsized or is_busy):
+                data = b""
+                with suppress(FileNotFoundError), open(path + entry.path[len(TOP) :], "rb", 0) as f:
+                    data = to_its_end(f)
+                    if len(data) != entry.size or (data and is_busy):
+                        self._hold(index, data, f.name, is_unsized=is_unsized)
+                room = max(0, room - len(data))
+
+    def _hold(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
+        entry, key = self.tree.entries[index], os.urandom(16).hex() if data else ""
+        # The kernel's files keep their time, and would pass for unchanged.
+        mtime_ns = time.time_ns() if is_unsized else entry.mtime_ns
+        self.tree.entries[index] = Entry(entry.path, entry.mode, len(data), mtime_ns, key=key)
+        self.tree.sources[key], self._held[key] = Source(full), data
+
+    def read(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
+        """As `content_of`."""
+        if data := self._held.get(entry.key):
+            yield from (
+                (n, data[n : n + PIECE_BYTES]) for n in range(start, len(data), PIECE_BYTES)
+            )
+            return
+        try:
+            # Without its ctime, which also changes when a new file takes its name.
+            version = source.version[: 1 if self._is_lenient else 3]
+            yield from content_of(entry, Source(source.path, version), start)
+        except OSError as error:
+            kind = Changed if isinstance(error, (Changed, FileNotFoundError)) else OSError
+            self.failed.append(
+                kind(f"{source.path}: {error.strerror}" if error.strerror else error)
+            )
+            raise self.failed[-1] from error
+
+
+class Copy:
+    """One side, through all tries.  `say` sends a turn.  Methods also raise BadStream, and return
+    why single files have failed, which may be `Changed`."""
+
+    def __init__(self, expect: Callable[[int], object] = int) -> None:
+        """`expect` gets the bytes that are still to travel, as soon as those are known."""
+        self.progress, self._expect = Progress(), expect
+        self.files = self.size = 0
+        self.unchanged: int | None = None
+        """So many files with content were at the target from the start."""
+        self.is_sent = False
+
+    def send(
+        self, sender: Sender, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
+    ) -> list[OSError]:
+        """Returns when the copy stands."""
+        reader, entries, self.is_sent = Reader(pieces), sender.tree.entries, False
+        say(section(packed(entries)))
+        wanted = wanted_in(reader.section(), entries)
+        self._count(entries, wanted)
+        say(content(sender.tree, wanted, self.progress, sender.read))
+        self.is_sent = True
+        for _ in reader.section():
+            pass
+        return sender.failed
+
+    def receive(
+        self, path: str, name: str, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
+    ) -> list[OSError]:
+        """Put the tree under this name into `path` if that is a folder, and else there.  Folders
+        merge.  Nothing is written outside the copy or through a link, whatever comes."""
+        reader = Reader(pieces)
+        target = _Target(path, name, entries := unpacked(reader.section()))
+        with target.staging() as staged:
+            receiver = Receiver(target.stage, staged, self.progress)
+            self._count(entries, receiver.wanted)
+            with writing(target.destination):
+                say(receiver.request())
+                receiver.receive(reader.section())
+            target.finish(receiver.failed)
+        say([END])
+        return [*receiver.failed.values()]
+
+    def _count(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
+        self.files = sum(not stat.S_ISDIR(entry.mode) for entry in entries)
+        self.size = sum(entry.size for entry in entries)
+        if self.unchanged is None:
+            self.unchanged = sum(bool(entry.size) for entry in entries) - len(wanted)
+        self._expect(sum(entries[index].size - offset for index, offset in wanted.items()))
+
+
+def destination_of(target: str, name: str, *, of_folder: bool) -> str:
+    """Where `cp -r` would put it."""
+    if os.path.isdir(target):
+        return os.path.join(target, name)
+    above = os.path.dirname(target.rstrip("/") if of_folder else target) or "."
+    if not os.path.isdir(above):
+        raise OSError(f"there is no folder {above}; create it first")
+    return os.path.realpath(target) if os.path.islink(target) else target.rstrip("/")
+
+
+class _Target:
+    """Nothing replaces a folder, so none becomes a link after it was checked."""
+
+    def __init__(self, path: str, name: str, entries: list[Entry]) -> None:
+        tops = [entry for entry in entries if "/" not in entry.path]
+        if [(entry.path, entry.link) for entry in tops] != [(TOP, "")] or any(
+            _is_partial(entry.path.rpartition("/")[2]) for entry in entries
+        ):
+            raise BadStream("the list has what was not asked for")
+        of_folder = stat.S_ISDIR(entries[0].mode)
+        # A folder that this copy has made is no folder to copy into while it is unfinished.
+        mark = os.path.join(path, PARTIAL + _hashed(f"/{name}")[:12])
+        self._is_new = of_folder and (is_folder(mark) or not os.path.isdir(path))
+        self.destination = os.path.join(path, ".")
+        if not (of_folder and is_folder(mark)):
+            self.destination = destination_of(path, name, of_folder=of_folder)
+        above, own = os.path.split(self.destination)
+        beside = os.path.join(self.destination if of_folder else above, PARTIAL + _hashed(own)[:12])
+        self.stage = mark if self._is_new else beside
+        self._entries, self._is_contents = entries, name == CONTENTS
+        self._due: dict[int, str] = {}
+        """By index, the name in the stage of each file that the target lacks."""
+
+    @contextmanager
+    def staging(self) -> Iterator[list[Entry]]:
+        """Make the folders.  Gives the entries as a `Receiver` must write them into the stage."""
+        entries = self._entries
+        if stat.S_ISDIR(entries[0].mode):
+            self._make_folder(entries[0])
+        with writing(self.destination):
+            lock = _lock(self.stage)
+        try:
+            self._prepare()
+            yield [
+                one._replace(path=self._due[n]) if n in self._due else Entry(one.path, one.mode)
+                for n, one in enumerate(entries)
+            ]
+        finally:
+            with suppress(OSError):
+                os.unlink(os.path.join(self.stage, _LOCK))
+            os.close(lock)
+            with suppress(OSError):
+                if not self._is_new:
+                    os.rmdir(self.stage)
+        for entry in entries[self._is_contents :]:
+            with suppress(OSError, OverflowError):
+                if stat.S_ISDIR(entry.mode):
+                    os.utime(self._full(entry.path), ns=(entry.mtime_ns, entry.mtime_ns))
+
+    def _prepare(self) -> None:
+        boot = boot_id() or os.urandom(8).hex()  # After a crash, a part may have gaps.
+        absent = sum(not os.path.lexists(self._full(e.path)) for e in self._entries if not e.size)
+        check_room(self.stage, 4096 * absent, absent)
+        for index, entry in enumerate(self._entries):
+            if stat.S_ISDIR(entry.mode):
+                self._make_folder(entry)
+            elif not self._has(entry):
+                self._due[index] = _hashed(f"{boot} {entry.key} {entry.path}")
+        for stale in {*os.listdir(self.stage)} - {_LOCK, *self._due.values()}:
+            os.unlink(os.path.join(self.stage, stale))
+
+    def _make_folder(self, entry: Entry) -> None:
+        if not os.path.lexists(full := self._full(entry.path)):
+            os.makedirs(full, 0o700, exist_ok=True)
+            stamp(full, entry._replace(mode=entry.mode | 0o700))
+        elif not is_folder(full):
+            raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
+
+    def _has(self, entry: Entry) -> bool:
+        about = _replaceable(full := self._full(entry.path))
+        if about is None or entry.link or not stat.S_ISREG(about.st_mode):
+            return False
+        times = (entry.mtime_ns - entry.mtime_ns % step for step in (1, 100, 10**3, 10**7, 10**9))
+        if about.st_size != entry.size or about.st_mtime_ns not in times:  # Disks round them.
+            return False
+        if about.st_mode != entry.mode:
+            stamp(full, entry)
+        return True
+
+    def finish(self, failed: dict[int, OSError]) -> None:
+        """Put all other files into place."""
+        lacking = {self._entries[index].path for index in failed}
+        for index, name in self._due.items():
+            entry, staged = self._entries[index], os.path.join(self.stage, name)
+            if index in failed:
+                with suppress(FileNotFoundError):
+                    os.unlink(staged)
+            elif not (stat.S_ISREG(entry.mode) and entry.link in lacking):
+                self._place(entry, staged)
+        self._is_contents &= not self._is_new
+        self._is_new &= any(isinstance(error, Changed) for error in failed.values())
+
+    def _place(self, entry: Entry, staged: str) -> None:
+        full, first = self._full(entry.path), self._full(entry.link)
+        if entry.link and stat.S_ISREG(entry.mode) and os.path.islink(first):  # It ignores case.
+            raise BadStream(f"the list has a link that cannot be made: {entry.path!r}")
+        if not entry.size:
+            with replacing(full) as new:
+                make_bare(entry, new, first)
+            return
+        try:
+            os.replace(staged, full)
+        except OSError:  # Another disk may be mounted there.
+            with replacing(full) as new:
+                copy_file(entry, Source(staged), new)
+            os.unlink(staged)
+
+    def _full(self, path: str) -> str:
+        return self.destination + path[len(TOP) :]
+
+
+def _hashed(text: str) -> str:
+    from hashlib import sha256  # noqa: PLC0415 - each keeper would carry it
+
+    return sha256(os.fsencode(text)).hexdigest()[:32]
+
+
+def _lock(stage: str) -> int:
+    """Make the folder, and wait until no other copy uses it."""
+    path = os.path.join(stage, _LOCK)
+    while True:
+        with suppress(FileExistsError):
+            os.mkdir(stage, 0o700)
+        with suppress(FileNotFoundError):  # The other copy has removed it.
+            about, above = os.lstat(stage), os.stat(os.path.dirname(stage) or ".")
+            is_foreign = above.st_mode & stat.S_ISVTX and about.st_uid != os.geteuid()
+            if is_foreign or not stat.S_ISDIR(about.st_mode):
+                raise OSError(f"{stage} is in the way; remove it, or copy elsewhere")
+            with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as lock:
+                with suppress(OSError):  # Some network disks have no locks.
+                    fcntl.flock(lock, fcntl.LOCK_EX)
+                if os.path.samestat(os.stat(path), os.fstat(lock.fileno())):
+                    return os.dup(lock.fileno())
+
+
+def _replaceable(full: str) -> os.stat_result | None:
+    with suppress(FileNotFoundError):
+        if stat.S_IFMT((about := os.lstat(full)).st_mode) in {stat.S_IFREG, stat.S_IFLNK}:
+            return about
+        raise OSError(f"{full} is in the way of a file; remove it, or copy elsewhere")
+    return None
+
+
+@contextmanager
+def writing(full: str) -> Iterator[None]:
+    """Errors of the block name this target."""
+    try:
+        yield
+    except OSError as error:
+        advice = "; make room there" if error.errno in {errno.ENOSPC, errno.EDQUOT} else ""
+        raise OSError(f"{full} cannot be written: {error.strerror or error}{advice}") from error
+
+
+@contextmanager
+def replacing(full: str) -> Iterator[str]:
+    """A name beside it, for the file that takes its place if the block succeeds."""
+    _replaceable(full)
+    new = os.path.join(os.path.dirname(full), PARTIAL + os.urandom(6).hex())
+    try:
+        with writing(full):
+            yield new
+            os.replace(new, full)
+    finally:
+        with suppress(OSError):
+            os.unlink(new)

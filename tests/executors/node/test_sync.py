@@ -1,0 +1,145 @@
+"""Both ends of `cp`, joined by a socket."""
+
+import os
+import random
+import socket
+import stat
+import threading
+from contextlib import suppress
+
+import pytest
+
+from cluster_reconciler.executors.node.sync import Copy, Sender, name_of
+from cluster_reconciler.executors.node.trees.listing import BadStream, Changed, Entry, packed
+from cluster_reconciler.executors.node.trees.stream import END, section
+from tests.kits.trees import as_rsync_brings, described, random_tree
+
+FILE, FOLDER, LINK = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755, stat.S_IFLNK | 0o777
+
+
+def copy(source, target, *, cut=10**9, sender=None):
+    """The bytes that have arrived, and why files have failed.  The way breaks after `cut` bytes."""
+    sender, sizes = sender or Sender(str(source), is_lenient=False), []
+    ours, theirs = socket.socketpair()
+
+    def send():
+        with theirs, suppress(BadStream, OSError):
+            pieces = iter(lambda: theirs.recv(65536), b"")
+            Copy().send(sender, pieces, lambda blocks: [*map(theirs.sendall, blocks)])
+
+    def pieces():
+        while sum(sizes) < cut and (piece := ours.recv(65536)):
+            sizes.append(len(piece))
+            yield piece
+
+    (thread := threading.Thread(target=send)).start()
+    with ours:
+        name = name_of(str(source))
+        failed = Copy().receive(str(target), name, pieces(), lambda b: [*map(ours.sendall, b)])
+    thread.join()
+    return sum(sizes), failed
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (made := tmp_path / "d").mkdir()
+    (made / "model").write_bytes(os.urandom(2_000_000))
+    (made / "notes").write_text("one")
+    return made
+
+
+@pytest.mark.slow
+def test_a_random_folder_is_copied_as_rsync_does_also_a_second_time(tmp_path):
+    folder = random_tree(tmp_path / "from/tree", random.Random(5), 30)
+    expected = as_rsync_brings(folder, tmp_path / "rsync")
+
+    for _ in range(2):
+        copy(folder, tmp_path)
+
+        assert described(tmp_path / "tree") == expected
+
+
+def test_only_what_differs_in_size_or_time_is_sent(folder, tmp_path):
+    copy(folder, tmp_path / "new")
+    (folder / "notes").write_text("two")
+    os.utime(folder / "notes", (5, 5))
+    (folder / "model").chmod(0o700)
+
+    assert copy(f"{folder}/.", tmp_path / "new")[0] < 1000
+    assert described(tmp_path / "new") == described(folder)
+
+
+def test_a_broken_copy_to_a_new_name_goes_on_within_its_file(folder, tmp_path):
+    with pytest.raises(BadStream):
+        copy(folder, tmp_path / "new", cut=1_500_000)
+    assert not (tmp_path / "new/model").exists()
+
+    assert copy(folder, tmp_path / "new")[0] < 1_000_000
+    assert described(tmp_path / "new") == described(folder)
+
+
+def test_a_part_neither_replaces_a_file_nor_begins_another_version(folder, tmp_path):
+    (tmp_path / "model").write_text("old")
+    with pytest.raises(BadStream):
+        copy(folder / "model", tmp_path, cut=1_500_000)
+    assert (tmp_path / "model").read_text() == "old"
+    (folder / "next").write_bytes(data := os.urandom(2_000_000))
+    (folder / "next").replace(folder / "model")
+
+    copy(folder / "model", tmp_path)
+
+    assert (tmp_path / "model").read_bytes() == data
+    assert sorted(os.listdir(tmp_path)) == ["d", "model"]
+
+
+def test_a_file_that_has_changed_fails_alone_and_a_lenient_copy_brings_it(folder, tmp_path):
+    def sender_before_an_edit(*, is_lenient):
+        sender = Sender(str(folder), is_lenient=is_lenient)
+        with (folder / "model").open("ab") as log:
+            log.write(b"more")
+        return sender
+
+    [error] = copy(folder, tmp_path / "new", sender=sender_before_an_edit(is_lenient=False))[1]
+    assert isinstance(error, Changed) and (tmp_path / "new/notes").read_text() == "one"
+    (folder / "notes").write_text("listed")
+    sender = sender_before_an_edit(is_lenient=True)
+    (folder / "notes").unlink()
+
+    assert copy(folder, tmp_path / "new", sender=sender)[1] == []
+    assert (tmp_path / "new/model").read_bytes() == (folder / "model").read_bytes()[:-4]
+    assert (tmp_path / "new/notes").read_text() == "listed"
+    assert sorted(os.listdir(tmp_path / "new")) == ["model", "notes"]
+
+
+def test_a_file_of_the_kernel_never_counts_as_unchanged(tmp_path):
+    copy("/proc/sys/kernel/random/uuid", tmp_path)
+    first = (tmp_path / "uuid").read_text()
+
+    copy("/proc/sys/kernel/random/uuid", tmp_path)
+
+    assert len(first) == 37 and (tmp_path / "uuid").read_text() != first
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [],
+        [Entry("PATH", LINK, link="own")],
+        [Entry("PATH", FOLDER), Entry("PATHS", FILE)],
+        [Entry("PATH", FOLDER), Entry("PATH/../own", FILE)],
+        [Entry("PATH", FOLDER), Entry("PATH/up", FOLDER), Entry("PATH/up/own", FILE)],
+        [Entry("PATH", FOLDER), Entry("PATH/b", FILE, link="PATH/up/own")],
+        [Entry("PATH", FOLDER), Entry("PATH/.copying-0123456789ab", FOLDER)],
+        [Entry("PATH", FOLDER), Entry("PATH/huge", FILE, 2**49, key="k")],
+    ],
+)
+def test_a_list_that_leads_outside_or_cannot_fit_is_refused(tmp_path, entries):
+    (tmp_path / "own").write_text("mine")
+    (tmp_path / "d").mkdir()
+    (tmp_path / "d/up").symlink_to("..")
+
+    with pytest.raises((BadStream, OSError), match=r"asked for|can be made|in the way|make room"):
+        Copy().receive(str(tmp_path), "d", [*section(packed(entries)), END], list)
+
+    assert (tmp_path / "own").read_text() == "mine"
+    assert (sorted(os.listdir(tmp_path)), os.listdir(tmp_path / "d")) == (["d", "own"], ["up"])
