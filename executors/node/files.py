@@ -35,7 +35,7 @@ from cluster_reconciler.executors.node.trees.listing import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Callable, Iterator, Sequence
+    from typing import Any, Callable, Iterator, MutableMapping, Sequence
 
 PIECE_BYTES = 256 * 1024
 NAMED_MAX, STRAYS_MAX = 5, 1000
@@ -137,7 +137,7 @@ class Outputs(NamedTuple):
     entries: list[Entry]
     missing: list[str]
     """The globs that match nothing."""
-    sources: dict[str, Source]
+    sources: MutableMapping[str, Source]
     unreadable: dict[str, str]
     """By path: why it could not be listed."""
     large_links: dict[str, int]
@@ -181,7 +181,7 @@ def list_outputs(
     for index, one in enumerate(entries):  # A file that several links lead to travels once.
         if one.size and (first := first_names.setdefault(one.key, one.path)) != one.path:
             entries[index] = one._replace(size=0, holes=0, link=first, key="")
-    return Outputs(work, entries, missing, {**sources}, scan.unreadable, scan.large_links)
+    return Outputs(work, entries, missing, sources, scan.unreadable, scan.large_links)
 
 
 class _Scan:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.agent.bulk import Peer
     from cluster_reconciler.executors.node.directories import NodeDirectories
     from cluster_reconciler.executors.node.trees.listing import Entry, Source
+    from cluster_reconciler.executors.node.trees.stream import Receiver
 
 CACHES, INCOMING, HELD = "cache", "incoming", "held"
 NEWS_S = 0.5
@@ -65,13 +66,7 @@ class Upload:
         entries = unpacked(reader.section())
         with self._directories.in_use(name), locked(at):
             files = Cache(at, entries, in_place(folder, work, kind), is_shared=bool(shared))
-            receiver = files.receiver(self._progress)
-            for block in receiver.request():
-                write(block)
-            self._is_receiving = True
-            receiver.receive(reader.section())
-            for error in receiver.failed.values():
-                raise error
+            self._receive(files.receiver(self._progress), reader, write)
 
             def make(entry: Entry, source: Source, full: str) -> None:
                 self._making = full
@@ -80,6 +75,15 @@ class Upload:
             deliver(files.tree, folder, work, self._request["version"], kind, make=make)
             if not shared:
                 empty(at)
+
+    def _receive(self, receiver: Receiver, reader: Reader, write: Callable[[bytes], None]) -> None:
+        """The receiver's memory is free again for the delivery."""
+        for block in receiver.request():
+            write(block)
+        self._is_receiving = True
+        receiver.receive(reader.section())
+        for error in receiver.failed.values():
+            raise error
 
     def _tell_news(self, peer: Peer) -> None:
         """Beats also come while a disk hangs, so they must not count as progress."""

@@ -56,8 +56,8 @@ class Cache:
         ask, so the files are moved out and take room only once."""
         self._files = os.path.join(folder, boot_id() or _boot_without_proc())
         self._keeps = is_shared
-        self._present = present
-        self._uses: Counter[str] = Counter()
+        self._needed = [_NO_CONTENT if entry in present else entry for entry in entries]
+        self._uses = Counter(entry.key for entry in self._needed)
         self.tree = Tree([*entries], _Sources(self._files))
         if not os.path.isdir(self._files):
             empty(folder)
@@ -65,15 +65,8 @@ class Cache:
 
     def receiver(self, progress: Progress) -> Receiver:
         """For what is lacking.  The files that were used least recently make room for it."""
-        stored = [
-            Entry(entry.key, _MODE, entry.size, _TIME_NS, entry.holes)
-            if entry.size and entry not in self._present
-            else _NO_CONTENT
-            for entry in self.tree.entries
-        ]
-        self._uses.update(entry.path for entry in stored if entry.size)
-        receiver = Receiver(self._files, stored, progress)
-        copies, free = room_for(stored), free_bytes(self._files)
+        receiver = Receiver(self._files, self._needed, progress, _stored)
+        copies, free = room_for(self._needed), free_bytes(self._files)
         if receiver.wanted or copies > free:
             others, held = self._others()
             capacity = free + held + sum(size for _, size, _ in others)
@@ -112,6 +105,10 @@ class Cache:
                 os.unlink(source.path)
             stamp(full, entry)
         self._uses[entry.key] -= 1
+
+
+def _stored(entry: Entry) -> Entry:
+    return Entry(entry.key, _MODE, entry.size, _TIME_NS)
 
 
 @lru_cache(maxsize=None)

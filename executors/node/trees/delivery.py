@@ -135,8 +135,8 @@ def deliver(
     write_anew(f"{record}.entries", b"")
     _take_back(work, earlier.difference(entry.path for entry in tree.entries))
     others = _folders_of_others(folders, work, earlier)
-    paths = sorted(entry.path for entry in tree.entries if entry.path not in others)
-    write_anew(f"{record}.list", os.fsencode("\0".join([*paths, ""])))
+    paths = (entry.path for entry in tree.entries if entry.path not in others)
+    write_anew(f"{record}.list", os.fsencode("\0".join([*sorted(paths), ""])))
     for entry in tree.entries:
         full = f"{work}/{entry.path}"
         if stat.S_ISDIR(entry.mode):

@@ -192,14 +192,22 @@ class Receiver:
     key, and from this boot.  Two receivers may write the same file, as both write the same bytes.
     """
 
-    def __init__(self, folder: str, entries: Sequence[Entry], progress: Progress) -> None:
+    def __init__(
+        self,
+        folder: str,
+        entries: Sequence[Entry],
+        progress: Progress,
+        stored: Callable[[Entry], Entry] = lambda entry: entry,
+    ) -> None:
+        """`stored` gives an entry the path, mode and time that its file gets."""
+        self._stored = stored
         self._folder, self._entries, self._progress = os.path.join(folder, ""), entries, progress
         self.wanted: dict[int, int] = {}
         self.failed: dict[int, OSError] = {}
         """By index: why the sender could not read a file.  It may be `Changed`."""
         self._unchecked = 0
         paths, names = set(), set(os.listdir(folder))  # That saves a look for each new file.
-        for index, entry in enumerate(entries):
+        for index, entry in enumerate(map(stored, entries)):
             if entry.size and entry.path not in paths:
                 paths.add(entry.path)
                 present = self._present(entry) if entry.path.partition("/")[0] in names else 0
@@ -215,8 +223,8 @@ class Receiver:
 
     def lacking(self) -> list[int]:
         """The indexes of the files that are not whole yet."""
-        entries = self._entries
-        return [n for n in self.wanted if self._present(entries[n]) < entries[n].size]
+        files = ((index, self._stored(self._entries[index])) for index in self.wanted)
+        return [index for index, entry in files if self._present(entry) < entry.size]
 
     def request(self) -> Iterator[bytes]:
         """The section that asks for the rest.  It raises at once if that cannot fit."""
@@ -238,11 +246,12 @@ class Receiver:
         self._take(records())
 
     def _take(self, records: Iterator[_Record]) -> None:
-        for index, position in self.wanted.items():
-            path = self._folder + self._entries[index].path
+        for index in self.wanted:
+            entry = self._stored(self._entries[index])
+            path = self._folder + entry.path
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
             try:
-                self._fill(descriptor, index, position, records)
+                self._fill(descriptor, index, entry, records)
             finally:
                 os.close(descriptor)
             self._progress.files += 1
@@ -261,8 +270,8 @@ class Receiver:
         os.unlink(self._folder + entry.path)
         return 0
 
-    def _fill(self, descriptor: int, index: int, position: int, records: Iterator[_Record]) -> None:
-        entry = self._entries[index]
+    def _fill(self, descriptor: int, index: int, entry: Entry, records: Iterator[_Record]) -> None:
+        position = self.wanted[index]
         for kind, its_index, offset, data in records:
             size = len(data) if kind == _DATA else 0
             if its_index != index or not position <= offset <= entry.size - size:

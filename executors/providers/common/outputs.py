@@ -194,8 +194,7 @@ class Transfer:
             if self.base and sender:
                 self.done = 0
                 Taking(self.base, entries, content).take(sender, self._count)
-            by_key = [entry._replace(path=entry.key) for entry in entries]
-            receiver = Receiver(content, by_key, self.progress)
+            receiver = Receiver(content, entries, self.progress, _under_its_key)
             check_room(content, receiver.needs, len(entries) - self.progress.files)
             self._receiver = receiver
             yield receiver
@@ -479,6 +478,10 @@ class LostFiles:
                 identity.node,
                 some,
             )
+
+
+def _under_its_key(entry: Entry) -> Entry:
+    return Entry(entry.key, entry.mode, entry.size, entry.mtime_ns)
 
 
 def _is_inside(name: str) -> bool:
