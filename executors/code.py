@@ -36,7 +36,7 @@ from cluster_reconciler.executors.node.trees.listing import (
     Tree,
     content_of,
 )
-from cluster_reconciler.executors.node.trees.stream import write_at
+from cluster_reconciler.executors.node.trees.stream import Progress, write_at
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.snapshot_store import Draft
 from cluster_reconciler.executors.synced import sync_files, sync_folder
@@ -275,10 +275,12 @@ def add_to_tar(
     owner: tuple[int, int] = (0, 0),
     *,
     has_links: bool = True,
+    progress: Progress | None = None,
 ) -> None:
     """Add these entries.  Without `has_links`, a hard link is a copy.  Raises OSError."""
     files = {entry.path: entry for entry in tree.entries}
     first_names: dict[str, str] = {}
+    progress = progress or Progress()
     for entry in (one for one in tree.entries if one.path in paths):
         member, file = tarfile.TarInfo(entry.path), files.get(entry.link, entry)
         member.mode, member.mtime = entry.mode & 0o777, entry.mtime_ns // 10**9
@@ -291,18 +293,22 @@ def add_to_tar(
         else:
             first_names[file.path], member.size = entry.path, file.size
         if member.size:
-            _add_file(tar, member, tree.sources[file.key])
+            _add_file(tar, member, tree.sources[file.key], progress)
         else:
             tar.addfile(member)
 
 
-def _add_file(tar: tarfile.TarFile, member: tarfile.TarInfo, source: Source) -> None:
+def _add_file(
+    tar: tarfile.TarFile, member: tarfile.TarInfo, source: Source, progress: Progress
+) -> None:
     def read(size: int) -> bytes:
         data = file.read(size)
         source.check(file.fileno())
         if len(data) < size:
             raise Changed(f"{source.path} has changed while it was read")
+        progress.size += size
         return data
 
     with open(source.path, "rb") as file:
         tar.addfile(member, SimpleNamespace(read=read))
+    progress.files += 1

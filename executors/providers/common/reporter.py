@@ -13,6 +13,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.life import unread_output
 from cluster_reconciler.executors.node.protocol import End as KeepersEnd
 from cluster_reconciler.executors.node.protocol import State
+from cluster_reconciler.executors.node.trees.stream import Progress
 from cluster_reconciler.executors.provider import BootstrapContext, Stream
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -195,3 +196,11 @@ def end_in(state: Mapping[str, Any]) -> End | None:
     reason, code = state.get("reason") or STOPPED_EARLIER, state.get("code")
     # A command that the keeper has stopped has a code too.  Only the reason tells the two apart.
     return End(reason, shell_code(code) if is_own_exit(reason) else None)
+
+
+def copy_text(title: str, place: str, done: Progress) -> str:
+    """What a node waits for during an upload."""
+    what = f"the copy of {title} to {place}"
+    if done.size_total >= 1e6:
+        what += f", {done.size / 1e6:.0f} of {done.size_total / 1e6:.0f} MB"
+    return what + (f", {done.files} of {done.files_total} files" if done.files_total > 1 else "")

@@ -326,7 +326,7 @@ class DockerProvider:
         self._leases.adopt_image(identity, found)
         disk, host = Disk(self._engine, found), self._leases.host_of(found)
         self._watches.watch(identity, found).begin(
-            session_for(disk, session, context, self._run_name, host)
+            session_for(disk, session, context, self._run_name, host, self._notices)
         )
 
     def _for_life(self, identity: AttemptIdentity, found: Json, new: BootstrapSessionSpec) -> Json:

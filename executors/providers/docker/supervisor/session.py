@@ -18,7 +18,7 @@ from cluster_reconciler.executors.node.keeper.readiness import NOT_RUN, pause_af
 from cluster_reconciler.executors.node.keeper.streams import Mask, as_terminal_shows
 from cluster_reconciler.executors.node.machine import LINUX_SIGRTMIN, how_it_ended
 from cluster_reconciler.executors.node.protocol import Ready, Spec
-from cluster_reconciler.executors.provider import BootstrapContext, Stream
+from cluster_reconciler.executors.provider import BootstrapContext, Notices, Stream
 from cluster_reconciler.executors.providers.common.node_spec import node_spec
 from cluster_reconciler.executors.providers.common.reporter import End, Reporter
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -234,7 +234,12 @@ class Session(Reporter):
 
 
 def session_for(
-    disk: Disk, start: BootstrapSessionSpec, context: BootstrapContext, run_name: str, host: str
+    disk: Disk,
+    start: BootstrapSessionSpec,
+    context: BootstrapContext,
+    run_name: str,
+    host: str,
+    notices: Notices,
 ) -> Session:
     """`host` is where other nodes reach the container.  Raises ProviderError."""
     labels, life = disk.container["Config"]["Labels"], start.life
@@ -242,7 +247,7 @@ def session_for(
     join_after = timedelta(seconds=float(labels[containers.JOIN_AFTER]))
     spec = node_spec(start, context, run_name=run_name, join_after=join_after)
     spec["env"].setdefault("CLUSTER_RECONCILER_ADDRESS", host)
-    uploader = Uploader(disk, start)
+    uploader = Uploader(disk, start, partial(notices.waits, context.identity))
     proxies = proxy_variables(disk.engine.location.url)
     spec["env"] = environment.of_image(disk.container) | proxies | spec["env"]
     spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(environment.passwords(proxies))})

@@ -21,7 +21,9 @@ from typing import TypeVar
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.named_inputs import no_code
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, name_of
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.node.trees.stream import Progress
+from cluster_reconciler.executors.provider import ProviderError, Wait
+from cluster_reconciler.executors.providers.common.reporter import copy_text
 from cluster_reconciler.executors.providers.docker.containers import COPY_OF, OWN_FOLDER
 from cluster_reconciler.executors.providers.docker.disk import Disk, entry
 from cluster_reconciler.executors.providers.docker.engine.api import Json, NoAnswer
@@ -40,9 +42,12 @@ T = TypeVar("T")
 class Uploader:
     """What one session needs.  Its container's thread uses it."""
 
-    def __init__(self, disk: Disk, start: BootstrapSessionSpec) -> None:
+    def __init__(
+        self, disk: Disk, start: BootstrapSessionSpec, waits: Callable[[Wait | None], None]
+    ) -> None:
+        """`waits` shows a long copy in the node's status."""
         life, lifecycle = start.life, start.boot.lifecycle or Lifecycle()
-        self._disk = disk
+        self._disk, self._waits = disk, waits
         self._folder = life.copy if life else disk.container["Config"]["Labels"].get(COPY_OF, "")
         self._snapshot = life.code if life else ""
         """It is used in place of the folder."""
@@ -59,6 +64,7 @@ class Uploader:
         self._shell: Shell | None = None
         self._progress: Callable[[], None] = lambda: None
         self._reported_at = 0.0
+        self._title, self._done = "", Progress()
 
     def recall(self) -> None:
         """Find out what the container has."""
@@ -82,6 +88,8 @@ class Uploader:
             raise
         except (ProviderError, OSError, tarfile.TarError) as error:
             return f"its files cannot be copied to {self._disk.folder}: {error}"
+        finally:
+            self._waits(None)
         return None
 
     def _hand_over_folder(self) -> None:
@@ -100,6 +108,7 @@ class Uploader:
             if kind == "bind" and _is_in(self._disk.folder, mount):
                 cause = f"that would overwrite the files of the host that are mounted at {mount}"
                 raise ProviderError(cause, advice="remove `copy`, or mount them elsewhere")
+        self._title, self._done = os.path.basename(self._folder) or "code", Progress()
         if name:
             self._put("code", name, self._waiting_for(lambda _: code.saved_tree(self._snapshot)))
         else:
@@ -114,6 +123,7 @@ class Uploader:
         """Only once: a second copy would replace the command's newer checkpoints."""
         if self._life.has_inputs and not self._has.get("inputs", {}).get("name"):
             self._refuse_mounted()
+            self._title, self._done = "inputs", Progress()
             tree = partial(self._waiting_for, lambda stop: code.inputs_tree(self._life, stop=stop))
             code.until_steady(lambda: self._put("inputs", "all", tree()))
 
@@ -141,9 +151,13 @@ class Uploader:
         self._note(kind, "", paths | earlier, (one for one in files if files[one].path in same))
         self._take_back(earlier - paths)
         lacking = {one.path for one in entries} - same
+        self._done = Progress()
+        self._done.begin(
+            entries, {n: 0 for n, e in enumerate(entries) if e.size and e.path in lacking}
+        )
         self._disk.put(
             self._disk.folder,
-            lambda tar: code.add_to_tar(tar, tree, lacking, self._owner),
+            lambda tar: code.add_to_tar(tar, tree, lacking, self._owner, progress=self._done),
             self._go_on,
         )
         self._note(kind, name, paths, files)
@@ -203,6 +217,7 @@ class Uploader:
             raise NoAnswer(str(error)) from error
         if (now := time.monotonic()) - self._reported_at >= REPORT_S:
             self._reported_at = now
+            self._waits(Wait(copy_text(self._title, "its container", self._done)))
             self._progress()
 
 

@@ -21,6 +21,7 @@ from cluster_reconciler.executors.node.agent.uploads import run_of
 from cluster_reconciler.executors.node.trees import listing, stream
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, Source, Tree
 from cluster_reconciler.executors.provider import ProviderError, Wait
+from cluster_reconciler.executors.providers.common.reporter import copy_text
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Unreachable
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
@@ -133,12 +134,7 @@ class _Upload:
         return self._request["name"], self._progress.size, self._news
 
     def words(self) -> str:
-        done, what = self._progress, f"the copy of {self._cargo.title} to {self._link.name}"
-        if done.size_total >= 1e6:
-            what += f", {done.size / 1e6:.0f} of {done.size_total / 1e6:.0f} MB"
-        return what + (
-            f", {done.files} of {done.files_total} files" if done.files_total > 1 else ""
-        )
+        return copy_text(self._cargo.title, self._link.name, self._progress)
 
     async def run(self) -> None:
         """Raises ProviderError or _Unreadable."""

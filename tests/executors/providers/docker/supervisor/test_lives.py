@@ -2,14 +2,18 @@
 
 import os
 import random
+import re
+import threading
 
 import pytest
 
 from cluster_reconciler import Cluster, ReadyCheck, RetryPolicy
+from cluster_reconciler.actors.reports.events import waits_for
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.docker import leases
+from cluster_reconciler.executors.providers.docker.supervisor import upload
 from cluster_reconciler.executors.providers.docker.supervisor.upload import Uploader
 from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetched
 from tests.kits.docker.docker_kit import IDLE, Lives, Node, seconds, shape
@@ -230,7 +234,9 @@ def test_new_code_brings_only_what_the_container_lacks(make, tmp_path, monkeypat
     node, first = Lives(make()), LifeSpec(1, code=code.snapshot(app, tmp_path / "code"))
     assert node.live(first, "printf 3 >'changed there'; rm 'removed there'").end().is_success
     sent, add = [], code.add_to_tar
-    monkeypatch.setattr(code, "add_to_tar", lambda *given: (sent.extend(given[2]), add(*given)))
+    monkeypatch.setattr(
+        code, "add_to_tar", lambda *given, **named: (sent.extend(given[2]), add(*given, **named))
+    )
 
     second = LifeSpec(2, code=code.snapshot(write(app, {"edited": "2"}), tmp_path / "code"))
     check = "[ $(cat *) = 121111 ] && [ linked -ef 'second name' ]"
@@ -255,6 +261,25 @@ def test_a_slow_copy_of_a_folder_with_a_growing_log_outlasts_join_timeout(
 
     with Cluster.start(wanted, providers=[make()], retry=retry) as cluster:
         assert cluster.wait_converged(timeout=30).nodes[0].restarts == 0
+
+
+def test_the_status_has_the_figures_of_an_upload(make, tmp_path, monkeypatch):
+    def held(*given, progress):
+        add_to_tar(*given, progress=progress)
+        assert is_seen.wait(30)
+
+    app = write(tmp_path / "app", {"a": "a" * 2_000_000, "b": "b" * 1_000_000})
+    is_seen, add_to_tar = threading.Event(), code.add_to_tar
+    monkeypatch.setattr(code, "add_to_tar", held)
+    monkeypatch.setattr(upload, "REPORT_S", 0)
+    wanted = shape(IDLE, options={"copy": str(app), "enable": "copy"})
+
+    with Cluster.start(wanted, providers=[make()]) as cluster:
+        figures = re.compile("the copy of app to its container, [23] of 3 MB, 1 of 2 files")
+        until(lambda: any(figures.search(str(waits_for(one))) for one in cluster.status().nodes))
+        is_seen.set()
+
+        assert not waits_for(cluster.wait_converged(timeout=30).nodes[0])
 
 
 def test_random_outputs_arrive_as_rsync_brings_them_to_the_second(make, tmp_path):
