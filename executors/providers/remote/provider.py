@@ -22,6 +22,7 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.common.exec import NO_MACHINE
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
+from cluster_reconciler.executors.providers.remote.agent.download import rescued_of
 from cluster_reconciler.executors.providers.remote.agent.exec import open_exec
 from cluster_reconciler.executors.providers.remote.agent.links import UnreadSink
 from cluster_reconciler.executors.providers.remote.agent.runner import (
@@ -256,6 +257,10 @@ class MachinesProvider:
     ) -> FetchAnswer:
         """See `FetchesOutputs`."""
         return self._source.fetch(identity, lease.lease_id, paths, folder)
+
+    def kept_of(self, run_id: RunId) -> Sequence[str]:
+        """See `KeepsOutputs`."""
+        return rescued_of(run_id)
 
     def limit_rescues(self, seconds: float) -> None:
         """See `RescuesFiles`."""

@@ -10,6 +10,7 @@ from time import monotonic
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.agent.send import naming
 from cluster_reconciler.executors.node.files import has_room, may_be_mistyped
@@ -23,7 +24,7 @@ from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED, default_state_dir
-from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching
+from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, RunId
 
 TRIES_MAX = 3
 """So many connections in a row may bring nothing, although the machine's link is up."""
@@ -194,6 +195,12 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
     kept.mkdir(0o700, parents=True, exist_ok=True)
     rescue.until = monotonic() + UNDECLARED_S
     return rescue
+
+
+def rescued_of(run_id: RunId) -> list[str]:
+    """The folders that `rescue_undeclared` has filled for this run, also in an earlier process."""
+    folders = map(str, (default_state_dir() / UNFETCHED).glob("cr-*"))
+    return sorted(one for one in folders if (by := origins.read(one)) and by.run_id == run_id)
 
 
 def _rescue(fetched: Fetched, target: str, links: Links, node: Node) -> Rescue | None:

@@ -12,6 +12,7 @@ import pytest
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.trees.stream import Receiver
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.ssh.hosts import Lab
 
 TRAIN = 'echo "$WHO" >> ckpt; test -e "$WHO_DIR/$WHO.fixed"'
@@ -241,6 +242,17 @@ def write_sweep(count, script, value=1):
         f'name = "s"\n[groups.t]\ncount = {count}\ncopy = "code"\ncommand = "sh task"\n'
         f'restart = "never"\nenv.V = {value}\noutputs = []\n'
     )
+
+
+@pytest.mark.slow
+def test_an_empty_list_of_outputs_ends_the_notice_and_still_loses_no_file(user):
+    write_sweep(1, "echo weights > model")
+
+    said = user("up")
+
+    (kept,) = default_state_dir().glob("unfetched/**/model")
+    assert "name its results" not in said and "are kept in" in said
+    assert kept.read_text() == "weights\n"
 
 
 def older(user):

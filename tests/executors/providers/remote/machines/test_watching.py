@@ -406,8 +406,9 @@ def test_a_job_without_outputs_has_its_files_rescued_for_a_time(monkeypatch, sec
     with running(Cloud(), workers(2, command, lifecycle=Lifecycle(restart="never"))) as cluster:
         assert cluster.wait_finished(30).counts.succeeded == 2
 
-    rescued = (default_state_dir() / "unfetched").iterdir()
+    rescued = [*(default_state_dir() / "unfetched").iterdir()]
     assert [(one / "model").read_text() for one in rescued] == found
+    assert cluster.internals.kept_outputs() == [*map(str, rescued)]
 
 
 @pytest.mark.slow
