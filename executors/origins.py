@@ -85,6 +85,12 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
     return None
 
 
+def drop_file(folder: str, *, beside: str = "") -> None:
+    """Before a folder is removed, since another may get its inode.  Raises OSError."""
+    with suppress(FileNotFoundError):
+        os.unlink(_file_of(folder, beside))
+
+
 def _as_text(value: object) -> object:
     """A path or a variable may have bytes that are not UTF-8."""
     if isinstance(value, dict):
@@ -144,8 +150,7 @@ class Stamp:
         write(staged, self._describe(self.id), beside=folder)
         yield
         if os.path.lexists(staged):  # The folder has these files already.
-            with suppress(FileNotFoundError):
-                os.unlink(_file_of(staged, folder))
+            drop_file(staged, beside=folder)
             self.put(folder)
         self._placed.add(os.path.abspath(folder))
 

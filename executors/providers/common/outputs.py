@@ -52,6 +52,7 @@ from cluster_reconciler.executors.providers.common.staging import (
     are_same,
     remove,
     remove_unless_held,
+    subtract,
 )
 from cluster_reconciler.executors.synced import sync_folder
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, NotFetched
@@ -341,6 +342,9 @@ class Transfer:
                 earlier = _put_in_place(self._staging.tree, folder)
         if failed:
             return self._incomplete(folder if entries else "")
+        if files and self._stamp:
+            with suppress(OSError):  # The result is safe, which matters more.
+                _clear_incomplete(self._stamp, folder)
         return Fetched(files, size, missing, earlier)
 
     def _incomplete(self, folder: str) -> NotFetched:
@@ -512,12 +516,7 @@ def _put_in_place(tree: str, folder: str) -> str:
     (above, name), earlier = os.path.split(folder), ""
     os.makedirs(above, exist_ok=True)
     if os.path.lexists(folder) and not are_same(tree, folder):
-        os.makedirs(os.path.join(above, EARLIER), exist_ok=True)
-        stem = os.path.join(above, EARLIER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
-        names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
-        earlier = next(itertools.filterfalse(os.path.lexists, names))
-        os.rename(folder, earlier)
-        _sync(os.path.dirname(earlier))
+        earlier = _move_to_earlier(folder, above, name)
     if not os.path.lexists(folder):
         os.rename(tree, folder)
     _sync(above)
@@ -529,6 +528,33 @@ def _put_in_place(tree: str, folder: str) -> str:
             held.callback(os.close, descriptor := os.open(above, os.O_RDONLY))
             fcntl.fcntl(descriptor, full_sync)
     return earlier
+
+
+def _move_to_earlier(folder: str, above: str, name: str) -> str:
+    os.makedirs(os.path.join(above, EARLIER), exist_ok=True)
+    stem = os.path.join(above, EARLIER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
+    names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
+    os.rename(folder, earlier := next(itertools.filterfalse(os.path.lexists, names)))
+    _sync(os.path.dirname(earlier))
+    return earlier
+
+
+def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
+    """What the result lacks may be the only copy of an earlier try's work, so that is kept.  Its
+    name differs from the node's, because no start may take it for a whole result."""
+    above, name = os.path.split(result)
+    parts = os.path.join(above, INCOMPLETE)
+    for part in [*stamp.own(os.path.join(parts, name))]:
+        if os.path.islink(part) or os.path.samefile(part, result):
+            continue
+        origin = origins.read(part)
+        origins.drop_file(part)
+        subtract(part, result)
+        if origin and os.path.lexists(part):
+            origins.write(_move_to_earlier(part, above, f"{INCOMPLETE}-{name}"), origin)
+    for empty in f"{parts}/{EARLIER}", f"{parts}/{origins.BESIDE}", parts:
+        with suppress(OSError):
+            os.rmdir(empty)
 
 
 def _sync(folder: str) -> None:

@@ -224,6 +224,20 @@ def are_same(ours: str, theirs: str) -> bool:
         return False
 
 
+def subtract(folder: str, result: str) -> None:
+    """Remove the files that the result has too, and the folders that this leaves empty."""
+    os.chmod(folder, os.stat(folder).st_mode | 0o700)
+    for name in os.listdir(folder):
+        ours, theirs = f"{folder}/{name}", f"{result}/{name}"
+        with suppress(OSError):
+            if is_folder(ours) and is_folder(theirs):
+                subtract(ours, theirs)
+            elif _is_same(ours, theirs):
+                os.unlink(ours)
+    if not os.listdir(folder):
+        os.rmdir(folder)
+
+
 def _is_same(ours: str, theirs: str) -> bool:
     about, other_about = os.lstat(ours), os.lstat(theirs)
     if os.path.samestat(about, other_about):

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from cluster_reconciler import ProviderError
 from cluster_reconciler.actors.reports.life_events import progress_text
+from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.copies import unpack
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree, packed, unpacked
@@ -33,6 +34,7 @@ from cluster_reconciler.executors.providers.process.working_folder import (
 from cluster_reconciler.messages import Fetched, Fetching, NotFetched
 from tests.kits.file_trees import read, write
 from tests.kits.log_kit import logged
+from tests.kits.origin_kit import stamped
 from tests.kits.trees import as_rsync_brings, described, random_tree
 
 
@@ -225,6 +227,45 @@ def test_a_tar_stream_whose_staged_files_are_removed_is_no_success(tmp_path):
 
     with pytest.raises(ProviderError, match="were removed"):
         Transfer(str(tmp_path / "n-0")).run(bring)
+
+
+def fetch_as(run, lease, unreadable=()):
+    def bring(transfer):
+        found = files.list_outputs(str(lease / "work"), ["*"])
+        with transfer.listed(found.entries, dict.fromkeys(unreadable, "denied"), {}) as receiver:
+            receiver.copy(found.tree(as_it_is=False), int)
+        return ()
+
+    with stamped(run), suppress(ProviderError):
+        Transfer(str(lease / "out/n-0")).run(bring)
+
+
+@pytest.mark.parametrize("has_attributes", [True, False])
+@pytest.mark.parametrize("log", ["first", "second try"])
+def test_a_whole_fetch_clears_its_own_incomplete_folder_and_loses_nothing(
+    tmp_path, monkeypatch, log, has_attributes
+):
+    if not has_attributes:
+        monkeypatch.delattr(os, "setxattr", raising=False)
+    work, out = write(tmp_path / "work", {"d/model": "1", "log": "first"}), tmp_path / "out"
+    fetch_as("a", tmp_path, unreadable=["closed"])
+    assert read(out / "incomplete/n-0") == read(work)
+    write(work, {"closed": "2", "log": log})
+
+    fetch_as("a", tmp_path)
+
+    kept = [(read(one), origins.read(str(one)).run) for one in out.glob("earlier/incomplete-n-0-*")]
+    assert kept == ([] if log == "first" else [({"log": "first"}, "a")])
+    assert read(out / "n-0") == read(work) and not (out / "incomplete").exists()
+
+
+def test_the_incomplete_folder_of_another_run_stays(tmp_path):
+    write(tmp_path / "work", {"model": "1"})
+    fetch_as("a", tmp_path, unreadable=["closed"])
+
+    fetch_as("b", tmp_path)
+
+    assert read(tmp_path / "out/incomplete/n-0") == read(tmp_path / "out/n-0") == {"model": "1"}
 
 
 FILLS_UP = """
