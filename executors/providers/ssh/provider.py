@@ -20,7 +20,7 @@ from cluster_reconciler.executors.providers.common.abandoned import (
 )
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, Ownership
 from cluster_reconciler.executors.providers.extras import require
-from cluster_reconciler.executors.providers.gpus.choice import choose, needs_gpu, requirement_of
+from cluster_reconciler.executors.providers.gpus.choice import choose, requirement_of
 from cluster_reconciler.executors.providers.gpus.queue import SURVEY_S, gpu_findings
 from cluster_reconciler.executors.providers.gpus.sites import Capacities, Surveys
 from cluster_reconciler.executors.providers.remote.agent.gpus import HostSite, inventory
@@ -124,7 +124,8 @@ class SshProvider(MachinesProvider):
         self._links.run(self._pool.change(hosts_by_name(settings.get("hosts"), None), slots))
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """The login and the Python of each host, and whether the slots and GPUs suffice."""
+        """The login and the Python of each host, and whether the GPUs suffice.  The check of the
+        shape file counts the slots, because only it sees which groups run at the same time."""
         hosts_for = self._placement.chosen
         chosen = [(one, hosts_for(SshOptions.of(one.shape.options).hosts)) for one in groups]
         findings = self._links.run(_findings_of_hosts(self._pool, chosen))
@@ -333,14 +334,6 @@ async def _findings_of_hosts(
         if not names:
             text = f'no host matches hosts = "{SshOptions.of(group.shape.options).hosts}"'
             findings.append(Finding(f"hosts of {group.group_id}", "error", text, "change `hosts`"))
-    counted = (
-        group.count
-        for group, names in groups
-        if not needs_gpu(group) or all(map(pool.written_slots, names))
-    )
-    if (nodes := sum(counted)) > (slots := sum(map(pool.slots_of, pool.listed))):
-        text = f"the groups have {nodes} nodes, but the hosts have places for {slots}"
-        findings.append(Finding("places", "warning", text, "add hosts, or raise `slots`"))
     return findings
 
 

@@ -157,8 +157,6 @@ def test_each_ssh_host_is_diagnosed_with_advice(lab):
     findings = provider.diagnose(workers(3).groups)
     provider.close()
 
-    assert [(one.topic, one.level) for one in findings] == [
-        ("host h0", "ok"), ("host h1", "error"), ("places", "warning"),
-    ]  # fmt: skip
+    assert [(one.topic, one.level) for one in findings] == [("host h0", "ok"), ("host h1", "error")]
     assert findings[1].advice == "check that it is on and runs sshd"
     assert (provider.machine_prices, good.places()) == ("free", [])

@@ -1,0 +1,28 @@
+"""What `doctor` says about the slots of SSH hosts."""
+
+import pytest
+
+from cluster_reconciler import load_shape
+from cluster_reconciler.actors.service.doctor import diagnose
+from tests.kits.ssh.outage_kit import write_project
+
+JOB = {"count": 1, "command": "true", "restart": "never"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("groups", "warnings"),
+    [
+        ({"a": JOB, "b": {**JOB, "after": ["a"]}}, 0),
+        pytest.param({"a": {**JOB, "count": 5, "parallel": 1}}, 0, marks=pytest.mark.proof),
+        ({"a": JOB, "b": JOB}, 1),
+    ],
+)
+def test_only_nodes_that_run_at_once_need_slots(lab, tmp_path, groups, warnings):
+    lab.host()
+    write_project(tmp_path, lab, groups)
+
+    report = diagnose(load_shape(next(tmp_path.glob("cluster.*"))))
+
+    findings = *report.findings, *report.providers[0].findings
+    assert sum("slots" in one.advice for one in findings) == warnings
