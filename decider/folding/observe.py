@@ -16,6 +16,7 @@ from cluster_reconciler.decider.folding.failures import fail_attempt, fail_progr
 from cluster_reconciler.decider.folding.lives import abandon_outputs
 from cluster_reconciler.decider.folding.results import fold_failure, fold_success
 from cluster_reconciler.decider.folding.sessions import fold_session, is_mere_news, says_nothing_new
+from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     DELETING,
     ManagedNode,
@@ -27,6 +28,7 @@ from cluster_reconciler.messages import (
     BootstrapFacts,
     BootstrapFailed,
     BootstrapObserved,
+    BootstrapStage,
     CleanupUnblocked,
     CommandEnded,
     Disposition,
@@ -79,7 +81,7 @@ def fold(
     if type(observation) is NodeMissing:
         return replace(node, missing=Missing(observation.reason, now))
     if node.active_bootstrap is None and not node.record.ready:
-        return _keep(node, observation)
+        return _renewed(node, now, retry) if _is_copying(observation) else _keep(node, observation)
     return fold_session(_with_facts(node, now), observation, now, retry)
 
 
@@ -143,7 +145,7 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
         return f"the attempt has failed already: {node.record.failed_reason}"
     if node.active_bootstrap is None:
         starting = node.pending is not None and node.pending.kind is OperationKind.START_BOOTSTRAP
-        if not (starting or has_ambiguous_start(node)):
+        if not (starting or (has_ambiguous_start(node) and not _is_copying(observation))):
             return f"session {observation.session_id} is not active, no session is"
         return "kept already" if observation in node.kept else None
     if node.active_bootstrap != observation.session_id:
@@ -165,6 +167,17 @@ def _with_facts(node: ManagedNode, now: datetime) -> ManagedNode:
         return node
     facts = BootstrapFacts(node.active_bootstrap, last_observed_at=now)
     return replace(node, record=replace(node.record, bootstrap=facts))
+
+
+def _is_copying(seen: SessionObservation) -> bool:
+    return type(seen) is BootstrapObserved and seen.stage is BootstrapStage.COPYING
+
+
+def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
+    """A start that copies the node's files has no time limit while they arrive."""
+    assert node.pending is not None, "refusal lets it through only during a start"
+    deadline = max(node.pending.deadline, deadline_after(now, retry.operation_timeout, retry))
+    return replace(node, pending=replace(node.pending, deadline=deadline))
 
 
 def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:

@@ -10,7 +10,7 @@ import shutil
 import socket
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from cluster_reconciler.executors.providers.gpus.choice import GpuOptions, requi
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue, gpu_findings, with_variables
 from cluster_reconciler.executors.providers.gpus.sites import ThisMachine
 from cluster_reconciler.executors.providers.process import kept
+from cluster_reconciler.executors.providers.process.copy_progress import copying
 from cluster_reconciler.executors.providers.process.exec import ExecSessions
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
@@ -400,6 +401,12 @@ class ProcessProvider:
         context = self._with_gpus(record, session, context)
         options = ProcessOptions.of(record.options)
         address, folder = self._address or LOOPBACK, WorkingFolder(path, options)
+
+        def prepare() -> None:
+            has_files = options.copy or session.life is not None
+            with copying(context, self._notices) if has_files else nullcontext():
+                folder.prepare(session)
+
         try:
             spec = node_spec(
                 session,
@@ -415,9 +422,9 @@ class ProcessProvider:
             order = kept.Order.of(spec, digest_of(session.boot), address)
             if session.life is not None:
                 OPEN_FILES.reserve(self._instance, identity, FILES_A_KEPT_NODE)
-                self._lives.start(path, context, spec, order, partial(folder.prepare, session))
+                self._lives.start(path, context, spec, order, prepare)
             elif not self._take_over(record, context, order):
-                folder.prepare(session)
+                prepare()
                 self._sessions.start(path, context, spec, order)
         except (OSError, RuntimeError) as error:
             raise ProviderError(f"the node's processes cannot be started: {error}") from error

@@ -205,6 +205,16 @@ def test_each_report_of_a_copy_renews_the_deadline_and_keeps_the_stage():
     assert fold(w.deleting(node), seen(Stage.COPYING), at(9)).progress is None
 
 
+def test_each_report_of_a_copy_renews_the_deadline_of_the_start_that_makes_it():
+    node = w.starting()
+    for second in 3, 5:
+        node = fold(node, seen(Stage.COPYING), at(second))
+
+        assert node.pending.deadline == at(second) + w.POLICY.operation_timeout
+        assert replace(node, pending=None) == replace(w.starting(), pending=None)
+    assert refusal(w.unsure_start(), seen(Stage.COPYING))
+
+
 # -- reports that are ignored ---------------------------------------------------------------------
 
 CHECKED = fold(bootstrapping(), seen(Stage.BOOT_CHECKING, 3, 4))

@@ -1,0 +1,38 @@
+"""Tells of the progress of the copy into a local node's folder, which is part of its start."""
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from cluster_reconciler.executors.provider import BootstrapContext, Notices, Wait
+from cluster_reconciler.executors.providers.common.reporter import Reporter
+
+LOOK_S = 0.5
+
+
+@contextmanager
+def copying(context: BootstrapContext, notices: Notices) -> Iterator[None]:
+    """Show the wait, and renew `operation_timeout` while this thread works.  Raises RuntimeError if
+    no thread can be started.
+
+    The thread's CPU time is the measure.  It grows while files are listed, hashed or copied, also
+    within one large file, and stands still on a disk that does not answer.
+    """
+    clock, done = time.pthread_getcpuclockid(threading.get_ident()), threading.Event()
+
+    def watch() -> None:
+        used = time.clock_gettime_ns(clock)
+        while not done.wait(LOOK_S):
+            notices.waits(context.identity, Wait("the copy of its files"))
+            if used != (used := time.clock_gettime_ns(clock)):
+                Reporter(context).copying()
+
+    watcher = threading.Thread(target=watch, name="copy-progress", daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        done.set()
+        watcher.join()
+        notices.waits(context.identity, None)

@@ -1,0 +1,51 @@
+"""A copy into a node's folder that takes longer than `operation_timeout`."""
+
+import threading
+from datetime import timedelta
+
+import pytest
+
+from cluster_reconciler import Cluster, ProcessProvider, RetryPolicy, load_shape
+from cluster_reconciler.executors.providers.process import copy_progress, working_folder
+from tests.kits.process.process_kit import wait_until
+
+LIMIT = timedelta(seconds=1.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moves", [True, pytest.param(False, marks=pytest.mark.proof)])
+def test_only_a_copy_that_stands_still_times_out(tmp_path, monkeypatch, moves):
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/file").touch()
+    (file := tmp_path / "cluster.toml").write_text(
+        '[groups.w]\ncount = 1\ncopy = "app"\ncommand = "test -e file && sleep 99"'
+    )
+    go, deliver = threading.Event(), working_folder.deliver
+
+    def slowly(*arguments):
+        while not go.wait(0.01 if moves else None):
+            (tmp_path / "more").write_bytes(b"x")
+        deliver(*arguments)
+
+    monkeypatch.setattr(working_folder, "deliver", slowly)
+    monkeypatch.setattr(copy_progress, "LOOK_S", 0.05)
+    shape = load_shape(file).shape
+    provider = ProcessProvider(tmp_path / "state", kind=shape.groups[0].provider, join_after=0.1)
+    retry = RetryPolicy(operation_timeout=LIMIT)
+    with Cluster.start(shape, providers=[provider], retry=retry, debug_invariants=True) as cluster:
+
+        def node():
+            return cluster.status().nodes[0]
+
+        try:
+            if moves:
+                wait_until(lambda: node().waits_for == "the copy of its files", "the copy")
+                began = cluster.status().at
+                wait_until(lambda: cluster.status().at > began + 1.2 * LIMIT, "the limit")
+                assert not node().last_error
+            else:
+                wait_until(lambda: "operation_timeout" in (node().last_error or ""), "a warning")
+        finally:
+            go.set()
+        wait_until(lambda: node().ready and not node().waits_for, "it runs")
+    provider.close()
