@@ -132,6 +132,10 @@ class Stream(StrEnum):
     STDERR = auto()
 
 
+GAP_NUMBER = -1
+"""For `BootstrapContext.output`: the line is a note that the provider has skipped some."""
+
+
 class BootstrapContext(Struct, frozen=True):
     """What `start_bootstrap` gets beside the session's spec.
 

@@ -25,6 +25,8 @@ class WaitKind(StrEnum):
     GANG = auto()
     FETCH = auto()
     """A fetch of its outputs that is under way."""
+    LOG = auto()
+    """The rest of its log.  Its command has ended, and the result follows the last line."""
     QUEUE = auto()
     """Its turn in a scheduler's queue, or under a quota."""
     SCHEDULER = auto()
@@ -84,5 +86,7 @@ class Step(StrEnum):
     """All the missing events are lines of output."""
     REDRAWN = auto()
     """This line of output is a state of a progress bar.  The next one of its stream replaces it."""
+    GAP = auto()
+    """This is no output of the node, but a note that its provider has skipped some lines."""
     NAME_COLLISION = auto()
     """Another owner has machines of a run like this one.  They outlast `down`."""

@@ -91,7 +91,6 @@ _SHOWN = {
 
 _COMMAND = "; its command: "
 _OUTPUT = "; its last output: "
-_GAP_NOTE = re.compile(r"\[\d+ lines are not shown; see (its log|`docker logs`)\] ")
 _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` ")
 
 
@@ -244,11 +243,6 @@ def command_and_output(details: str, cause: str = "") -> tuple[str, list[str]]:
     if lines and cause.endswith(f": {lines[-1].strip()}"):
         lines.pop()
     return command.removesuffix("; it printed nothing"), lines
-
-
-def without_gap_note(line: str) -> str:
-    """For a line of output, in front of which a provider may say how many it has skipped."""
-    return line[note.end() :] if (note := _GAP_NOTE.match(line)) else line
 
 
 def is_stored_gap_note(text: str) -> bool:

@@ -78,6 +78,7 @@ class Options(argparse.Namespace):
     names: list[str]
     tail: int | None
     previous: bool
+    all: bool
     timestamps: bool
     yes: bool
     """Rent without asking.  For `apply` and `gc`: ask nothing at all."""
@@ -287,6 +288,8 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     logs = of_run("logs", "show the output of nodes", "worker -f --tail 20", *nodes)
     about = "show the output from before the last restart"
     logs.add_argument("-p", "--previous", action="store_true", help=about)
+    about = "also show earlier tries, and the runs that `up --failed` has continued"
+    logs.add_argument("--all", action="store_true", help=about)
     logs.add_argument("-t", "--timestamps", action="store_true", help="show when each line came")
     events = of_run("events", "show what happened, when and why", "-f", *nodes)
     events.add_argument("-v", "--verbose", action="count", default=0, help="show every step")

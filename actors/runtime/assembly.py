@@ -56,7 +56,13 @@ from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN
 from cluster_reconciler.executors.operations.checked_provider import checked, said
 from cluster_reconciler.executors.operations.ledger import RunningOperation
 from cluster_reconciler.executors.outages import Unchecked
-from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provider, Stream
+from cluster_reconciler.executors.provider import (
+    GAP_NUMBER,
+    LeaseState,
+    ListedLease,
+    Provider,
+    Stream,
+)
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionId,
@@ -386,7 +392,9 @@ class Assembly:
 
     def _output(self, identity: AttemptIdentity, stream: Stream, sequence: int, line: str) -> None:
         name, step = str(stream), Step.OTHER
-        if line.endswith(REDRAWN):
+        if sequence == GAP_NUMBER:
+            sequence, step = 0, Step.GAP
+        elif line.endswith(REDRAWN):
             line, step = line.removesuffix(REDRAWN), Step.REDRAWN
         event = ClusterEvent(
             self.clock.now(),

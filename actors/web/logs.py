@@ -26,7 +26,7 @@ class Query(Struct, frozen=True):
 
     names: tuple[str, ...]
     search: str
-    """Plain text, in any case.  It is looked for in all starts that are kept."""
+    """Plain text, in any case.  It is looked for in all starts of the last three attempts."""
     previous: bool
     tail: int | None = None
     """Only so many, and its cursor leads nowhere."""

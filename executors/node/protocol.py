@@ -10,6 +10,7 @@ can be made to the socket `sock` in the node's folder:
                       {"t": "stop"}, which needs no hello
     from the keeper   the `State`, and again after each change; `Output`; a `Gap`;
                       {"t": "warning", "text": ...};
+                      {"t": "backlog"}: a job has ended, and its end follows the rest of its output;
                       or {"t": "refused", "reason": ...}, and the connection ends;
                       or {"t": "ended", "end": ...}, the `End` of a life that it must not begin
 

@@ -107,6 +107,7 @@ def logs(options: Options, output: Output) -> int:
         *names,
         tail=options.tail,
         previous=options.previous,
+        all=options.all,
         follow=options.follow,
         idle=partial(_check_reader, output),
     )

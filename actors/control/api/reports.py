@@ -195,6 +195,8 @@ class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
     text: str
     life: int = 0
     """How often the command had been restarted on the machine of this attempt."""
+    missing: int = 0
+    """If it is not 0, this is no output, but a note that so many lines were not kept."""
 
 
 class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event"):

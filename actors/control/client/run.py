@@ -1,7 +1,9 @@
 """`connect`: the verbs for a run that `up` keeps in another process."""
 
 import os
+import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -111,22 +113,27 @@ class Run:
             return status
         if not (nodes := _named(status, [node])):
             raise unknown_name(node, [group.group for group in status.groups])
-        lines = OutputReader(self._run.readable().path).read(node)[-LAST_LINES:]
-        return replace(status, nodes=nodes, output=tuple(lines))
+        lines = OutputReader(self._run.readable().path).stream(node)
+        return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
 
     def logs(
         self,
         *names: str,
         tail: int | None = None,
         previous: bool = False,
+        all: bool = False,  # noqa: A002 - as on the command line
         follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[LogLine]:
-        """The output of these nodes or groups, or of all: of the command's present start, or the
-        one before.  `tail` counts for each node.  `follow` goes on until the run has ended, and
-        calls `idle` between its looks."""
+        """The output of these nodes or groups, or of every node: of the command's present start,
+        the `previous` one, or `all` that are kept.  It is read as the caller goes through it.
+        `tail` counts for each node.  `follow` goes on until the run has ended, and calls `idle`
+        between its looks."""
+        if previous and all:
+            raise RequestRefused("--all includes the previous output; give one of them, not both")
         folder = self._run.readable()
-        status, reader = folder.last_status(), OutputReader(folder.path)
+        status = folder.last_status()
+        reader = OutputReader(folder.path, lambda: self._run.readable().path)
         groups = [group.group for group in status.groups]
         for name in names:
             if not (name in groups or _named(status, [name]) or reader.attempts(name)):
@@ -135,26 +142,31 @@ class Run:
         def nodes() -> list[str]:
             return sorted({*names, *self.node_names(*names)})
 
+        def past(node: str, start: tuple[int, int]) -> Iterable[LogLine]:
+            reader.begin_at(node, start[0])
+            # A start that has come since the choice is not skipped.
+            shown = (
+                line
+                for line in reader.stream(node)
+                if (its := (line.attempt, line.life)) == start or (not previous and its > start)
+            )
+            return _last(shown, tail)
+
         chosen = {node: reader.starts(node)[::-1][previous:][:1] for node in nodes()}
         if previous and not any(chosen.values()):
             raise RequestRefused("there was no restart, so there is no previous output")
-        lines: list[LogLine] = []
-        for node, start in chosen.items():
-            # A start that has come since the choice is not skipped.
-            shown = [
-                line
-                for line in reader.read(node)
-                if (its := (line.attempt, line.life)) in start or (not previous and [its] > start)
-            ]
-            lines += _last(shown, tail)
+        lines = by_time(
+            past(node, (0, 0) if all or not start else start[0])
+            for node, start in chosen.items()
+            if start or not previous
+        )
         if previous or not follow:
-            return iter(by_time(lines))
+            return lines
 
-        def read() -> list[LogLine]:
-            reader.folder = self._run.readable().path
-            return by_time(line for node in {*chosen, *nodes()} for line in reader.read(node))
+        def read() -> Iterator[LogLine]:
+            return by_time(map(reader.stream, {*chosen, *nodes()}))
 
-        return self._follow(by_time(lines), read, idle)
+        return self._follow(lines, read, idle)
 
     def node_names(self, *names: str) -> list[str]:
         """The nodes of these groups, or all, as stored last.  It never waits for the reconciler."""
@@ -181,11 +193,11 @@ class Run:
         for name in names:
             if not _named(status, [name]) and not any(name in _names_of(one) for one in past):
                 raise unknown_name(name, [group.group for group in status.groups])
-        past = _last(past, tail)
-        return self._follow(past, read, idle) if follow else iter(past)
+        shown = _last(past, tail)
+        return self._follow(shown, read, idle) if follow else iter(shown)
 
     def _follow(
-        self, past: list[T], read: Callable[[], list[T]], idle: Callable[[], None]
+        self, past: Iterable[T], read: Callable[[], Iterable[T]], idle: Callable[[], None]
     ) -> Iterator[T]:
         yield from past
         while not self.has_ended():
@@ -452,8 +464,8 @@ def _names_of(event: RunEvent) -> set[str]:
     return {*nodes, *(node.rpartition("-")[0] for node in nodes)}
 
 
-def _last(items: list[T], count: int | None) -> list[T]:
-    return items if count is None else items[max(0, len(items) - count) :]
+def _last(items: Iterable[T], count: int | None) -> Iterable[T]:
+    return items if count is None else deque(items, max(0, min(count, sys.maxsize)))
 
 
 def _all_copied(

@@ -5,6 +5,7 @@ they were lost: at the node, in memory, on a full disk, or by rotation.  The num
 command restarts on its machine, so the times of these restarts are stored beside the output.
 """
 
+import heapq
 import os
 import re
 import shutil
@@ -33,7 +34,7 @@ from cluster_reconciler.executors.node.keeper.recent_output import (
 )
 from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS, PART_COST, SPOOL_COST
 from cluster_reconciler.messages import Step
-from cluster_reconciler.messages.uncoded import is_stored_gap_note, without_gap_note
+from cluster_reconciler.messages.uncoded import is_stored_gap_note
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.reports.events import ClusterEvent
@@ -45,7 +46,8 @@ FREE_MIN = 1024**3
 """With less room on its disk, or a tenth of a small one, little of a job's output is kept: the
 run's store needs that disk too."""
 LIVES_PART = 64 * 1024
-ATTEMPTS_MAX = 3
+ATTEMPTS_MAX, JOB_ATTEMPTS_MAX = 3, 20
+"""A job that continues on a new machine, or after `up --failed`, is still the same work."""
 REMOVED_MAX = 100
 """For how many removed nodes the output is kept."""
 PENDING_MAX = 1000
@@ -74,11 +76,13 @@ class _Record(Struct, frozen=True, array_like=True):
 
 
 class _Limit(Struct, frozen=True):
-    """How much output of an attempt stays: so many first parts, and the last two."""
+    """How much output of an attempt stays: so many first parts, and the last two.  And of how many
+    attempts."""
 
     part_size: int
     first_parts: int = 0
     line_cost: int = 0
+    attempts: int = ATTEMPTS_MAX
 
     def size_of(self, record: _Record) -> int:
         return len(record.text.encode()) + 1 + self.line_cost * (record.count or 0)
@@ -217,7 +221,9 @@ class Journal:
         """A line of output.  It is written by `flush`, so this never waits for the disk."""
         if event.node is None or event.attempt is None or (line := event.line) is None:
             return
-        line = _cut(without_gap_note(line), LINE_MAX)  # Here the line numbers tell of a gap.
+        if event.step is Step.GAP:  # Here the line numbers tell of it.
+            return
+        line = _cut(line, LINE_MAX)
         if event.step is Step.REDRAWN:
             line += REDRAWN
         with self._lock:
@@ -289,13 +295,13 @@ class Journal:
         for record in records:
             if filled >= limit.part_size:
                 append_to_part(
-                    folder, attempt, position.part, lines, ATTEMPTS_MAX, limit.first_parts
+                    folder, attempt, position.part, lines, limit.attempts, limit.first_parts
                 )
                 position.part += 1
                 lines, filled, position.filled = [], 0, 0
             lines.append(msgspec.json.encode(record))
             filled += limit.size_of(record)
-        append_to_part(folder, attempt, position.part, lines, ATTEMPTS_MAX, limit.first_parts)
+        append_to_part(folder, attempt, position.part, lines, limit.attempts, limit.first_parts)
         position.filled = filled
 
     def _limit(self, node: str) -> _Limit:
@@ -304,25 +310,26 @@ class Journal:
         with suppress(OSError):
             disk = shutil.disk_usage(self._folder)
             if disk.free < min(FREE_MIN, disk.total // 10):
-                return _Limit(OUTPUT_PART, first_parts=1)
-        return _Limit(PART_COST, FIRST_PARTS, COST_A_LINE)
+                return _Limit(OUTPUT_PART, first_parts=1, attempts=JOB_ATTEMPTS_MAX)
+        return _Limit(PART_COST, FIRST_PARTS, COST_A_LINE, JOB_ATTEMPTS_MAX)
 
     def _position(self, node: str, attempt: int) -> _Position:
         if node not in self._positions:
-            size_of = self._limit(node).size_of
-            self._positions[node] = {
-                kept[-1].attempt: _Position(
-                    kept[-1].numbers, kept[-1].numbers, part, sum(map(size_of, kept))
-                )
-                for part, _, kept in Cursor(output_folder(self._folder, node), _Record).read_parts()
-                if kept
-            }
+            self._positions[node] = self._stored_positions(node)
         known = self._positions[node]
         if attempt not in known:
             if len(known) > ATTEMPTS_MAX:
                 del known[min(known)]
             known[attempt] = _Position()
         return known[attempt]
+
+    def _stored_positions(self, node: str) -> dict[int, _Position]:
+        size_of, found = self._limit(node).size_of, dict[int, _Position]()
+        for part, _, kept in _latest_attempts(output_folder(self._folder, node)).pieces():
+            last, before = kept[-1], found.get(kept[-1].attempt)
+            filled = sum(map(size_of, kept), before.filled if before and before.part == part else 0)
+            found[last.attempt] = _Position(last.numbers, last.numbers, part, filled)
+        return found
 
     def prune(self, nodes: Collection[str]) -> None:
         """Keep the output of these nodes, and of the latest others."""
@@ -334,11 +341,17 @@ class Journal:
                 shutil.rmtree(folder)
 
 
+def _latest_attempts(folder: Path) -> Cursor[_Record]:
+    attempts = sorted({attempt for attempt, _ in parts(folder)})
+    return Cursor(folder, _Record, min(attempts[-ATTEMPTS_MAX:], default=0))
+
+
 class OutputReader:
     """Reads the kept output of nodes, each line once.  A note stands where lines are missing."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, find: Callable[[], Path] | None = None) -> None:
+        """`find` says where the run's folder is, which moves when the run ends."""
+        self.folder, self._find = folder, find
         self._cursors: dict[str, Cursor[_Record]] = {}
         self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
         self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
@@ -366,19 +379,33 @@ class OutputReader:
             known.setdefault(one.attempt, []).append(one)
         return known
 
+    def begin_at(self, node: str, attempt: int) -> None:
+        """Call it before the first read.  Otherwise that begins with the latest three attempts."""
+        self._cursors[node] = Cursor(output_folder(self.folder, node), _Record, attempt)
+
     def read(self, node: str) -> list[LogLine]:
-        """The node's lines since the last call, of all attempts."""
+        """The node's lines since the last call."""
+        return [*self.stream(node)]
+
+    def stream(self, node: str) -> Iterator[LogLine]:
+        """The same, with only a few of them in memory."""
+        return _as_drawn_last(self._stored(node))
+
+    def _stored(self, node: str) -> Iterator[LogLine]:
+        def find() -> Path:
+            self.folder = self._find() if self._find else self.folder
+            return output_folder(self.folder, node)
+
         folder = output_folder(self.folder, node)
         if node not in self._cursors:
-            self._cursors[node] = Cursor(folder, _Record)
+            self._cursors[node] = _latest_attempts(folder)
         self._cursors[node].folder = folder
-        records, lines = self._cursors[node].read(), list[LogLine]()
-        restarts = self._restarts_of(node) if records else {}
-        for record in records:
-            its = restarts.get(record.attempt, [])
-            before = bisect_right(its, record.at, key=lambda one: one.at)
-            lines += self._lines(node, record, its[before - 1].life if before else 0)
-        return _as_drawn_last(lines) if any(REDRAWN in one.text for one in records) else lines
+        for _, _, records in self._cursors[node].pieces(find):
+            restarts = self._restarts_of(node)
+            for record in records:
+                its = restarts.get(record.attempt, [])
+                before = bisect_right(its, record.at, key=lambda one: one.at)
+                yield from self._lines(node, record, its[before - 1].life if before else 0)
 
     def _lines(self, node: str, record: _Record, life: int) -> Iterator[LogLine]:
         if record.count is None and is_stored_gap_note(record.text):
@@ -391,23 +418,26 @@ class OutputReader:
         for stream, number, known in zip(_STREAMS, before, read_to, strict=True):
             if number > known:
                 note = f"[lines that were not kept: {number - known}]"
-                yield LogLine(at, node, attempt, stream, number, note, life)
+                yield LogLine(at, node, attempt, stream, number, note, life, number - known)
         texts = record.text.split("\n") if count > 1 else [record.text]
         for number, text in enumerate(texts, record.numbers[own] - len(texts) + 1):
             yield LogLine(at, node, attempt, _STREAMS[own], number, text, life)
 
 
-def _as_drawn_last(lines: list[LogLine]) -> list[LogLine]:
-    """Of a progress bar, only the latest state stays."""
-    kept, followed = [], set()
-    for line in reversed(lines):
-        stream = line.attempt, line.life, line.stream
-        if not line.text.endswith(REDRAWN):
-            kept.append(line)
-        elif stream not in followed:
-            kept.append(replace(line, text=line.text.removesuffix(REDRAWN)))
-        followed.add(stream)
-    return kept[::-1]
+def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
+    """Of a progress bar, only the latest state stays.  It stands at the end of its start."""
+    bars: dict[str, LogLine] = {}
+    start = None
+    for line in lines:
+        if start != (start := (line.attempt, line.life)):
+            yield from bars.values()
+            bars.clear()
+        bars.pop(line.stream, None)
+        if line.text.endswith(REDRAWN):
+            bars[line.stream] = replace(line, text=line.text.removesuffix(REDRAWN))
+        else:
+            yield line
+    yield from bars.values()
 
 
 class EventReader:
@@ -422,9 +452,7 @@ class EventReader:
     def read(self) -> list[RunEvent]:
         """The events since the last call."""
         self._cursor.folder, found = self.folder / "events", []
-        for part, size, events in self._cursor.read_parts():
-            if not events:
-                continue
+        for part, size, events in self._cursor.pieces():
             if (missing := part * EVENTS_PART - self._read_to) > 0:
                 count, kib = max(1, round(missing * len(events) / size)), -(-missing // 1024)
                 text = f"earlier events that were not kept: about {count} ({kib} KiB)"
@@ -434,6 +462,6 @@ class EventReader:
         return found
 
 
-def by_time(lines: Iterable[LogLine]) -> list[LogLine]:
+def by_time(streams: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
     """Merge the lines of several nodes."""
-    return sorted(lines, key=lambda line: line.at)
+    return iter(heapq.merge(*streams, key=lambda line: line.at))

@@ -6,6 +6,7 @@ far it has read each.
 """
 
 import os
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -15,6 +16,8 @@ import msgspec
 from cluster_reconciler.actors.control.run_dir.folder import private
 
 T = TypeVar("T")
+PIECE_BYTES = 32 * 1024
+"""So much is read at once, and the rest of its last line."""
 
 
 def parts(folder: Path) -> list[tuple[int, int]]:
@@ -80,26 +83,56 @@ class Cursor(Generic[T]):
     If the folder is renamed, set `folder` to read on.
     """
 
-    def __init__(self, folder: Path, kind: type[T]) -> None:
+    def __init__(self, folder: Path, kind: type[T], first_series: int = 0) -> None:
         self.folder, self._decoder = folder, msgspec.json.Decoder(kind)
+        self._first_series = first_series
         self._read: dict[tuple[int, int], int] = {}
 
     def read(self) -> list[T]:
         """The lines since the last call."""
-        return [line for _, _, lines in self.read_parts() for line in lines]
+        return [line for _, _, lines in self.pieces() for line in lines]
 
-    def read_parts(self) -> list[tuple[int, int, list[T]]]:
-        """The same for each part: its number, how many bytes of it are read now, and its lines."""
-        self._read = {key: self._read.get(key, 0) for key in parts(self.folder) or self._read}
-        found = []
-        for (series, part), position in self._read.items():
-            with suppress(OSError), open(self.folder / f"{series}.{part}", "rb") as file:
-                file.seek(position)
-                *lines, unfinished = file.read().split(b"\n")
-                self._read[series, part] = file.tell() - len(unfinished)
-                decoded = []
-                for line in lines:
-                    with suppress(ValueError, msgspec.DecodeError):
-                        decoded.append(self._decoder.decode(line))
-                found.append((part, self._read[series, part], decoded))
-        return found
+    def pieces(self, find: Callable[[], Path] | None = None) -> Iterator[tuple[int, int, list[T]]]:
+        """The same in pieces, each with the number of its part and how many bytes of that are read
+        now.  No file is open between two pieces.  `find` says where a renamed folder is.
+
+        It ends with the part that was the last at its beginning, or the next one if that has gone.
+        So a writer that is faster does not keep it going.
+        """
+        found = self._parts(find)
+        self._read = {key: self._read.get(key, 0) for key in found or self._read}
+        last = max(found, default=(0, 0))
+        while found:
+            key, is_full = found[0], True
+            try:
+                while is_full:
+                    lines, is_full = self._piece(key)
+                    if lines:
+                        yield key[1], self._read[key], lines
+            except FileNotFoundError:
+                folder, now = self.folder, self._parts(find)
+                found = [one for one in now if one > key or (one == key and self.folder != folder)]
+                continue
+            except OSError:
+                pass
+            found = found[1:] if key < last else []
+
+    def _parts(self, find: Callable[[], Path] | None) -> list[tuple[int, int]]:
+        if not (found := parts(self.folder)) and find is not None:
+            self.folder = find()
+            found = parts(self.folder)
+        return [key for key in found if key[0] >= self._first_series]
+
+    def _piece(self, key: tuple[int, int]) -> tuple[list[T], bool]:
+        """The next lines of this part, and whether it may have more."""
+        with open(self.folder / f"{key[0]}.{key[1]}", "rb") as file:
+            file.seek(self._read.get(key, 0))
+            if is_full := len(data := file.read(PIECE_BYTES)) == PIECE_BYTES:
+                data += file.readline()
+            *lines, unfinished = data.split(b"\n")
+            self._read[key] = file.tell() - len(unfinished)
+        decoded = []
+        for line in lines:
+            with suppress(ValueError, msgspec.DecodeError):
+                decoded.append(self._decoder.decode(line))
+        return decoded, is_full and not unfinished

@@ -32,7 +32,7 @@ from cluster_reconciler.executors.node.files import (
     strays,
 )
 from cluster_reconciler.executors.node.gpus.ledger import Ledger, uuids_in
-from cluster_reconciler.executors.node.keeper.connections import Connection
+from cluster_reconciler.executors.node.keeper.connections import BACKLOG, Connection
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import (
     decide,
@@ -258,6 +258,7 @@ class Agent:
         }
         if not has_ended:
             return answer
+        self._reconciler.send(encoded({"node": name, "key": request["key"], **BACKLOG}))
         self._answer_behind_unread(request, request["hello"]["position"], answer)
         return None
 

@@ -35,6 +35,7 @@ BEAT_MIN_S = 0.01
 LOOK_S = 1.0
 """How often a keeper that is alone looks whether its socket is still there."""
 MESSAGE_BYTES_MAX = 64 * 1024
+BACKLOG = {"t": "backlog"}
 BURST_COST = 12 * 1024 * 1024
 BURST_SPEED = 16
 """A burst is passed on so many times faster than the steady rate.  Without this limit a flood would
@@ -231,6 +232,8 @@ class Attachment:
             state = self._state()
             has_exited = state["stage"] == "stopping" and state["code"] is not None
             self._owes_state = "end" in state and self._must_catch_up()
+            if self._owes_state or (self._is_job and "end" in state and attached.unsent):
+                attached.send(encoded(BACKLOG))
             if self._owes_state:
                 return
             if not self._needs_spool() and (has_exited or not self._is_overtaken()):
@@ -291,8 +294,7 @@ class Attachment:
             self._position, self.alone_since = position, NEVER
             self._spool, state = SpoolReader(os.curdir), self._state()
             self._owes_state = self._is_job and "end" in state
-            if not self._owes_state:
-                connection.send(encoded(state))
+            connection.send(encoded(BACKLOG if self._owes_state else state))
 
     def _tick(self, now: float) -> float:
         attached, pause = self._attached, NEVER

@@ -14,7 +14,7 @@ from cluster_reconciler.executors.node.keeper.life import unread_output
 from cluster_reconciler.executors.node.protocol import End as KeepersEnd
 from cluster_reconciler.executors.node.protocol import State
 from cluster_reconciler.executors.node.trees.stream import Progress
-from cluster_reconciler.executors.provider import BootstrapContext, Stream
+from cluster_reconciler.executors.provider import GAP_NUMBER, BootstrapContext, Stream
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapFailed,
@@ -149,12 +149,15 @@ class KeeperReports(Reporter):
         """Raises KeyError, TypeError or ValueError for what is not the protocol."""
         match report["t"]:
             case "output":
-                stream, text, self._gap = Stream(report["stream"]), self._gap + report["text"], ""
+                stream, text = Stream(report["stream"]), str(report["text"])
+                if self._gap:
+                    self.context.output(stream, GAP_NUMBER, self._gap)
+                    self._gap = ""
                 for number, one in enumerate(lines := text.split("\n"), report["number"]):
                     self.context.output(stream, number, one)
                 self.position = report["position"] + len(lines)
             case "gap":
-                self._gap = f"[{report['lines']} lines are not shown; see its log] "
+                self._gap = f"[{report['lines']} lines are not shown; see its log]"
             case "state":
                 self.take_state(cast("State", report))
             case "warning":

@@ -27,7 +27,12 @@ from cluster_reconciler.executors.node.keeper.streams import ESCAPE, READ_BYTES,
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.reasons import LAST_LINES, before_stop_killed
-from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Stream
+from cluster_reconciler.executors.provider import (
+    GAP_NUMBER,
+    BootstrapContext,
+    ProviderError,
+    Stream,
+)
 from cluster_reconciler.executors.providers.docker.engine.api import (
     Engine,
     Frames,
@@ -279,7 +284,8 @@ class Output:
         while piece := self._recent.next_piece(self._position):
             stream, text = Stream(piece.stream), piece.text
             if missing := piece.number - self.numbers[stream] - 1:
-                text = f"[{missing} lines are not shown; see `docker logs`] {text}"
+                note = f"[{missing} lines are not shown; see `docker logs`]"
+                self._context.output(stream, GAP_NUMBER, note)
             with _TURN:
                 for number, line in enumerate(text.split("\n"), piece.number):
                     self._context.output(stream, number, line)

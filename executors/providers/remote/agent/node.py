@@ -59,10 +59,13 @@ from cluster_reconciler.messages import (
     LifeEnd,
     LifeSpec,
     NotFetched,
+    WaitKind,
 )
 
 UNREAD_S = 15.0
 """How long a removal waits for the node's last output."""
+BACKLOG_SHOWN_S = 1.0
+"""How often the progress of a log is told."""
 LATER_RELEASE = "a later release has started it; use that release"
 STARTS_MAX = 3
 """How often a keeper is started for a life that it does not begin."""
@@ -87,6 +90,25 @@ class Session(KeeperReports):
         """Stands in the node's folder, so a start whose answer was lost is not made again."""
         self.refusal: str | None = None
         """Why the latest keeper has not started, if it has said so."""
+        self._backlog: int | None = None
+        """How much output has arrived since its end is known to follow that."""
+        self._show_at = 0.0
+
+    def wait_for_log(self, report: Message) -> Wait | None:
+        """A new state of that wait, if this report gives one.  After a takeover the node joins only
+        with its end, so `join_timeout` begins again."""
+        if report["t"] == "backlog":
+            self._backlog = self._backlog or 0
+        if self._backlog is None or report["t"] != "output" or self.end or self.asked_to_end:
+            return None
+        self._backlog += len(report["text"]) + 1
+        if (now := monotonic()) < self._show_at:
+            return None
+        self._show_at = now + BACKLOG_SHOWN_S
+        if not self.has_joined:
+            self.copying()
+        what = f"the rest of its log after its command's end: {self._backlog / 1e6:.1f} MB so far"
+        return Wait(what, kind=WaitKind.LOG)
 
     def is_due(self, found: Message) -> bool:
         """Whether its life must be started.  If that has ended, it is reported."""
@@ -391,7 +413,12 @@ class Node:
         else:
             self._has_lived |= self.session.life is not None and report["t"] == "state"
             self.timeout.keeper_has_answered()
+            had_ended = self.session.end is not None
             self.session.take(report)
+            if wait := self.session.wait_for_log(report):
+                self.waits(wait)
+            elif self.session.end is not None and not had_ended:
+                self.waits(None)
             if report["t"] == "output":
                 self.heard[report["stream"]] = report["number"] + report["text"].count("\n")
 

@@ -3,11 +3,13 @@
 import json
 import re
 import shutil
-from datetime import UTC, datetime
+import tracemalloc
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from cluster_reconciler import ClusterEvent, EventKind, connect
 from cluster_reconciler.actors.control.api.reports import RunEvent
@@ -17,6 +19,7 @@ from cluster_reconciler.actors.control.run_dir.journal import EventReader, Journ
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.executors.node.keeper.recent_output import RENUMBERED, RecentOutput
 from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS
+from cluster_reconciler.messages import Step
 from tests.kits.cli.process_kit import until
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import Lab
@@ -231,6 +234,80 @@ def test_a_follower_that_rotation_overtakes_is_told(tmp_path, monkeypatch):
 
     read += texts(reader)
     assert len(read) < accounted(read) == 9000
+
+
+@pytest.fixture
+def stored(user):
+    """A run without a reconciler, and a journal for the output of its two jobs."""
+    up(user, "", "sleep 99", count=2)
+    user.kill()
+    return connect(), Journal(find_run(None).path, is_job=bool)
+
+
+def print_in(kept, node, attempt, lines, seconds=0):
+    for number, line in enumerate(lines, 1):
+        at = NOW + timedelta(seconds=seconds + 2 * number)
+        kept.add_output(replace(event(number, line), at=at, node=node, attempt=attempt))
+    kept.flush()
+
+
+@pytest.mark.slow
+def test_logs_streams_in_the_order_of_time_also_while_the_run_ends(user, stored):
+    run, kept = stored
+    for index in 0, 1:
+        print_in(kept, f"w-{index}", 9, [f"{n:4000}" for n in range(index, 4000, 2)], index)
+
+    tracemalloc.start()
+    try:
+        lines = run.logs()
+        tracemalloc.reset_peak()  # What it holds from now on, without the reading of the status.
+        numbers = [int(next(lines).text) for _ in range(3000)]
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    user("down")
+
+    assert numbers + [int(line.text) for line in lines] == [*range(4000)]
+    assert peak < 2_000_000  # Of 16 MB.
+
+
+@pytest.mark.slow
+def test_logs_chooses_among_the_attempts_that_a_job_keeps(user, stored):
+    run, kept = stored
+    for attempt in range(10, 35):
+        print_in(kept, "w-0", attempt, [str(attempt)], attempt)
+
+    def shown(**options):
+        return [line.text for line in run.logs("w-0", **options)]
+
+    assert (shown(), shown(previous=True), shown(all=True)) == (["34"], ["33"], seq(34, 15))
+    assert shown(all=True, tail=2) == ["33", "34"]
+    assert "not both" in user("logs --all --previous", code=2)
+    user("down")
+
+
+def test_a_slow_reader_that_rotation_overtakes_is_told_and_comes_to_an_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(journal, "OUTPUT_PART", 5000)
+    store(kept := Journal(tmp_path), seq(2000))
+    read = [next(lines := OutputReader(tmp_path).stream("w-0"))]
+
+    store(kept, seq(9000, 2001), 2001)
+
+    read += lines
+    assert 2000 < accounted(line.text for line in read) < 9000
+    assert sum(line.missing or 1 for line in read) == int(read[-1].text)
+
+
+def test_the_note_of_a_provider_is_known_by_its_code_and_not_by_its_text(tmp_path):
+    kept, note = Journal(tmp_path), "[3 lines are not shown; see its log]"
+
+    kept.add_output(replace(event(0, note), step=Step.GAP))
+    store(kept, [f"{note} is what the node has printed"], 4)
+
+    assert [(line.missing, line.text) for line in OutputReader(tmp_path).read("w-0")] == [
+        (3, "[lines that were not kept: 3]"),
+        (0, f"{note} is what the node has printed"),
+    ]
 
 
 def test_a_line_that_is_cut_says_so(tmp_path):

@@ -209,3 +209,14 @@ def test_groups_that_write_one_file_at_the_same_time_are_pointed_out(user, secon
     write_jobs(user, "true", f'{first}[groups.other]\ncommand = "true"\n{NEVER}{second}')
 
     assert ("the group task runs in the same folder" in user("validate --strict")) == is_told
+
+
+@pytest.mark.slow
+def test_the_logs_have_every_run_of_a_job_that_was_continued(user):
+    write_jobs(user, "echo step >> saved; wc -l < saved; false", NEVER + 'outputs = ["saved"]')
+    user("up", code=5)
+
+    for _ in range(3):
+        user("up --failed", code=5)
+
+    assert user("logs task-0 --all") == "1\n2\n3\n4\n"
