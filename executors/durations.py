@@ -3,11 +3,16 @@
 import re
 from contextlib import suppress
 from datetime import timedelta
+from typing import Final, Literal
 
 EXPECTED = 'a duration such as "500ms", "10s", "2m" or "1h", or a number of seconds'
 
 DRAIN_TIMEOUT = timedelta(minutes=2)
 """The default limit of a drain.  This very object means that none was given, so it may grow."""
+
+FINISH: Final = "finish"
+Unattended = timedelta | Literal["finish"]
+"""As the user gives it.  Further in, `finishes_jobs` stands beside the period of the services."""
 
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h)\s*", re.ASCII)
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}

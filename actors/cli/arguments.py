@@ -11,7 +11,7 @@ from typing import Any
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
 from cluster_reconciler.actors.control import PARALLEL, PROJECT_FILE
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, parse_text
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH, Unattended, parse_text
 
 BENCH_NODES = (1_000, 10_000, 100_000)
 BENCH_NODES_MAX = 1_000_000
@@ -68,7 +68,7 @@ class Options(argparse.Namespace):
     service: bool
     keep: bool
     failed: bool
-    unattended: timedelta | None
+    unattended: Unattended | None
     report_to: int | None
     """The pipe on which the reconciler of `up -d` reports its start."""
     finish: Path | None
@@ -207,8 +207,8 @@ def _add_up(parser: Parser) -> None:
     stop = "time to stop nodes; default: 2m, or more for stop_time"
     add("--timeout", type=duration, metavar="TIME", help=start)
     add("--drain-timeout", type=duration, metavar="TIME", default=DRAIN_TIMEOUT, help=stop)
-    alone = "how long nodes outlive the reconciler; with -d: 1h"
-    add("--unattended", type=duration, metavar="TIME", help=alone)
+    alone = "how long nodes outlive the reconciler, or `finish`; with -d: 1h"
+    add("--unattended", type=unattended, metavar="TIME", help=alone)
     add("-r", "--run", help="take over this run of another project")
     add("--report-to", type=int, help=argparse.SUPPRESS)
     add("--finish", type=Path, help=argparse.SUPPRESS)
@@ -440,6 +440,11 @@ class _Ignored(argparse.Action):
 def duration(text: str) -> timedelta:
     """Parse a duration."""
     return parse_text(text)
+
+
+def unattended(text: str) -> Unattended:
+    """Parse a duration, or the word "finish"."""
+    return FINISH if text == FINISH else parse_text(text)
 
 
 def operation(text: str) -> str:

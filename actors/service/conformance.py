@@ -94,7 +94,9 @@ def prepare(
     shape = replace(group.shape, options=options)
 
     unattended = min(max(loaded.unattended or UNATTENDED_MIN, UNATTENDED_MIN), UNATTENDED_MAX)
-    make = partial(replace(loaded, unattended=unattended).make_provider, row.provider)
+    make = partial(
+        replace(loaded, unattended=unattended, finishes_jobs=False).make_provider, row.provider
+    )
     node = LogicalNodeId(f"{group.group_id}-0")
     spec = LogicalNodeSpec(
         loaded.shape.run_id, node, group.group_id, group.role, group.provider, shape, BOOT

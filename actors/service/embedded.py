@@ -60,7 +60,7 @@ def from_file(
     if not serve:
         _refuse_stored_run(loaded)
         # Without a store nobody could take the nodes over.
-        alone = loaded if has_store else replace(loaded, unattended=None)
+        alone = loaded if has_store else replace(loaded, unattended=None, finishes_jobs=False)
         if not loaded.notify:
             return _with_own_id(start_cluster(alone, start))
         unserved = _serve(
@@ -111,6 +111,7 @@ def started(
     shape = in_run(shape, run_id_of(text, create=True)) if takes_id else shape
     run_id, program = shape.run_id, os.path.realpath(path) if path else str(current_directory())
     unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
+    finishes = any(getattr(provider, "finishes_jobs", False) is True for provider in providers)
 
     def locked_start(service: "RunService") -> "DesiredShape":
         try:
@@ -118,7 +119,7 @@ def started(
         except (OSError, ProviderError) as error:
             advice = "set XDG_STATE_HOME to another folder"
             raise StartFailed(f"the run cannot be served: {error}; {advice}") from None
-        run.of_program(text, run_id, unattended, program)
+        run.of_program(text, run_id, unattended, program, finishes_jobs=finishes)
         begin = partial(_guarded, partial(start, shape), run_id, providers, path, run.folder)
         return service.start_unfiled(run, begin)
 
@@ -131,7 +132,7 @@ def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredR
     folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
     for other in folders_with_id(run_id):
         record = other.record()
-        may_have_nodes = record and (record.unattended or resumes)
+        may_have_nodes = record and (record.leaves_nodes or resumes)
         if other.path != folder.path or (record and may_have_nodes and record.program != program):
             raise RunLocked(id_taken(other, OWN_ID))
     run = StoredRun(folder)

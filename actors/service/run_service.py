@@ -30,7 +30,7 @@ from cluster_reconciler.actors.service.status_view import run_status, view_of_ru
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, Unattended
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
 
@@ -45,7 +45,7 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """No terminal or service manager waits for this process, so a later `down` may replace it."""
     once: bool = False
     """The run ends as soon as its nodes are running."""
-    unattended: timedelta | None = None
+    unattended: Unattended | None = None
     """Overrides the file's."""
     watch: bool = False
     """The edits of the file are applied."""
@@ -112,7 +112,8 @@ class RunService:
         settings = self._settings
         if (run := self._locked(loaded)) is None:
             assert loaded is not None, "`finish` needs its folder"
-            alone = replace(loaded, unattended=None)  # Nobody could take the nodes over.
+            # Nobody could take the nodes over.
+            alone = replace(loaded, unattended=None, finishes_jobs=False)
             return self.start_unstored(start_cluster(alone, None), loaded)
         handler = self._hold(run)
         if loaded is not None:  # Again, because another start may have come before the lock.

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.shapes.schema.group_keys import (
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.durations import format_duration, parse_duration
+from cluster_reconciler.executors.durations import FINISH, format_duration, parse_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.providers.common.options import ENABLE
@@ -293,7 +293,7 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
             "notify": [target.stored() for target in file.notify],
             "retry": file.retry,
             "swarm": file.swarm,
-            "unattended": file.unattended,
+            "unattended": FINISH if file.finishes_jobs else file.unattended,
             "providers": {
                 name: kind_of(each.kind).compared(each.stored())
                 for name, each in file.providers.items()

@@ -56,6 +56,8 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     warnings: tuple[Caution, ...] = ()
     """Probable mistakes in the file.  Only `load_shape` sets them, and a run stores none."""
     notify: tuple[NotifyTarget, ...] = ()
+    finishes_jobs: bool = False
+    """The file has `unattended = "finish"`.  The field `unattended` is then None."""
 
     def make_providers(self) -> list["Provider"]:
         """New providers for `Cluster.start`, one for each that the file has or uses.
@@ -73,7 +75,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         from cluster_reconciler.executors.kinds.factory import make_provider  # noqa: PLC0415  # slow
 
         entry, unattended = self.providers[ProviderKind(name)], self.unattended or timedelta(0)
-        of_the_file = self.file, self.name, unattended
+        of_the_file = self.file, self.name, unattended, self.finishes_jobs
         return make_provider(name, entry, *of_the_file, owner=self.owner, names_table=names_table)
 
 
@@ -190,10 +192,13 @@ def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShap
     providers = {name: entry.without_defaults() for name, entry in checked.providers.items()}
     known = file.run_id if file.name else run_id
     file = replace(file, notify=tuple(targets_of(file.notify).values()))
+    finishes_jobs = isinstance(file.unattended, str)
+    file = replace(file, unattended=None) if finishes_jobs else file
     return LoadedShape(
         **asdict(replace(file, groups=shape.groups, run_id=known, providers=providers)),
         file=document.file,
         shape=shape,
+        finishes_jobs=finishes_jobs,
         run_id_line=document.line_of(("run_id",)) or document.line_of(("name",)),
         is_short=any(each.short.get(name) not in EMPTY for name in SHORT_FORMS for each in tables),
     )

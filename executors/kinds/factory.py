@@ -32,6 +32,7 @@ def make_provider(
     file: str,
     run_name: str,
     unattended: timedelta,
+    finishes_jobs: bool = False,
     *,
     owner: str = "",
     names_table: bool = True,
@@ -47,7 +48,7 @@ def make_provider(
             for key, value in entry.in_effect().items()
         }
         arguments = _resolved(entry.arguments, "", file, secrets)
-        of_the_file = file, run_name, unattended, owner
+        of_the_file = file, run_name, unattended, owner, finishes_jobs
         return kind.make(Request(name, entry.kind, settings, arguments, secrets, *of_the_file))
     except (ProviderError, ValueError) as error:
         # Few files have a table for the default one.
@@ -82,8 +83,8 @@ def load_plug_in(path: str, request: Request) -> Provider:
         parameters = inspect.signature(make).parameters
     is_whole = hasattr(make, "create_lease")
     arguments |= {key: login[key] for key in login if is_whole or key in (parameters or ())}
-    if "unattended" in (parameters or ()):
-        arguments.setdefault("unattended", request.unattended)
+    for key in {"unattended", "finishes_jobs"}.intersection(parameters or ()):
+        arguments.setdefault(key, getattr(request, key))
     if parameters is not None:
         _check_arguments(kind, parameters, arguments)
     with _explained(f"{kind} could not be made", secrets):

@@ -64,6 +64,8 @@ class Key(Struct, frozen=True):
     help: str = ""
     bounds: tuple[float, float] | None = None
     choices: tuple[str, ...] = ()
+    word: str = ""
+    """A text that it also takes, in place of a value of its type."""
     expected: Callable[[Any], str | None] | None = None
     """Given a value of the right type, returns what was expected if it is not allowed."""
     check: Callable[[Findings, Path, Any], None] | None = None

@@ -81,10 +81,12 @@ class Request(Struct, frozen=True):
     unattended: timedelta
     owner: str = ""
     """The file's `owner`."""
+    finishes_jobs: bool = False
 
     def common(self) -> dict[str, Any]:
         """The arguments that all providers of this package take."""
-        return {"kind": self.name, "run_name": self.run_name, "unattended": self.unattended}
+        alone = {"unattended": self.unattended, "finishes_jobs": self.finishes_jobs}
+        return {"kind": self.name, "run_name": self.run_name, **alone}
 
 
 class Kind(ABC):

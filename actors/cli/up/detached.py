@@ -79,7 +79,11 @@ def _arguments(options: Options) -> list[str]:
     texts = {"trace": options.trace, "log": options.log_file, "run": options.run}
     texts["metrics"] = options.metrics
     flags = {"watch": options.watch, "keep": options.keep, "failed": options.failed}
-    words = [f"--{key}={span.total_seconds()}" for key, span in times.items() if span is not None]
+    words = [
+        f"--{key}={span if isinstance(span, str) else span.total_seconds()}"
+        for key, span in times.items()
+        if span is not None
+    ]
     words += [f"--{key}={text}" for key, text in texts.items() if text]
     words += [f"--{key}" for key, is_set in flags.items() if is_set]
     return [*words, *["-v"] * options.verbose, "--", options.file]

@@ -36,8 +36,9 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.synced import sync_folder
 
-VERSION = 2
-"""The latest of `run.json`.  It has the same fields as 1, inside a cover: see `_covered`."""
+VERSION = 3
+"""The latest of `run.json`.  From 2 on it stands inside a cover: see `_covered`.  3 has
+`finishes_jobs`, without which an earlier release would stop the jobs that it takes over."""
 ENDED_RUNS = "ended-runs"
 """The folder beside that of the runs, to which a run moves at its end."""
 HANDOVER_S = 15.0
@@ -105,6 +106,13 @@ class Record(Struct, frozen=True):
     """See `DownReport`."""
     outputs_last: float | None = None
     """The seconds after `unattended` at which the first pod ends with its outputs."""
+    finishes_jobs: bool = False
+    """`unattended = "finish"`.  The field `unattended` is then the time of all but the jobs."""
+
+    @property
+    def leaves_nodes(self) -> bool:
+        """Whether nodes may run on after the end of its reconciler."""
+        return bool(self.unattended) or self.finishes_jobs
 
 
 def _covered(record: Record) -> dict[str, object]:

@@ -33,7 +33,7 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
     run_id, places, file = loaded.shape.run_id, places_of(loaded), full_name(loaded.file)
     stored = [(f, r) for f in run_folders() if (r := f.record()) and r.run_id == run_id]
     found = [folder for folder, record in stored if {*places} & {*record.places}]
-    found += [f for f, r in stored if (r.background or r.unattended) and file in r.files]
+    found += [f for f, r in stored if (r.background or r.leaves_nodes) and file in r.files]
     # The places of a newer record are not known, so they may be the same.
     unread = (folder for folder in folders_with_id(run_id) if not folder.record())
     found += [folder for folder in unread if folder.why_too_new()]
@@ -126,7 +126,7 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
         return
     record = folder.record()
     is_kept = folder.pid() is not None and not folder.is_held
-    has_nodes = record is None or record.unattended or record.background or is_kept
+    has_nodes = record is None or record.leaves_nodes or record.background or is_kept
     files = [file for file in folder.origin().files if os.path.exists(file)]
     # Files without a name or a project have always taken turns at run 1.
     is_claimed = any(loaded.name or project_of(file.parent) for file in files)

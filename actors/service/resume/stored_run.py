@@ -31,7 +31,7 @@ from cluster_reconciler.actors.service.resume.earlier_run import stored_in
 from cluster_reconciler.actors.service.resume.lost_results import restore_results
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored, version_of
-from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.durations import FINISH, Unattended, format_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import secret_references
@@ -74,12 +74,13 @@ class StoredRun:
         self.update(error=None, left=(), keeps_trying=False)
         shape, unattended = replace(loaded.shape, groups=()), timedelta(0, self.record.unattended)
         # The old address may be in use, and no node needs it.
-        return replace(loaded, shape=shape, unattended=unattended, swarm=type(loaded.swarm)())
+        loaded = replace(loaded, shape=shape, swarm=type(loaded.swarm)())
+        return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
 
     def to_start(
         self,
         given: LoadedShape,
-        unattended: timedelta | None,
+        unattended: Unattended | None,
         say: Callable[[str], None],
         *,
         background: bool,
@@ -94,12 +95,12 @@ class StoredRun:
             # The run returns to this file, so what was applied elsewhere does not hold.
             others = {name: each for name, each in record.files.items() if name != given.file}
             record = replace(record, files=others)
-        has_nodes = record is not None and (record.unattended or record.background)
+        has_nodes = record is not None and (record.leaves_nodes or record.background)
         if record is not None and not has_nodes and run_identity.is_foreign(given, record):
             say(f"run {record.run_id} was last started from {record.file}; its rest is cleaned up")
         elif not self._is_new and not (stored and stored.draining):
             file, start = _resumed(given, record, stored or self.folder.last_status(), say)
-            if stored is not None and (record is None or record.unattended):
+            if stored is not None and (record is None or record.leaves_nodes):
                 _refuse_without_secrets(start, stored)
             last = run_identity.stored_file(record) if record else None
             restore_results(self.folder, (last or file).shape, say)
@@ -109,13 +110,16 @@ class StoredRun:
         for name in sorted(start.providers.keys() - file.providers.keys()):
             say(f"provider {name} is not in the file, and is still needed to end its machines")
         default = _background_unattended(start) if background else timedelta(0)
-        limit = next(each for each in (unattended, file.unattended, default) if each is not None)
-        if record is not None and record.unattended > limit.total_seconds():
-            before = format_duration(timedelta(seconds=record.unattended))
+        times = unattended, file.unattended, default
+        limit = next(each for each in times if isinstance(each, timedelta))
+        finishes = file.finishes_jobs if unattended is None else unattended == FINISH
+        stops_jobs = record is not None and record.finishes_jobs and not finishes
+        if record and (stops_jobs or (record.unattended > limit.total_seconds() and not finishes)):
+            before = FINISH if stops_jobs else format_duration(timedelta(seconds=record.unattended))
             now = format_duration(limit) if limit else "0: the nodes end with this process"
             say(f"unattended was {before}, and is now {now}")
         self.record = Record(
-            _version_for(Stored(start.shape), stored),
+            3 if finishes else _version_for(Stored(start.shape), stored),
             file.name,
             file.shape.run_id,
             file.file,
@@ -132,6 +136,7 @@ class StoredRun:
             typed=typed,
             is_command=is_command(given.file),
             inode=projects.inode_of(Path(given.file).parent),
+            finishes_jobs=finishes,
         )
         if record is not None and record.typed and projects.full_name(record.typed) == given.file:
             self.record = replace(self.record, typed=record.typed)
@@ -144,7 +149,7 @@ class StoredRun:
         self.update()
         if self.fault and background and self._is_new:
             raise RequestRefused(f"{self.fault}; make room, or set XDG_STATE_HOME")
-        return file, replace(start, unattended=limit)
+        return file, replace(start, unattended=limit, finishes_jobs=finishes)
 
     def _directory(self, file: str) -> str:
         """A takeover that is typed in another project does not give the run to that project."""
@@ -152,10 +157,18 @@ class StoredRun:
             return self._earlier.directory
         return str(current_directory() or "")
 
-    def of_program(self, name: str, run_id: int, unattended: timedelta, program: str) -> None:
+    def of_program(
+        self,
+        name: str,
+        run_id: int,
+        unattended: timedelta,
+        program: str,
+        *,
+        finishes_jobs: bool = False,
+    ) -> None:
         """Store a run whose shape and providers only a Python program can make."""
         self.record = Record(
-            1,
+            3 if finishes_jobs else 1,
             name,
             run_id,
             file="",
@@ -168,12 +181,13 @@ class StoredRun:
             providers={},
             directory=str(current_directory() or ""),
             program=program,
+            finishes_jobs=finishes_jobs,
         )
         self.update()
 
     def note_file(self, file: LoadedShape, drain: timedelta, machines_last: float | None) -> None:
         """The cluster has accepted this file."""
-        if _version_for(Stored(file.shape)) > 1:
+        if self.record and self.record.version < _version_for(Stored(file.shape)):
             self.update(version=2)
         if not file.file:
             self.update(drain_seconds=drain.total_seconds(), machines_last=machines_last)
@@ -318,7 +332,7 @@ def _with_earlier_providers(
             # Also without a lease: the answer to a create may have been lost.
             if new.whereabouts() == old.whereabouts():
                 providers[name] = new
-        if name in holding if kind.machines_stay else record.unattended:
+        if name in holding if kind.machines_stay else record.leaves_nodes:
             run_identity.use_engine(record.environment, kind.variables)
             was, now = old.whereabouts(), (new or old).whereabouts()
             if key := next((key for key in was | now if was.get(key) != now.get(key)), None):

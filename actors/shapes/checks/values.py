@@ -89,13 +89,16 @@ class Checked:
         """Convert a value to its type.  Returns None if it is null or has a fault."""
         if value is None and type(None) in key.types:
             return None
+        if key.word and value == key.word:
+            return value
         form, inner = _form(key, value)
         if form is tuple and str in key.types and isinstance(value, str):
             value = [value]
         try:
             plain = _plain(form, value, key)
         except ValueError as error:
-            self._wrong_value(key, value, path, str(error))
+            word = f"{quoted(key.word)}, or " if key.word else ""
+            self._wrong_value(key, value, path, f"{word}{error}")
             return None
         if form is tuple:  # An empty text in place of a fault keeps the indexes.
             items = (self._value(inner, item, (*path, n)) for n, item in enumerate(plain))
@@ -129,7 +132,8 @@ class Checked:
             hint = key.hint or hint
         elif isinstance(value, str):
             hint = hint or key.hint
-        near = nearest(value, key.choices) if isinstance(value, str) else None
+        words = (key.word,) if key.word else key.choices
+        near = nearest(value, words) if isinstance(value, str) else None
         # 3.10 is read as 3.1, which would be another version.  And a number in `env` may be a
         # secret, which is not recognised in another spelling.
         is_number = type(value) is float or (type(value) is int and path[-2:-1] == ("env",))

@@ -118,6 +118,8 @@ def _of_key(key: Key, tables: Schema) -> Schema:
         schema["additionalProperties"]["type"] = ["string", "integer"]
     if others and key.types[0] is not timedelta:
         schema["type"] = [schema.get("type", "object"), *others]
+    if key.word:
+        schema = {"anyOf": [schema, {"const": key.word}]}
     if key.help:
         schema["description"] = key.help
     if key.bounds:

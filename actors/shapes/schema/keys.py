@@ -10,6 +10,7 @@ from msgspec import Struct
 from cluster_reconciler import messages
 from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS, LIFECYCLE_KEYS
 from cluster_reconciler.actors.shapes.schema.notify_targets import EXAMPLE, Written
+from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.fleet import SshHost
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import FROM_ONE, Key, Keys, above_zero, declared
@@ -81,7 +82,11 @@ class ShapeFile(Struct, frozen=True):
     providers: Annotated[dict[messages.ProviderKind, ProviderEntry], Key("Where nodes run.")] = {}
     unattended: Annotated[
         timedelta | None,
-        Key("How long nodes keep running without a reconciler.  Default: 1h with `up -d`, else 0."),
+        Key(
+            "How long nodes keep running without a reconciler.  Default: 1h with `up -d`, else 0.  "
+            'With "finish", a job that has started runs to its end, and its result waits.',
+            word=FINISH,
+        ),
     ] = None
     budget: Annotated[
         Budget | None,

@@ -101,6 +101,7 @@ class DockerProvider:
         run_name: str = "",
         lost_after: timedelta | float = timedelta(minutes=2),
         unattended: timedelta | float = 0,
+        finishes_jobs: bool = False,
         owner: str = "",
         ipc: str = "",
         devices: Sequence[str] = (),
@@ -120,6 +121,7 @@ class DockerProvider:
         check(values | {"host": host, "address": address}, {"mounts": mounts, **lists})
         silence = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
         self._unattended = duration("unattended", unattended).total_seconds()
+        self.finishes_jobs = finishes_jobs
         require("docker")
         self._kind, self._run_name = ProviderKind(kind), run_name
         self._settings = values, tuple(mounts), {key: tuple(one) for key, one in lists.items()}

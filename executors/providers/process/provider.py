@@ -121,6 +121,7 @@ class ProcessProvider:
         run_name: str = "",
         address: str | None = None,
         unattended: timedelta | float = 0,
+        finishes_jobs: bool = False,
     ) -> None:
         """Make a provider.  Durations are timedeltas or seconds.
 
@@ -133,6 +134,7 @@ class ProcessProvider:
         """
         self._launcher = Launcher(containment)
         self._unattended = duration("unattended", unattended)
+        self.finishes_jobs = finishes_jobs
         self._join_after = duration("join_after", join_after)
         self._verify_timeout = duration("verify_timeout", verify_timeout, above=timedelta(0))
         root = expanded(state_dir) if state_dir is not None else default_state_dir()

@@ -129,6 +129,7 @@ class MachinesProvider:
         state_dir: str | None = None,
         lost_after: timedelta | float = LOST_AFTER,
         unattended: timedelta | float = 0,
+        finishes_jobs: bool = False,
         run_name: str = "",
         secrets: Sequence[str] = (),
         owner: str = "",
@@ -145,7 +146,9 @@ class MachinesProvider:
         self.machine_prices = "free" if traits.is_free else "known" if traits.sells else "unknown"
         self.reads_ended_machines = traits.shared_disk is not None
         """Whether the sink of `send_unread_to` gets the last lines of a machine that has ended."""
-        settings = checked_settings(python, ssh_config, state_dir, lost_after, unattended)
+        settings = checked_settings(
+            python, ssh_config, state_dir, lost_after, unattended, finishes_jobs
+        )
         self._account_keys = checked.account_keys if checked.can.account_keys else None
         runner = Runner(
             kind or str(getattr(machines, "kind", "machines")),
@@ -166,6 +169,11 @@ class MachinesProvider:
         self.unattended = timedelta(seconds=runner.links.settings.unattended)
         self._runner, self._source = runner, source
         self._links, self._ownership = runner.links, runner.ownership
+
+    @property
+    def finishes_jobs(self) -> bool:
+        """Whether a job that has started runs to its end without a reconciler."""
+        return self._links.settings.finishes_jobs
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """See `Ownership.lock_run`."""

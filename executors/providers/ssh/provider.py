@@ -75,7 +75,7 @@ class SshProvider(MachinesProvider):
     machine_prices = "free"
     reads_ended_machines = False
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the keys of its table
         self,
         hosts: Sequence[HostEntry] = (),
         *,
@@ -88,13 +88,16 @@ class SshProvider(MachinesProvider):
         state_dir: str | None = None,
         lost_after: timedelta | float = LOST_AFTER,
         unattended: timedelta | float = 0,
+        finishes_jobs: bool = False,
         run_name: str = "",
         owner: str = "",
     ) -> None:
         """It connects at its first use.  Raises ValueError or ProviderError."""
         require("ssh")
         listed, written = hosts_by_name(hosts, hosts_file), _written(slots)
-        settings = checked_settings(python, ssh_config, state_dir, lost_after, unattended)
+        settings = checked_settings(
+            python, ssh_config, state_dir, lost_after, unattended, finishes_jobs
+        )
         settings = replace(settings, shares_hosts=True)
         runner = Runner(kind or "machines", settings, copy=copy, run_name=run_name, owner=owner)
         self._hosts = source = Hosts(listed, written, runner)

@@ -5,6 +5,8 @@ import shutil
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +15,8 @@ from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from cluster_reconciler.actors.service.resume.run_identity import folder_of
+from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.cli.process_kit import until
 
@@ -131,3 +135,19 @@ def test_gc_removes_only_the_machines_of_a_lost_run(user):
         assert user("gc --yes").count("removed") == 2
         user.commands(1)
         assert cluster.status().nodes[0].restarts == 0
+
+
+@pytest.mark.parametrize("in_file", [True, False])
+def test_finish_is_stored_in_a_format_that_earlier_releases_refuse(user, in_file):
+    path = Path("cluster.toml")
+    path.write_text('unattended = "finish"\n' * in_file + path.read_text())
+    stored = StoredRun(folder_of(loaded := load(str(path)).loaded))
+
+    _, start = stored.to_start(loaded, None if in_file else "finish", print, background=True)
+
+    record = stored.folder.record()
+    assert (record.version, record.finishes_jobs, record.unattended) == (3, True, 3600)
+    for each in (start, stored.to_finish()):
+        with closing(each.make_provider("process")) as provider:
+            assert (provider.finishes_jobs, provider.unattended.total_seconds()) == (True, 3600)
+    stored.abandon()

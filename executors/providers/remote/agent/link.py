@@ -65,6 +65,9 @@ class Settings(Struct, frozen=True):
     shares_hosts: bool = False
     """Nodes take slots on hosts that are booted already, and that outlast them.  False: each node
     has a machine of its own, and ends with it."""
+    finishes_jobs: bool = False
+    """A job that has started runs to its end without a reconciler, and its result waits.
+    `unattended` is then the time of all else, and may be 0."""
 
     @property
     def orphan_after(self) -> float:

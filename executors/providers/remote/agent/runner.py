@@ -323,6 +323,7 @@ def checked_settings(
     state_dir: str | None,
     lost_after: timedelta | float,
     unattended: timedelta | float,
+    finishes_jobs: bool = False,
 ) -> Settings:
     """From the arguments of a provider.  Raises ValueError."""
     return Settings(
@@ -330,6 +331,7 @@ def checked_settings(
         ssh_config=full_path(ssh_config) if ssh_config else None,
         state_dir=os.fspath(state_dir) if state_dir else None,
         unattended=duration("unattended", unattended).total_seconds(),
+        finishes_jobs=finishes_jobs,
         lost_after=duration("lost_after", lost_after, above=timedelta(0)).total_seconds(),
     )
 
