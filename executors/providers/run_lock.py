@@ -14,8 +14,13 @@ import socket
 import sys
 import weakref
 from pathlib import Path
+from time import monotonic, sleep
 
 from cluster_reconciler.messages import RunId
+
+LINGER_S = 2.0
+"""A child that another thread is starting shares our descriptors until its `exec`.  So a lock that
+this process has closed is waited for, for at most so long."""
 
 
 class RunHeld(Exception):
@@ -30,7 +35,7 @@ class RunLock:
 
     def __init__(self, path: Path) -> None:
         """Use `lock_run` instead."""
-        self._descriptor = _locked_file(path)
+        self._path, self._descriptor = path, _locked_file(path)
         self._name: socket.socket | None = None
         _held.add(self)
         try:
@@ -49,15 +54,18 @@ class RunLock:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+            _closed_at[self._path] = monotonic()
 
 
 _held: "weakref.WeakSet[RunLock]" = weakref.WeakSet()
+_closed_at: dict[Path, float] = {}
 
 
 def _let_go_in_a_fork() -> None:
     """A forked child must not hold the lock when its parent has died."""
     for lock in tuple(_held):
         lock.close()
+    _closed_at.clear()
 
 
 os.register_at_fork(after_in_child=_let_go_in_a_fork)
@@ -65,7 +73,13 @@ os.register_at_fork(after_in_child=_let_go_in_a_fork)
 
 def lock_run(state_dir: Path, run_id: RunId) -> RunLock:
     """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""
-    return RunLock(state_dir / f"run-{run_id}.lock")
+    path = state_dir / f"run-{run_id}.lock"
+    until = _closed_at.pop(path, -LINGER_S) + LINGER_S
+    while monotonic() < until:
+        with contextlib.suppress(RunHeld):
+            return RunLock(path)
+        sleep(0.01)
+    return RunLock(path)
 
 
 def _locked_file(path: Path) -> int:

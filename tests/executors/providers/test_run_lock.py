@@ -1,0 +1,22 @@
+"""The lock of a run."""
+
+import subprocess
+
+import pytest
+
+from cluster_reconciler.executors.providers import run_lock
+from cluster_reconciler.executors.providers.run_lock import RunHeld, lock_run
+
+
+def test_a_closed_lock_is_free_although_a_starting_child_has_its_descriptors(tmp_path, monkeypatch):
+    lock = lock_run(tmp_path, 7)
+    held = lock._descriptor, lock._name.fileno()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=held) as child:
+        monkeypatch.setattr(run_lock, "sleep", lambda _seconds: child.communicate())
+        lock.close()
+
+        again = lock_run(tmp_path, 7)
+
+    with pytest.raises(RunHeld, match="this program keeps this run already"):
+        lock_run(tmp_path, 7)
+    again.close()
