@@ -49,11 +49,12 @@ def pytest_configure(config):
         config.option.markexpr = "slow and not proof"
 
 
-def pytest_xdist_auto_num_workers():
-    """Many tests wait for real nodes, so more workers than cores are faster."""
-    return (
-        None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else len(os.sched_getaffinity(0)) + 2
-    )
+def pytest_xdist_auto_num_workers(config):
+    """Many tests wait for real nodes, so more workers than cores are faster.  The slow ones wait
+    for about two thirds of their time."""
+    if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
+        return None
+    return len(os.sched_getaffinity(0)) + (4 if config.option.markexpr.startswith("slow") else 2)
 
 
 @pytest.hookimpl(wrapper=True)
