@@ -266,10 +266,6 @@ class MachinesProvider:
         """See `FetchesOutputs`."""
         return self._source.fetch(identity, lease.lease_id, paths, folder)
 
-    def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """See `KeepsOutputs`."""
-        return rescued_of(run_id)
-
     def limit_rescues(self, seconds: float) -> None:
         """See `RescuesFiles`."""
         self._runner.limit_rescues(seconds)
@@ -295,6 +291,11 @@ class MachinesProvider:
         return self._links.run(self._runner.usage.measure([*nodes]))
 
     # -- the service ------------------------------------------------------------------------------
+
+    def kept_of(self, run_id: RunId) -> Sequence[str]:
+        """See `KeepsOutputs`."""
+        disk = self._leases.disk
+        return [*rescued_of(run_id), *(self._links.run(disk.kept_of(run_id)) if disk else ())]
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
         """See `Rents`."""

@@ -35,6 +35,7 @@ from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, N
 from cluster_reconciler.messages.addresses import group_of
 
 LOGIN_S, ANSWER_S = 15.0, 90.0
+KEPT_ANSWER_S = 3.0
 LINK_IDLE_S = 30.0
 """The link is kept for so long after its last use.  A login host is not ours to occupy."""
 IDLE_S = 3 * BEAT_S
@@ -270,6 +271,15 @@ class SharedDisk:
     def directories(self) -> dict[str, Message]:
         """By name: their `tags`, and the seconds that they are `idle`.  Raises ProviderError."""
         return dict(self._links.run(self._host.ask("survey"))["places"])
+
+    async def kept_of(self, run_id: RunId) -> list[str]:
+        """See `KeepsOutputs`.  Empty if the host does not answer soon: a run's end waits for it."""
+        own = self._runner.ownership.tags_of_run(run_id).items()
+        with suppress(ProviderError, TimeoutError):
+            async with asyncio.timeout(KEPT_ANSWER_S):
+                kept, link = (await self._host.ask("kept"))["folders"], await self._host.link()
+            return [f"{link.name}:{path}" for path, tags in kept.items() if own <= tags.items()]
+        return []
 
     def first_survey(self, run_id: RunId) -> dict[str, Message]:
         """The `directories`, and on later calls for this run none."""

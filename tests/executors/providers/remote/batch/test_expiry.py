@@ -245,12 +245,14 @@ def test_gc_removes_only_the_folder_of_an_ended_machine_keeps_outputs_and_signal
             os.utime(place / "beat", (0, 0))
             runs, [lease] = late.list_runs(), late.list_leases(1)
             wait_until(lambda: late.destroy_lease(lease.identity, lease.lease.handle), "it is gone")
+            [named], of_another_run = late.kept_of(1), late.kept_of(2)
         finally:
             early.close()
             late.close()
 
         assert (in_use, runs, site.left(), own.poll()) == ([], [1], ["kept"], None)
     assert (site.places / "kept" / place.name / "state").read_text() == "42\n"
+    assert named.endswith(f":{site.places}/kept/{place.name}") and not of_another_run
 
 
 @pytest.mark.proof
