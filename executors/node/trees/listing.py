@@ -31,6 +31,8 @@ _TIME_MAX = 2**63 - 1
 _CODEC, _ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 """Those of `os.fsencode`, which takes three times as long as the method that it calls."""
 ZEROS = bytes(PIECE_BYTES)
+ZEROS_IN_A_ROW_MAX = 1024
+"""A piece is given after so many, or the other side would take the silence for a break."""
 
 
 class BadStream(Exception):
@@ -141,7 +143,7 @@ def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[i
 
     The version is compared after each read, so no piece is of other content than the key names.
     """
-    descriptor = os.open(source.path, os.O_RDONLY | os.O_NONBLOCK)
+    descriptor, skipped = os.open(source.path, os.O_RDONLY | os.O_NONBLOCK), 0
     try:
         while start < entry.size:
             begin, end = (
@@ -151,7 +153,8 @@ def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[i
             source.check(descriptor)
             if begin < end and not piece:
                 raise Changed(f"{source.path} has changed while it was read")
-            if piece and piece != ZEROS:
+            skipped = skipped + 1 if piece == ZEROS and skipped < ZEROS_IN_A_ROW_MAX else 0
+            if piece and not skipped:
                 yield begin, piece
             start = begin + len(piece)
     finally:

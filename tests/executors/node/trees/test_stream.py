@@ -37,6 +37,17 @@ def send(tree, to, cut=None):
     return receiver, len(sent)
 
 
+def test_a_long_run_of_zeros_is_no_silence(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
+    tree = source(tmp_path, zeros=listing.ZEROS * 12)
+
+    *blocks, _, _ = stream.content(tree, {0: 0}, Progress())
+    send(tree, tmp_path / "to")
+
+    assert len(blocks) == 2
+    assert (tmp_path / "to/zeros").read_bytes() == listing.ZEROS * 12
+
+
 def test_after_a_break_only_the_rest_is_sent(tmp_path):
     tree = source(tmp_path, a=NOISE[:100_000], b=NOISE)
     with pytest.raises(BadStream, match="ended early"):
