@@ -1,8 +1,9 @@
 """Both ends of `cp`, on a node or on the client, with the sections of `trees/stream.py`.
 
-The two sides speak in turns: the list, the request, the content, and an empty section when the copy
-stands.  The list's first entry is what was named, and all others lie in it.  Content gathers in a
-hidden folder at the target, where the next copy finds it, and whole files are renamed into place.
+The two sides speak in turns: the list, the files that the target seems to have, their digests, the
+request, the content, and an empty section when the copy stands.  The list's first entry is what was
+named, and all others lie in it.  Content gathers in a hidden folder at the target, where the next
+copy finds it, and whole files are renamed into place.
 
 A link that was named is followed; links in a folder stay links.  Functions raise OSError.
 """
@@ -15,6 +16,7 @@ import os
 import stat
 import time
 from contextlib import contextmanager, suppress
+from itertools import zip_longest
 
 from cluster_reconciler.executors.node.machine import boot_id
 from cluster_reconciler.executors.node.trees.delivery import copy_file, is_folder, make_bare
@@ -36,6 +38,9 @@ from cluster_reconciler.executors.node.trees.stream import (
     Receiver,
     check_room,
     content,
+    digest_of,
+    digests,
+    naming,
     section,
     stamp,
     wanted_in,
@@ -47,16 +52,23 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.trees.listing import Tree
 
+    Equal = Callable[[dict[int, Source]], Iterable[int]]
+    """Of the target's files, by index: those that have the sender's bytes."""
+
 CONTENTS = "."
 """The name of a folder of which only the contents are copied."""
 PARTIAL = ".copying-"
-"""What is not whole yet has such a name, with 12 more characters."""
+"""What is not whole yet has such a name, with 12 hex digits."""
 TOP = "PATH"
 """Stands for what was named in the paths of a list."""
 PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
 """The files of /proc and /sys have no blocks, and claim to be empty or a page long."""
 BUSY_S = 10.0
+READ_PER_SENT = 512
+"""So many bytes that are compared weigh as one that travels."""
 _LOCK = "lock"
+_SETTLED = "S"
+"""Before a key in the list: the sender has brought this file in an earlier try."""
 
 
 def name_of(path: str) -> str:
@@ -120,7 +132,7 @@ def listed(path: str, top: str) -> Tree:
 
 
 def _is_partial(name: str) -> bool:
-    return len(name) == len(PARTIAL) + 12 and name.lower().startswith(PARTIAL)
+    return len(name) == len(PARTIAL) + 12 and name.lower().rstrip("0123456789abcdef") == PARTIAL
 
 
 def to_its_end(file: IO[bytes]) -> bytes:
@@ -148,16 +160,24 @@ class Sender:
         self.tree, self._is_lenient = listed(path, TOP), is_lenient
         self.failed: list[OSError] = []
         self._held: dict[str, bytes] = {}
+        self._errors: dict[str, OSError] = {}
         room, now = UNSIZED_BYTES_MAX if is_lenient else 0, time.time()
         for index, entry in enumerate(self.tree.entries):
             is_unsized = entry.holes == entry.size and entry.size in {0, os.sysconf("SC_PAGESIZE")}
             is_busy = entry.size <= min(room, PIECE_BYTES) and abs(now - entry.mtime) < BUSY_S
             if stat.S_ISREG(entry.mode) and not entry.link and (is_unsized or is_busy):
-                data = b""
-                with suppress(FileNotFoundError), open(path + entry.path[len(TOP) :], "rb", 0) as f:
-                    data = to_its_end(f)
-                    if len(data) != entry.size or (data and is_busy):
-                        self._hold(index, data, f.name, is_unsized=is_unsized)
+                full = path + entry.path[len(TOP) :]
+                try:
+                    with open(full, "rb", 0) as file:
+                        data = to_its_end(file)
+                except FileNotFoundError:
+                    continue
+                except OSError as error:  # It needs a size to be asked for, and to fail alone.
+                    self._hold(index, b"?", full, is_unsized=True)
+                    self._errors[self.tree.entries[index].key] = error
+                    continue
+                if len(data) != entry.size or (data and is_busy):
+                    self._hold(index, data, full, is_unsized=is_unsized)
                 room = max(0, room - len(data))
 
     def _hold(self, index: int, data: bytes, full: str, *, is_unsized: bool) -> None:
@@ -169,15 +189,20 @@ class Sender:
 
     def read(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
         """As `content_of`."""
+        if error := self._errors.get(entry.key):
+            raise error
         if data := self._held.get(entry.key):
-            yield from (
-                (n, data[n : n + PIECE_BYTES]) for n in range(start, len(data), PIECE_BYTES)
-            )
+            for offset in range(start, len(data), PIECE_BYTES):
+                yield offset, data[offset : offset + PIECE_BYTES]
             return
+        # Without its ctime, which also changes when a new file takes its name.
+        version = source.version[: 1 if self._is_lenient else 3]
+        yield from content_of(entry, Source(source.path, version), start)
+
+    def read_or_fail(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
+        """The same, and an error is noted in `failed`."""
         try:
-            # Without its ctime, which also changes when a new file takes its name.
-            version = source.version[: 1 if self._is_lenient else 3]
-            yield from content_of(entry, Source(source.path, version), start)
+            yield from self.read(entry, source, start)
         except OSError as error:
             kind = Changed if isinstance(error, (Changed, FileNotFoundError)) else OSError
             self.failed.append(
@@ -197,19 +222,29 @@ class Copy:
         self.unchanged: int | None = None
         """So many files with content were at the target from the start."""
         self.is_sent = False
+        self._settled: set[str] = set()
+        """The keys of a try that has come to its end.  Their files are not compared again, since a
+        file that keeps changing must be read soon after its listing."""
 
     def send(
         self, sender: Sender, pieces: Iterable[bytes], say: Callable[[Iterable[bytes]], None]
     ) -> list[OSError]:
         """Returns when the copy stands."""
         reader, entries, self.is_sent = Reader(pieces), sender.tree.entries, False
-        say(section(packed(entries)))
+        marked = (
+            e._replace(key=_SETTLED + e.key) if e.key in self._settled else e for e in entries
+        )
+        say(section(packed(marked)))
+        alike = wanted_in(reader.section(), entries)
+        self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
+        say(digests(sender.tree, alike, sender.read))
         wanted = wanted_in(reader.section(), entries)
         self._count(entries, wanted)
-        say(content(sender.tree, wanted, self.progress, sender.read))
+        say(content(sender.tree, wanted, self.progress, sender.read_or_fail))
         self.is_sent = True
         for _ in reader.section():
             pass
+        self._settle(entries, sender.failed)
         return sender.failed
 
     def receive(
@@ -219,7 +254,22 @@ class Copy:
         merge.  Nothing is written outside the copy or through a link, whatever comes."""
         reader = Reader(pieces)
         target = _Target(path, name, entries := unpacked(reader.section()))
-        with target.staging() as staged:
+
+        def equal(alike: dict[int, Source]) -> Iterator[int]:
+            for index in [*alike]:
+                if (key := entries[index].key) in self._settled or key.startswith(_SETTLED):
+                    del alike[index]
+                    yield index
+            self._expect(sum(entries[index].size for index in alike) // READ_PER_SENT)
+            say(naming(alike))
+            ours = ((n, digest_of(content_of(entries[n], alike[n]))) for n in alike)
+            for own, theirs in zip_longest(ours, reader.section()):  # Both sides read at once.
+                if own is None or theirs is None:
+                    raise BadStream("the digests are not those that were asked for")
+                if own[1] == theirs:
+                    yield own[0]
+
+        with target.staging(equal) as staged:
             receiver = Receiver(target.stage, staged, self.progress)
             self._count(entries, receiver.wanted)
             with writing(target.destination):
@@ -227,7 +277,12 @@ class Copy:
                 receiver.receive(reader.section())
             target.finish(receiver.failed)
         say([END])
-        return [*receiver.failed.values()]
+        self._settle(entries, failed := [*receiver.failed.values()])
+        return failed
+
+    def _settle(self, entries: Sequence[Entry], failed: list[OSError]) -> None:
+        if failed and all(isinstance(one, Changed) for one in failed):  # Those get new keys.
+            self._settled = {entry.key for entry in entries if entry.size}
 
     def _count(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
         self.files = sum(not stat.S_ISDIR(entry.mode) for entry in entries)
@@ -271,7 +326,7 @@ class _Target:
         """By index, the name in the stage of each file that the target lacks."""
 
     @contextmanager
-    def staging(self) -> Iterator[list[Entry]]:
+    def staging(self, equal: Equal) -> Iterator[list[Entry]]:
         """Make the folders.  Gives the entries as a `Receiver` must write them into the stage."""
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):
@@ -279,7 +334,7 @@ class _Target:
         with writing(self.destination):
             lock = _lock(self.stage)
         try:
-            self._prepare()
+            self._prepare(equal)
             yield [
                 one._replace(path=self._due[n]) if n in self._due else Entry(one.path, one.mode)
                 for n, one in enumerate(entries)
@@ -296,15 +351,23 @@ class _Target:
                 if stat.S_ISDIR(entry.mode):
                     os.utime(self._full(entry.path), ns=(entry.mtime_ns, entry.mtime_ns))
 
-    def _prepare(self) -> None:
+    def _prepare(self, equal: Equal) -> None:
         boot = boot_id() or os.urandom(8).hex()  # After a crash, a part may have gaps.
         absent = sum(not os.path.lexists(self._full(e.path)) for e in self._entries if not e.size)
         check_room(self.stage, 4096 * absent, absent)
+        alike = {}
         for index, entry in enumerate(self._entries):
             if stat.S_ISDIR(entry.mode):
                 self._make_folder(entry)
-            elif not self._has(entry):
-                self._due[index] = _hashed(f"{boot} {entry.key} {entry.path}")
+                continue
+            self._due[index] = _hashed(f"{boot} {entry.key} {entry.path}")
+            if self._is_like(entry):
+                alike[index] = Source(self._full(entry.path))
+        empty = [index for index in alike if not self._entries[index].size]
+        for index in [*empty, *equal({n: alike[n] for n in alike if self._entries[n].size})]:
+            del self._due[index]
+            if os.lstat(alike[index].path).st_mode != self._entries[index].mode:
+                stamp(alike[index].path, self._entries[index])
         for stale in {*os.listdir(self.stage)} - {_LOCK, *self._due.values()}:
             os.unlink(os.path.join(self.stage, stale))
 
@@ -315,16 +378,15 @@ class _Target:
         elif not is_folder(full):
             raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
 
-    def _has(self, entry: Entry) -> bool:
-        about = _replaceable(full := self._full(entry.path))
+    def _is_like(self, entry: Entry) -> bool:
+        """It proves nothing: files that one script writes often have one size and one time."""
+        about = _replaceable(self._full(entry.path))
         if about is None or entry.link or not stat.S_ISREG(about.st_mode):
             return False
         times = (entry.mtime_ns - entry.mtime_ns % step for step in (1, 100, 10**3, 10**7, 10**9))
         if about.st_size != entry.size or about.st_mtime_ns not in times:  # Disks round them.
             return False
-        if about.st_mode != entry.mode:
-            stamp(full, entry)
-        return True
+        return about.st_mode == entry.mode or about.st_nlink == 1  # Its other names keep theirs.
 
     def finish(self, failed: dict[int, OSError]) -> None:
         """Put all other files into place."""

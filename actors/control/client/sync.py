@@ -1,8 +1,9 @@
 """The client's side of a `cp` that sends only what the target lacks; see `node/sync.py`."""
 
 import os
+import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from time import monotonic, sleep
 
@@ -18,18 +19,36 @@ from cluster_reconciler.actors.control.errors import (
 from cluster_reconciler.executors.inside import Read, Sync, Visit, Write
 from cluster_reconciler.executors.node.sync import Copy, Sender, name_of, why
 from cluster_reconciler.executors.node.trees.listing import BadStream, Changed
+from cluster_reconciler.executors.node.trees.stream import BEAT
 
 SMALL_BYTES_MAX = 128 * 1024
 """A copy of so much saves a login, and heartbeats wait behind it."""
 RECONNECT_S, RETRY_S = 60.0, 1.0
 """A copy is given up so long after a break, unless it has made progress since."""
 CHANGES_MAX = 3
+BEAT_S = 1.0
 
 Open = Callable[[Sync], AbstractContextManager[Visit]]
 
 
 class _Large(Exception):
     """A copy needs a connection of its own."""
+
+
+@contextmanager
+def _beating(session: Visit) -> Iterator[None]:
+    """A node takes a silence for a break, but this side may list or read files for any time."""
+    done = threading.Event()
+
+    def beat() -> None:
+        while not done.wait(BEAT_S) and session.send(BEAT):
+            pass
+
+    threading.Thread(target=beat, name="beat", daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
 
 
 class NodeCopy:
@@ -79,7 +98,7 @@ class NodeCopy:
     def _try(self, opened: Open) -> list[OSError]:
         request, self._copy.is_sent = self._request, False
         try:
-            with opened(request) as session:
+            with opened(request) as session, _beating(session):
                 self._has_begun = True
                 pieces, say = (
                     self._passed(d for _, d in session.output()),

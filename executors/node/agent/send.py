@@ -12,18 +12,17 @@ The sections of `trees/stream.py` have more around their list:
 from __future__ import annotations
 
 import os
-import struct
 import time
 
 from cluster_reconciler.executors.node.files import NAMED_MAX, outputs_to_fetch
 from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.trees.listing import content_of, packed
+from cluster_reconciler.executors.node.trees.listing import packed
 from cluster_reconciler.executors.node.trees.stream import (
-    END,
     Progress,
     Reader,
     content,
-    plain,
+    digests,
+    naming,
     section,
     wanted_in,
 )
@@ -33,30 +32,10 @@ if TYPE_CHECKING:
     from typing import Any, Iterable, Iterator
 
     from cluster_reconciler.executors.node.agent.bulk import Peer
-    from cluster_reconciler.executors.node.trees.listing import Entry, Source, Tree
+    from cluster_reconciler.executors.node.trees.listing import Tree
 
 COARSE_NS = 2 * 10**9
 """A disk may give one time to all changes within this period."""
-
-
-class Digest:
-    """Of the pieces that `content_of` gives.  Equal files with other holes may differ in it."""
-
-    def __init__(self) -> None:
-        from hashlib import sha256  # noqa: PLC0415 - each agent would load it
-
-        self._hash = sha256()
-        self.value = self._hash.digest
-
-    def add(self, offset: int, piece: bytes) -> None:
-        """In the order of the file."""
-        self._hash.update(struct.pack("!QI", offset, len(piece)))
-        self._hash.update(piece)
-
-
-def naming(indexes: Iterable[int]) -> Iterator[bytes]:
-    """A section that names files of the list, for `wanted_in`."""
-    return section(struct.pack("!IQ", index, 0) for index in indexes)
 
 
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) -> None:
@@ -78,9 +57,7 @@ def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) ->
     write(naming(_recent(outputs.tree(as_it_is=False), began_ns)))
     tree = outputs.tree(as_it_is=request["as_it_is"])
     if request["compares"]:
-        asked = (tree.entries[index] for index in wanted_in(reader.section(), tree.entries))
-        write(plain(_digest_of(entry, tree.sources[entry.key])) for entry in asked)
-        peer.write(END)
+        write(digests(tree, wanted_in(reader.section(), tree.entries)))
     write(content(tree, wanted_in(reader.section(), tree.entries), Progress()))
 
 
@@ -89,16 +66,6 @@ def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
     for index, entry in enumerate(tree.entries):
         if entry.size and tree.sources[entry.key].version[-1] > listed_ns - COARSE_NS:
             yield index
-
-
-def _digest_of(entry: Entry, source: Source) -> bytes:
-    digest = Digest()
-    try:
-        for offset, piece in content_of(entry, source):
-            digest.add(offset, piece)
-    except OSError:  # It is asked for next, and the error is told then.
-        return b"?"
-    return digest.value()
 
 
 def _some(by_path: dict[str, Any]) -> dict[str, Any]:

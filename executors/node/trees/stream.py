@@ -143,6 +143,45 @@ def wanted_in(blocks: Iterable[bytes], entries: Sequence[Entry]) -> dict[int, in
     return wanted
 
 
+def naming(indexes: Iterable[int]) -> Iterator[bytes]:
+    """A section that names files of the list, for `wanted_in`."""
+    return section(_WANT.pack(index, 0) for index in indexes)
+
+
+class Digest:
+    """Of the pieces that `content_of` gives.  Equal files with other holes may differ in it."""
+
+    def __init__(self) -> None:
+        from hashlib import sha256  # noqa: PLC0415 - each agent would load it
+
+        self._hash = sha256()
+        self.value = self._hash.digest
+
+    def add(self, offset: int, piece: bytes) -> None:
+        """In the order of the file."""
+        self._hash.update(struct.pack("!QI", offset, len(piece)))
+        self._hash.update(piece)
+
+
+def digest_of(pieces: Iterable[tuple[int, bytes]]) -> bytes | None:
+    """None: they cannot be read."""
+    digest = Digest()
+    try:
+        for offset, piece in pieces:
+            digest.add(offset, piece)
+    except OSError:
+        return None
+    return digest.value()
+
+
+def digests(tree: Tree, indexes: Iterable[int], read: Read = content_of) -> Iterator[bytes]:
+    """A section with a block for each.  A file that cannot be read matches none, so it is asked
+    for next, and the error is told then."""
+    for entry in (tree.entries[index] for index in indexes):
+        yield plain(digest_of(read(entry, tree.sources[entry.key], 0)) or b"?")
+    yield END
+
+
 class Progress:
     """Of the files that the receiver lacked.  Holes count as bytes.  Any thread may read it."""
 
@@ -272,6 +311,8 @@ class Receiver:
 
     def _fill(self, descriptor: int, index: int, entry: Entry, records: Iterator[_Record]) -> None:
         position = self.wanted[index]
+        if position and os.fstat(descriptor).st_size < position:  # It would become a hole.
+            raise OSError("the part that had arrived was removed; try again")
         for kind, its_index, offset, data in records:
             size = len(data) if kind == _DATA else 0
             if its_index != index or not position <= offset <= entry.size - size:

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.agent.send import COARSE_NS, Digest
+from cluster_reconciler.executors.node.agent.send import COARSE_NS
 from cluster_reconciler.executors.node.trees.delivery import hard_link, write_file
 from cluster_reconciler.executors.node.trees.listing import (
     BadStream,
@@ -24,7 +24,7 @@ from cluster_reconciler.executors.node.trees.listing import (
     content_of,
     version_of,
 )
-from cluster_reconciler.executors.node.trees.stream import Room
+from cluster_reconciler.executors.node.trees.stream import Digest, Room
 
 
 class Base(Struct, frozen=True):

@@ -1,5 +1,7 @@
 """Both ends of `cp`, joined by a socket."""
 
+import builtins
+import errno
 import os
 import random
 import socket
@@ -9,15 +11,16 @@ from contextlib import suppress
 
 import pytest
 
+from cluster_reconciler.executors.node import sync
 from cluster_reconciler.executors.node.sync import Copy, Sender, name_of
 from cluster_reconciler.executors.node.trees.listing import BadStream, Changed, Entry, packed
-from cluster_reconciler.executors.node.trees.stream import END, section
+from cluster_reconciler.executors.node.trees.stream import END, Receiver, section
 from tests.kits.trees import as_rsync_brings, described, random_tree
 
 FILE, FOLDER, LINK = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755, stat.S_IFLNK | 0o777
 
 
-def copy(source, target, *, cut=10**9, sender=None):
+def copy(source, target, *, cut=10**9, sender=None, sending=None, receiving=None):
     """The bytes that have arrived, and why files have failed.  The way breaks after `cut` bytes."""
     sender, sizes = sender or Sender(str(source), is_lenient=False), []
     ours, theirs = socket.socketpair()
@@ -25,7 +28,7 @@ def copy(source, target, *, cut=10**9, sender=None):
     def send():
         with theirs, suppress(BadStream, OSError):
             pieces = iter(lambda: theirs.recv(65536), b"")
-            Copy().send(sender, pieces, lambda blocks: [*map(theirs.sendall, blocks)])
+            (sending or Copy()).send(sender, pieces, lambda blocks: [*map(theirs.sendall, blocks)])
 
     def pieces():
         while sum(sizes) < cut and (piece := ours.recv(65536)):
@@ -35,7 +38,9 @@ def copy(source, target, *, cut=10**9, sender=None):
     (thread := threading.Thread(target=send)).start()
     with ours:
         name = name_of(str(source))
-        failed = Copy().receive(str(target), name, pieces(), lambda b: [*map(ours.sendall, b)])
+        failed = (receiving or Copy()).receive(
+            str(target), name, pieces(), lambda b: [*map(ours.sendall, b)]
+        )
     thread.join()
     return sum(sizes), failed
 
@@ -111,6 +116,19 @@ def test_a_file_that_has_changed_fails_alone_and_a_lenient_copy_brings_it(folder
     assert sorted(os.listdir(tmp_path / "new")) == ["model", "notes"]
 
 
+@pytest.mark.parametrize("client", ["sending", "receiving"])
+def test_the_try_for_a_changed_file_does_not_read_the_others(folder, tmp_path, monkeypatch, client):
+    sender, lasting = Sender(str(folder), is_lenient=False), {client: Copy()}
+    (folder / "notes").write_text("longer")
+    assert copy(folder, tmp_path / "new", sender=sender, **lasting)[1]
+    monkeypatch.delattr(sync, "digest_of")
+
+    size, failed = copy(folder, tmp_path / "new", **lasting)
+
+    assert size < 1000 and not failed
+    assert described(tmp_path / "new") == described(folder)
+
+
 def test_a_file_of_the_kernel_never_counts_as_unchanged(tmp_path):
     copy("/proc/sys/kernel/random/uuid", tmp_path)
     first = (tmp_path / "uuid").read_text()
@@ -139,7 +157,73 @@ def test_a_list_that_leads_outside_or_cannot_fit_is_refused(tmp_path, entries):
     (tmp_path / "d/up").symlink_to("..")
 
     with pytest.raises((BadStream, OSError), match=r"asked for|can be made|in the way|make room"):
-        Copy().receive(str(tmp_path), "d", [*section(packed(entries)), END], list)
+        Copy().receive(str(tmp_path), "d", [*section(packed(entries)), END, END], list)
 
     assert (tmp_path / "own").read_text() == "mine"
     assert (sorted(os.listdir(tmp_path)), os.listdir(tmp_path / "d")) == (["d", "own"], ["up"])
+
+
+@pytest.mark.parametrize("later_ns", [0, 900_000_000], ids=["in one tick", "in one second"])
+def test_another_file_of_the_same_size_and_time_is_not_taken_for_unchanged(tmp_path, later_ns):
+    for name, time_ns in ("0.1", 10**18), ("0.2", 10**18 + later_ns):
+        (tmp_path / name).write_text(f"lr = {name}")
+        os.utime(tmp_path / name, ns=(time_ns, time_ns))
+
+        copy(tmp_path / name, tmp_path / "config")
+
+        assert (tmp_path / "config").read_text() == f"lr = {name}"
+
+
+def test_no_mode_is_set_through_a_hard_link_of_the_target(folder, tmp_path):
+    (folder / "notes").chmod(0o600)
+    copy(folder, tmp_path / "new")
+    os.link(tmp_path / "new/notes", tmp_path / "outside")
+    (folder / "notes").chmod(0o777)
+
+    copy(f"{folder}/.", tmp_path / "new")
+
+    assert stat.S_IMODE((tmp_path / "outside").stat().st_mode) == 0o600
+    assert described(tmp_path / "new") == described(folder)
+
+
+def test_only_unfinished_copies_are_left_out(folder, tmp_path):
+    for name in ".copying-instructions", ".copying-0123456789ab":
+        (folder / name).write_text("text")
+
+    copy(folder, tmp_path / "new")
+
+    assert sorted(os.listdir(tmp_path / "new")) == [".copying-instructions", "model", "notes"]
+
+
+@pytest.mark.parametrize("is_lenient", [False, True])
+def test_a_file_that_cannot_be_read_fails_alone(folder, tmp_path, monkeypatch, is_lenient):
+    def refusing(real):  # No mode keeps root out.
+        def opened(path, *rest, **more):
+            if str(path).startswith(f"{folder}/secret"):
+                raise PermissionError(errno.EACCES, "Permission denied", path)
+            return real(path, *rest, **more)
+
+        return opened
+
+    (folder / "secret").write_text("text")
+    (folder / "secret.lock").touch()
+    monkeypatch.setattr(os, "open", refusing(os.open))
+    monkeypatch.setattr(builtins, "open", refusing(open))
+
+    failed = copy(folder, tmp_path / "new", sender=Sender(str(folder), is_lenient=is_lenient))[1]
+
+    assert [*map(str, failed)] == [f"{folder}/secret{e}: Permission denied" for e in ("", ".lock")]
+    assert sorted(os.listdir(tmp_path / "new")) == ["model", "notes"]
+
+
+def test_a_part_that_is_removed_under_a_copy_does_not_become_a_hole(folder, tmp_path, monkeypatch):
+    with pytest.raises(BadStream):
+        copy(folder / "model", tmp_path, cut=1_500_000)
+    [part] = tmp_path.glob(".copying-*/*")
+    request = Receiver.request
+    monkeypatch.setattr(Receiver, "request", lambda self: (part.unlink(), request(self))[1])
+
+    with pytest.raises(OSError, match="was removed"):
+        copy(folder / "model", tmp_path)
+
+    assert not (tmp_path / "model").exists()

@@ -12,10 +12,9 @@ from msgspec import Struct
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node.agent.send import naming
 from cluster_reconciler.executors.node.files import has_room, may_be_mistyped
 from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
-from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, wanted_in
+from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, naming, wanted_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, Bulk, open_bulk

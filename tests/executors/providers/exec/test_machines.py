@@ -5,14 +5,17 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from functools import partial
 
 import pytest
 
 import cluster_reconciler
 from cluster_reconciler import ProcessProvider, SshProvider
+from cluster_reconciler.actors.control.client import sync as client_sync
 from cluster_reconciler.executors.conformance.trial import STAY, Lease
 from cluster_reconciler.executors.inside import Visit, VisitFailed
+from cluster_reconciler.executors.node import sync
 from cluster_reconciler.executors.node.exec.main import Client, Ended
 from cluster_reconciler.executors.node.frames import Kind
 from cluster_reconciler.executors.providers.process import spawning
@@ -23,6 +26,7 @@ from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker.engines import IMAGE, until
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, read_until, sleepers
 from tests.kits.ssh.hosts import QUICK, Lab, run
+from tests.kits.variants import proofs, slow_variants
 from tests.proofs.ssh_start import unpacked
 
 
@@ -184,9 +188,9 @@ def test_term_just_after_a_frame_is_out_still_lets_the_visitor_say_why(monkeypat
             all_of(visit)
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("way", [*slow_variants("tar"), *proofs("tree")])
 def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_it(
-    lab, tmp_path, monkeypatch
+    lab, tmp_path, monkeypatch, way
 ):
     monkeypatch.setattr(link, "PING_S", 0.6)
     host, data = lab.isolated_host(), os.urandom(2_000_000)
@@ -197,12 +201,31 @@ def test_copies_that_fill_a_slow_link_for_longer_than_its_patience_do_not_break_
         run("tc", "qdisc", "add", "dev", host.cable, *slow)
         run(*host._prefix[:4], "tc", "qdisc", "add", "dev", "eth0", *slow)
 
-        node.takes_only_tar = True  # Any other copy of this size leaves the link.
+        node.takes_only_tar = way == "tar"
         node.put(tmp_path / "sent", "there")
         node.get("there", tmp_path / "back")
 
         assert (tmp_path / "back").read_bytes() == data
-        assert host.logins() == logins and not node.session.ends()
+        own_connections = 0 if way == "tar" else 2
+        assert host.logins() == logins + own_connections and not node.session.ends()
+
+
+@pytest.mark.slow
+def test_a_client_that_reads_for_longer_than_the_nodes_patience_is_no_break(
+    lab, tmp_path, monkeypatch
+):
+    def read_slowly(*given):
+        time.sleep(1.5 * link.PING_S * link.PINGS_MAX + 1)
+        return read(*given)
+
+    host, read = lab.host(), sync.Sender.read
+    monkeypatch.setattr(link, "PING_S", 0.6)
+    monkeypatch.setattr(client_sync, "BEAT_S", 0.1)
+    monkeypatch.setattr(client_sync, "RECONNECT_S", 0)
+    monkeypatch.setattr(sync.Sender, "read", read_slowly)
+    (tmp_path / "sent").write_bytes(os.urandom(500_000))
+    with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
+        assert Node(trial).put(tmp_path / "sent", ".") == (1, 500_000)
 
 
 @pytest.mark.parametrize("user", [(), spawning._USER], ids=["as root", "as any user"])

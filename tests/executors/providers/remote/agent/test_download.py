@@ -27,15 +27,15 @@ class Machine:
         self.work, self.sent, self.hashed = top / "work", [], []
         self.work.mkdir()
         files.note_start(str(top), ["*"])
-        receive, digest_of = Receiver.receive, send._digest_of
+        receive, digests = Receiver.receive, send.digests
 
         def receiving(receiver, blocks):
             self.sent += [receiver._entries[index].size for index in receiver.wanted]
             receive(receiver, blocks)
 
-        def hashing(entry, source):
-            self.hashed.append(entry.path)
-            return digest_of(entry, source)
+        def hashing(tree, indexes):
+            self.hashed += [tree.entries[index].path for index in indexes]
+            return digests(tree, indexes)
 
         @contextmanager
         def open_bulk(_link, request, _cancelled):
@@ -47,7 +47,7 @@ class Machine:
                 sending.result()
 
         monkeypatch.setattr(Receiver, "receive", receiving)
-        monkeypatch.setattr(send, "_digest_of", hashing)
+        monkeypatch.setattr(send, "digests", hashing)
         monkeypatch.setattr(download, "open_bulk", open_bulk)
 
     def fetch(self, folder, base=None, run="a"):
