@@ -132,7 +132,7 @@ class IncrementalReconciler:
         """When others cease to wait for each of these nodes.  Their own decisions don't tell."""
         self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()
-        self._views: dict[NodeGroupId, tuple[GangStep, bool]] = {}
+        self._views: dict[NodeGroupId, tuple[GangStep, bool, bool]] = {}
         """What the kept decisions have seen of each group with lives."""
         self._kept_lives: set[LogicalNodeId] = set()
         """The keys of `_kept` whose decision is of `LifeRules`."""
@@ -303,7 +303,8 @@ class IncrementalReconciler:
         groups.update(self._open, observed, desired, self._now)
         changed = sorted(groups.changed) if self._views else desired.lives
         for name in (one for job in changed for one in (job, *desired.followers.get(job, ()))):
-            view = groups.step(name, desired), not groups.awaited_jobs(name, desired)
+            is_owed = bool(groups.count(name, Condition.OWES_CHECKPOINTS))
+            view = groups.step(name, desired), not groups.awaited_jobs(name, desired), is_owed
             if self._views.get(name) != view:
                 self._views[name] = view
                 self._open |= dict.fromkeys(groups.members[name])

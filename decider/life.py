@@ -91,6 +91,17 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     after another run has moved them.  Empty for a fetch of an older release."""
     version: Version | None = None
     """Of a success that `up --failed` has kept, whose spec is that of the new run."""
+    saved_to: str = ""
+    """The newest copy of its checkpoints, until a fetch brings whole ones.  It becomes `resumes`
+    only on the next machine: on this one it would be unpacked over newer files."""
+    saved_at: datetime | None = None
+    """When the command wrote them."""
+    shared: tuple[str, ...] = ()
+    """See `LifeSpec`."""
+    has_progress: bool = False
+    """A copy was made since the latest start of the command."""
+    was_preempted: bool = False
+    """A node with `checkpoints` has lost its machine since that start."""
 
     @property
     def runs(self) -> bool:
@@ -130,9 +141,16 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         return None if self.end is None or (self.is_setup and self.set_up) else self.end.exit_code
 
     @property
+    def goes_on_from(self) -> str:
+        """The folder that its next machine gets.  Empty: it starts from scratch."""
+        if self.result is JobResult.SUCCEEDED:
+            return self.saved_to if type(self.fetch) is NotFetched else ""
+        return self.saved_to or self.fetched_to or self.resumes
+
+    @property
     def outputs(self) -> str:
         """The folder with its outputs, or else with those that `up --failed` goes on from."""
         if self.fetched_to or not self.resumes:
             return self.fetched_to
         is_awaited = self.result is not None and self.has_run and self.fetch is None
-        return "" if self.has_succeeded or is_awaited else self.resumes
+        return "" if self.has_succeeded or is_awaited else self.saved_to or self.resumes

@@ -107,6 +107,7 @@ class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     code: str = ""
     inputs: tuple[str, ...] = ()
     addresses: Addresses = ()
+    shared: tuple[str, ...] = ()
 
 
 @final

@@ -279,9 +279,12 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
         variables |= _of_the_gang(life, spec)
     copy = spec.shape.options.get(COPY, "")
     named = spec.boot.lifecycle.inputs if spec.boot.lifecycle else {}
-    return LifeSpec(
+    asked = LifeSpec(
         life.number, life.is_setup, variables, copy, life.code, life.inputs, life.resumes, named
     )
+    if life.shared and spec.boot.lifecycle:
+        return replace(asked, shared=life.shared, checkpoints=spec.boot.lifecycle.checkpoints)
+    return asked
 
 
 def _of_the_gang(life: Life, spec: LogicalNodeSpec) -> dict[str, str]:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.account import Bill
 from cluster_reconciler.decider.allowances import join_progress, stop_allowance
 from cluster_reconciler.decider.folding.lives import end_life
-from cluster_reconciler.decider.life import Ending, JobResult, Life
+from cluster_reconciler.decider.life import Ending, Life
 from cluster_reconciler.decider.plan import (
     Amend,
     BeginDelete,
@@ -179,6 +179,11 @@ def _apply_to_life(
             set_up="" if action.is_setup else life.set_up,
             has_run=life.has_run or not action.is_setup,
             origin=life.origin,
+            saved_to=life.saved_to,
+            saved_at=life.saved_at,
+            shared=action.shared,
+            has_progress=life.has_progress and action.is_setup,
+            was_preempted=life.was_preempted and action.is_setup,
         )
         return replace(node, life=following, addresses=action.addresses, stopped_by=None)
     if type(action) is EndLife:
@@ -196,6 +201,8 @@ def _apply_to_life(
             set_up=life.set_up,
             has_run=life.has_run,
             origin=life.origin,
+            saved_to=life.saved_to,
+            saved_at=life.saved_at,
         )
         failures = replace(node.retry, consecutive_failures=0, last_error=None)
         trial_time = _trial_of_change(node, action.desired, retry)
@@ -205,9 +212,14 @@ def _apply_to_life(
 
 def _carried_over(life: Life, *, renews: bool) -> Life:
     """What a node takes to its next machine."""
-    resumes = "" if life.result is JobResult.SUCCEEDED else life.fetched_to or life.resumes
+    resumes = life.goes_on_from
     carried = Life(life.number, resumes=resumes, origin=resumes and life.origin)
-    return carried if renews else replace(carried, tries=life.tries, size=life.size, code=life.code)
+    if resumes and life.saved_to:
+        carried = replace(carried, origin="", saved_to=resumes, saved_at=life.saved_at)
+    if renews:
+        return carried
+    carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
+    return replace(carried, tries=life.tries, size=life.size, code=life.code)
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:

@@ -38,6 +38,7 @@ from cluster_reconciler.executors.node.trees.listing import (
 )
 from cluster_reconciler.executors.node.trees.stream import Progress, write_at
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.shared_checkpoints import merged
 from cluster_reconciler.executors.snapshot_store import Draft
 from cluster_reconciler.executors.synced import sync_files, sync_folder
 from cluster_reconciler.messages import LifeSpec
@@ -90,9 +91,9 @@ def _read(folder: Folder, left_out: Sequence[str], stop: Event | None) -> Readin
 
 
 def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None = None) -> Tree:
-    """The content of `resumes`, and over it each of `inputs` as `outputs/NODE`, as far as they
-    exist; and over that the `named_inputs`, whose places stay free if they `are_linked`.  No file
-    is read: a key stands for one version of one file."""
+    """The content of `resumes` with that of `shared`, and over it each of `inputs` as
+    `outputs/NODE`, as far as they exist; and over that the `named_inputs`, whose places stay free
+    if they `are_linked`.  No file is read: a key stands for one version of one file."""
     found: dict[str, str] = {}
 
     def put(path: str, full: str) -> None:
@@ -116,6 +117,8 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
     try:
         if os.path.isdir(resumes := place(life.resumes)):
             put_content("", resumes)
+        if life.shared:
+            found = merged(found, [*map(place, life.shared)], life.checkpoints, stop)
         for given in life.inputs:
             if not os.path.isdir(folder := place(given)):
                 continue

@@ -88,6 +88,7 @@ from cluster_reconciler.messages.observations import (
     OperationSucceeded,
     OutputsAbandoned,
     RateObserved,
+    Saved,
     SessionObservation,
     SwactorJoined,
 )
@@ -215,6 +216,7 @@ __all__ = [
     "RunNodeGroupSpec",
     "RunPass",
     "SafetyTick",
+    "Saved",
     "SessionObservation",
     "ShapeError",
     "ShapeRefused",

@@ -27,6 +27,7 @@ TIMES = frozenset(
         "time_limit",
         "fetch_timeout",
         "setup_time",
+        "checkpoint_every",
         "margin",
         "replace_after",
         "gather_timeout",

@@ -74,6 +74,8 @@ class Step(StrEnum):
     DONE_BEFORE_GANG = auto()
     """Its command has succeeded, and its result depends on the other members."""
     STOPPING = auto()
+    SAVED = auto()
+    """A copy of its checkpoints has arrived."""
     FETCHING = auto()
     FETCH_FAILED = auto()
     """The fetch of its outputs is tried again."""

@@ -14,6 +14,9 @@ from msgspec.structs import replace
 SETUP_TIME = timedelta(hours=1)
 """The default time limit of `setup`."""
 FETCH_TIMEOUT = timedelta(hours=1)
+CHECKPOINT_EVERY = timedelta(minutes=10)
+CHECKPOINTS = "checkpoints"
+"""The folder of their copies in `outputs_to`.  That of a node ends with a number."""
 GATHER_TIMEOUT = timedelta(minutes=15)
 RETRIES = 3
 ALL_MADE = ".cluster-reconciler-made*"
@@ -52,6 +55,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     inputs: dict[str, str] = {}
     """For each name in the working folder, the absolute path of a file or folder on the
     reconciler's machine.  A machine gets them once, before `setup`, so a change needs a new one."""
+    checkpoints: tuple[str, ...] = ()
+    """Those of `outputs` that are also copied while the command runs."""
+    checkpoint_every: timedelta | None = None
+    """The least time between two copies.  None: `CHECKPOINT_EVERY`."""
 
     def __hash__(self) -> int:
         """It was released as hashable, which `inputs` is not."""
@@ -61,6 +68,12 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     def time_to_set_up(self) -> timedelta:
         """`setup_time`, or its default."""
         return self.setup_time or SETUP_TIME
+
+    @property
+    def shares_checkpoints(self) -> bool:
+        """Whether each start of the gang gets the checkpoints of all members.  On a machine that
+        stays they would be mixed with newer files."""
+        return self.together and bool(self.checkpoints) and self.restart_on == "new-machine"
 
     @property
     def resume_timeout(self) -> timedelta:
@@ -87,6 +100,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             outputs_to="",
             fetch_timeout=FETCH_TIMEOUT,
             setup_time=None,
+            checkpoints=(),
+            checkpoint_every=None,
         )
 
 
@@ -137,6 +152,9 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
             yield f"outputs cannot have {path!r}: {why}; give a relative path such as 'model.pt'"
     if lifecycle.outputs and not lifecycle.outputs_to.startswith("/"):
         yield f"outputs need an absolute path in outputs_to, found {lifecycle.outputs_to!r}"
+    for path in lifecycle.checkpoints:
+        if path not in lifecycle.outputs:
+            yield f"the checkpoint {path!r} is not in outputs; add it there too"
     for name, source in lifecycle.inputs.items():
         if why := why_no_input(name, sorted(lifecycle.inputs.keys() - {name})):
             yield f"inputs cannot have the name {name!r}: {why}"

@@ -35,11 +35,16 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     origins: dict[str, str] = {}
     """For the fetched folders, which another run may take over before they are read: the id of the
     fetch that is meant.  See `executors.origins.find`."""
+    shared: tuple[str, ...] = ()
+    """The `resumes` of all members of its gang.  Of what matches `checkpoints` in these folders,
+    the node gets the newest file of each path, in place of its own."""
+    checkpoints: tuple[str, ...] = ()
+    """Only with `shared`."""
 
     @property
     def has_inputs(self) -> bool:
         """Whether a machine needs more than the code before its first life."""
-        return bool(self.inputs or self.resumes or self.named_inputs)
+        return bool(self.inputs or self.resumes or self.named_inputs or self.shared)
 
 
 class EndCause(StrEnum):
@@ -122,6 +127,8 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     origin: str | UnsetType = UNSET
     """The id in the folder's record, which the reconciler fills in.  Unset, it is left out of the
     checksums of traces."""
+    is_cut: bool | UnsetType = UNSET
+    """Its `checkpoints` are not known to be whole: the command may have ended during a save."""
 
 
 @final

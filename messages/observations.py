@@ -116,6 +116,16 @@ class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """It has also been billed for this time, during which the driver's clock stood still."""
 
 
+@final
+class Saved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
+    """A whole copy of the `checkpoints` that this life has written is on the reconciler's disk."""
+
+    life: int
+    folder: str
+    ago: timedelta = timedelta(0)
+    """The time since the command wrote them."""
+
+
 def shell_code(code: int | None) -> int | None:
     """An exit code as a shell gives it: 128 + N for signal N."""
     return code if code is None or code >= 0 else 128 - code
@@ -134,4 +144,5 @@ NodeObservation = (
     | OutputsAbandoned
     | CleanupUnblocked
     | RateObserved
+    | Saved
 )

@@ -48,6 +48,8 @@ class Options(argparse.Namespace):
     inputs: list[str]
     env_file: list[str]
     outputs: list[str]
+    checkpoints: list[str]
+    checkpoint_every: timedelta | None
     outputs_to: str | None
     name: str | None
 
@@ -353,6 +355,8 @@ def _add_run(parser: Parser) -> None:
     add("--setup-time", type=duration, metavar="TIME", help="the limit of --setup; default: 1h")
     many("--inputs", metavar="[NAME=]PATH", help="give each node this data; may be repeated")
     many("--outputs", metavar="PATH", help="fetch this to outputs/NODE/; may be repeated")
+    many("--checkpoints", metavar="PATH", help="an output that is also copied during the run")
+    add("--checkpoint-every", type=duration, metavar="TIME", help="how often; default: 10m")
     add("--outputs-to", metavar="FOLDER", help="fetch to FOLDER/NODE/ instead")
     many("--notify", metavar="TARGET", help="tell a webhook (env:NAME) or a command of the end")
     add("--name", help="the name of the run; default: a new one")

@@ -54,7 +54,10 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
     if options.count < 1:
         raise RequestRefused("-n: expected at least 1 node")
-    if options.outputs_to is not None and not options.outputs:
+    fetches, every = options.outputs or options.checkpoints, options.checkpoint_every
+    if every is not None and not options.checkpoints:
+        raise RequestRefused("--checkpoint-every: there is nothing to copy; add --checkpoints PATH")
+    if options.outputs_to is not None and not fetches:
         raise RequestRefused("--outputs-to: there is nothing to fetch; add --outputs PATH")
     outputs_to = here / os.path.expanduser(options.outputs_to or OUTPUTS_TO)
     hosts = [*options.hosts]  # An entry may be a list in Slurm's notation: a,b[1-4,7].
@@ -76,7 +79,9 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "inputs": _inputs(options.inputs, here) or None,
         "env_file": [str(here / os.path.expanduser(file)) for file in options.env_file] or None,
         "outputs": options.outputs or None,
-        "outputs_to": str(outputs_to) if options.outputs else None,
+        "checkpoints": options.checkpoints or None,
+        "checkpoint_every": None if every is None else _exactly(every),
+        "outputs_to": str(outputs_to) if fetches else None,
         "env": _variables(options),
         "provider": "hosts" if hosts else None,
     }

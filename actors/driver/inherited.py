@@ -90,7 +90,8 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
             and node.life.runs
             and node.record.group_id in driver.desired.lives
         ):
-            life = replace(node.life, inputs=rules.inputs(node.record.group_id))
+            group_id = node.record.group_id
+            life = replace(node.life, inputs=rules.inputs(group_id), shared=rules.shared(group_id))
             driver.state.nodes[node_id] = replace(node, life=life)
     driver.restarts.update(inherited.restarts)
     if driver.state.gatherings is not None:

@@ -53,6 +53,8 @@ def life_events(
             yield News(
                 EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
             )
+    if now.saved_to not in {"", was.saved_to}:
+        yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
     if now.fetch != was.fetch:
         yield from _fetch(node, now)
 
@@ -96,6 +98,9 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
                 moved = f"; what was there is now in {earlier}" if earlier else ""
                 what = f"{counted(files, 'file')} ({size_text(size)})"
                 yield News(EventKind.FETCHED, f"fetched {what} to {life.fetched_to}{moved}")
+            if files and life.saved_to and not life.has_succeeded:
+                why = "its last checkpoints may be incomplete"
+                yield News(EventKind.WARNING, f"{why}, so it would go on from {life.saved_to}")
             # An unfinished job is not expected to have its results.
             if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
                 yield News(EventKind.WARNING, f"has no output {listed(missing)}")

@@ -75,6 +75,8 @@ class Lives:
                 found["exit_code"] = code
         if outputs := life.outputs:
             found["outputs"], found["origin"] = outputs, life.origin or None
+        if life.saved_to:
+            found["checkpoint"], found["checkpoint_at"] = life.saved_to, life.saved_at
         if type(life.fetch) is Fetched:
             found["missing_outputs"] = life.fetch.missing
         return found | self._versions.fields(node) if node else found

@@ -151,6 +151,10 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """Of a job whose command has succeeded.  It is equal for equal commands."""
     has_old_command: bool = False
     """It has succeeded with another command, setup, image or `env` than its group has now."""
+    checkpoint: str | None = None
+    """The newest copy of its `checkpoints`, unless a fetch has brought later ones."""
+    checkpoint_at: datetime | None = None
+    """When its command wrote them."""
     is_idle: bool = False
     """It costs money or holds GPUs, and has been idle for five minutes."""
     wait_kind: WaitKind | None = None

@@ -7,7 +7,7 @@ folders that it puts back or passes on by these ids, because other runs may shar
 import os
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -66,7 +66,7 @@ class Provenance:
             return provisioner.carry_out(command)
         if type(command) is StartBootstrap and not command.adopt_only:
             asked = command.session.life
-            if asked is not None and (asked.inputs or asked.resumes):
+            if asked is not None and (asked.inputs or asked.resumes or asked.shared):
                 session = replace(command.session, life=self._with_own_folders(node, life, asked))
                 command = replace(command, session=session)
         if type(command) is not FetchOutputs and type(command) is not DestroyLease:
@@ -123,8 +123,19 @@ class Provenance:
         elif not workdir and life.origin:
             resumes = ""  # The user has removed it, and another run may fill it again.
         self._supplied[name] = node.attempt
+        if asked.shared:
+            asked = replace(asked, shared=tuple(self._of_members(node, asked.shared)))
         known = {folder: fetch for folder, fetch in ids.items() if folder and fetch}
         return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
+
+    def _of_members(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
+        """Where these folders of its gang are now, as far as they are still the gang's own."""
+        for name, member in [*self._state().nodes.items()]:
+            if (life := member.life) and member.record.group_id == node.record.group_id:
+                for folder in {life.resumes, life.goes_on_from}.intersection(folders):
+                    fetch = self._own_fetch_in(folder, member) or life.origin
+                    if os.path.lexists(folder):
+                        yield from filter(None, [self._place(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode) -> str:
         """Any checkpoint of this job counts: the user may have moved an earlier one back, or a kill

@@ -73,10 +73,11 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
             return view
         if (result := results.get(name)) and name not in outdated:
             return replace(with_result(view, node, result, versions), state="finishing")
+        view = replace(view, checkpoint=life.saved_to or None, checkpoint_at=life.saved_at)
         was_done = life.has_succeeded and (life.result or not lifecycle_of(node).together)
         if was_done and view.result is None:
             # It was to run again, and `up --failed` must not go on from its old results.
-            return replace(view, outputs=None, origin=None)
+            return replace(view, outputs=None, origin=None, checkpoint=None, checkpoint_at=None)
         if life.fetched_to:
             return replace(view, outputs=life.fetched_to, origin=life.origin or None)
         return view

@@ -156,4 +156,6 @@ def _view(node: NodeStatus) -> NodeView:
         code=node.code,
         command_digest=node.command_digest,
         has_old_command=node.has_old_command,
+        checkpoint=node.checkpoint,
+        checkpoint_at=node.checkpoint_at,
     )

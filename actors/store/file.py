@@ -188,6 +188,8 @@ def version_of(stored: Stored) -> int:
     """An older release ignores the fields that it does not know, so it must refuse such a file."""
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
+    if any(one.checkpoints or one.checkpoint_every for one in lifecycles):
+        return 5
     if any(boot.env_file for boot in boots) or any(e.inputs or e.setup_time for e in lifecycles):
         return 5
     if any(boot.before_stop for boot in boots):

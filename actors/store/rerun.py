@@ -29,6 +29,9 @@ class EarlierJob(Struct, frozen=True):
     outputs: str
     origin: str = ""
     version: Version = Version()
+    saved_to: str = ""
+    """It is put back in place of `outputs`."""
+    saved_at: datetime | None = None
 
 
 def continued(
@@ -51,6 +54,8 @@ def continued(
             life = replace(
                 life, end=end, size=size, result=JobResult.SUCCEEDED, version=job.version
             )
+        elif job.saved_to:
+            life = replace(life, saved_to=job.saved_to, saved_at=job.saved_at)
         elif not job.outputs:
             continue
         key, attempt = keys[spec.group_id], NodeAttemptId(job.attempt)

@@ -216,6 +216,5 @@ class RunRecord:
 def _lasting(life: Life) -> Life:
     """The next process begins its own waits, and its own fetch."""
     fetch = None if type(life.fetch) is Fetching else life.fetch
-    return replace(
-        life, next_at=None, peers=(), inputs=(), fetch=fetch, fetched_most=0, stuck_since=None
-    )
+    life = replace(life, peers=(), inputs=(), shared=())
+    return replace(life, next_at=None, fetch=fetch, fetched_most=0, stuck_since=None)

@@ -41,6 +41,7 @@ from cluster_reconciler.messages import (
     OutputsAbandoned,
     PlannedEffect,
     RateObserved,
+    Saved,
     SwactorJoined,
     UpdateDesired,
     is_adopt_only,
@@ -176,6 +177,8 @@ def _observation(observation: NodeObservation) -> str:  # noqa: PLR0912 - a case
             return f"lost: {one_line(reason)}"
         case OutputsAbandoned():
             return "its outputs are abandoned"
+        case Saved(life, folder):
+            return f"the checkpoints of life {life} are copied to {one_line(folder)}"
         case CleanupUnblocked():
             return "its cleanup can go on"
         case RateObserved(per_hour):

@@ -41,6 +41,8 @@ def fail_attempt(
     if (life := node.life) is not None and life.runs:
         end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
         node = replace(without_session(node), life=replace(life, end=end, tries=life.tries + 1))
+    if life is not None and life.has_run and (life.runs or lifecycle_of(node).together):
+        node = preempted(node)
     if _is_unused_rental(node):
         node = replace(node, failed_rentals=node.failed_rentals + 1)
         if node.failed_rentals >= RENTALS_MAX:
@@ -57,6 +59,14 @@ def fail_attempt(
     )
 
 
+def preempted(node: ManagedNode) -> ManagedNode:
+    """Its machine has gone under its command.  In a gang that may show only after the command was
+    told to stop, because another member has noticed it first."""
+    if node.life is None or not lifecycle_of(node).checkpoints:
+        return node
+    return replace(node, life=replace(node.life, was_preempted=True))
+
+
 def _is_unused_rental(node: ManagedNode) -> bool:
     """A machine that is lost during a takeover has no endpoint either, but was in use."""
     record = node.record
@@ -71,7 +81,8 @@ def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode
     if node.life is None or not lifecycle_of(node).is_job:
         return node
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED)
-    return replace(node, life=replace(node.life, end=end, tries=lifecycle_of(node).tries))
+    tries = lifecycle_of(node).tries + bool(lifecycle_of(node).checkpoints)  # One may be excused.
+    return replace(node, life=replace(node.life, end=end, tries=tries))
 
 
 def count_failure(

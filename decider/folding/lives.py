@@ -13,6 +13,7 @@ from cluster_reconciler.decider.folding.failures import (
     count_failure,
     count_so_far,
     fail_attempt,
+    preempted,
     retry_at,
     with_failures,
 )
@@ -36,6 +37,7 @@ from cluster_reconciler.messages import (
     LifeEnd,
     NotFetched,
     RetryPolicy,
+    Saved,
 )
 
 FETCH_POLL = timedelta(milliseconds=200)
@@ -110,7 +112,21 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
         ),
         tries=life.tries + (result is JobResult.FAILED),
         set_up=set_up,
+        was_preempted=life.was_preempted or _is_preemption(node, life, end),
     )
+
+
+def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:
+    is_lost = end.cause is EndCause.LOST or (end.is_last and end.cause is EndCause.EXIT)
+    return (
+        is_lost and not (life.is_setup or end.is_success) and bool(lifecycle_of(node).checkpoints)
+    )
+
+
+def fold_saved(node: ManagedNode, life: Life, saved: Saved, now: datetime) -> ManagedNode:
+    """The node with a new copy of its checkpoints."""
+    at = now - max(timedelta(0), min(saved.ago, now - (life.began_at or now)))
+    return replace(node, life=replace(life, saved_to=saved.folder, saved_at=at, has_progress=True))
 
 
 def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: datetime) -> ManagedNode:
@@ -190,6 +206,10 @@ def fold_fetch(
         life = replace(life, fetch=answer, fetched_to="", stuck_since=None)
         if type(answer) is Fetched and answer.files:
             life = replace(life, fetched_to=outputs_folder(node), origin=answer.origin or "")
+        if type(answer) is NotFetched and lifecycle_of(node).together:
+            return preempted(replace(node, life=life))
+        if type(answer) is Fetched and _outdates_copy(node, life, answer):
+            life = replace(life, saved_to="", saved_at=None)
         return replace(node, life=life)
     if type(life.fetch) is NotFetched:
         return node  # They were abandoned while the question was out.
@@ -198,6 +218,15 @@ def fold_fetch(
     at = deadline_after(now, FETCH_POLL, retry)
     waiting = replace(node, retry=replace(node.retry, next_effect_at=at))
     return _unless_stuck(waiting, replace(life, fetch=answer), "nothing arrives", now)
+
+
+def _outdates_copy(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
+    """A fetch is never older than a copy, but it may be torn, or lack the checkpoints."""
+    if life.result is JobResult.SUCCEEDED:
+        return True
+    wanted = {*lifecycle_of(node).checkpoints}
+    is_unfit = wanted and (fetched.is_cut is True or wanted <= {*fetched.missing})
+    return bool(fetched.files) and not is_unfit
 
 
 def fold_failed_fetch(

@@ -13,12 +13,13 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.failures import fail_attempt, fail_progress, progress_is_due
-from cluster_reconciler.decider.folding.lives import abandon_outputs
+from cluster_reconciler.decider.folding.lives import abandon_outputs, fold_saved
 from cluster_reconciler.decider.folding.results import fold_failure, fold_success
 from cluster_reconciler.decider.folding.sessions import fold_session, is_mere_news, says_nothing_new
 from cluster_reconciler.decider.retry import deadline_after
 from cluster_reconciler.decider.state import (
     DELETING,
+    DESTROYED,
     ManagedNode,
     Missing,
     has_ambiguous_start,
@@ -33,6 +34,7 @@ from cluster_reconciler.messages import (
     CommandEnded,
     Disposition,
     EffectError,
+    Fetched,
     NodeLost,
     NodeMissing,
     NodeObservation,
@@ -42,6 +44,7 @@ from cluster_reconciler.messages import (
     OperationSucceeded,
     OutputsAbandoned,
     RateObserved,
+    Saved,
     SessionObservation,
     SwactorJoined,
 )
@@ -76,6 +79,9 @@ def fold(
     if type(observation) is RateObserved:
         assert node.bill is not None, "refusal lets it through only with a bill"
         return replace(node, bill=node.bill.at_rate(observation.per_hour, now, observation.unseen))
+    if type(observation) is Saved:
+        assert node.life is not None, "refusal lets it through only for a life"
+        return fold_saved(node, node.life, observation, now)
     if type(observation) is CleanupUnblocked:
         return replace(node, retry=replace(node.retry, next_effect_at=None))
     if type(observation) is NodeMissing:
@@ -102,9 +108,20 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
     if type(observation) is RateObserved:
         is_usable = 0 <= observation.per_hour <= DOLLARS_MAX and observation.unseen >= timedelta(0)
         return None if node.bill and is_usable else "the node has no bill, or that is no rate"
+    if type(observation) is Saved:
+        return _saved_refusal(node, observation)
     if node.life is not None or type(observation) is CommandEnded:
         return _life_refusal(node, observation)
     return _session_refusal(node, observation)
+
+
+def _saved_refusal(node: ManagedNode, saved: Saved) -> str | None:
+    """A copy that was whole just before its machine was lost still counts."""
+    life = node.life
+    if life is None or life.number != saved.life or life.is_setup or not life.has_run:
+        return f"stale: the node's command is not at life {saved.life}"
+    is_over = life.result or type(life.fetch) is Fetched or node.record.stage is DESTROYED
+    return "stale: the life is over" if is_over or not saved.folder else None
 
 
 def _life_refusal(node: ManagedNode, observation: SessionObservation) -> str | None:

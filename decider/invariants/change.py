@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.decider.folding.sessions import ORDERED_STAGES
 from cluster_reconciler.decider.invariants.limits import awaits_repair
-from cluster_reconciler.decider.invariants.lives import check_life_change
+from cluster_reconciler.decider.invariants.lives import check_life_change, check_put_back
 from cluster_reconciler.decider.invariants.node import CREATING, RELEASING, facts_of
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.state import (
@@ -84,12 +84,15 @@ def _check_fresh(
     )
     if (life := new.life) is not None:
         carried = Life(life.number, tries=life.tries, size=life.size, code=life.code)
+        carried = replace(carried, saved_to=life.saved_to, saved_at=life.saved_at)
+        carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
         fresh = replace(fresh, life=replace(carried, resumes=life.resumes, origin=life.origin))
     assert new == fresh, f"{node_id}: a new attempt has old values: {_differing(fresh, new)}"
 
 
 def _check_restart(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
     assert old.record.stage is NodeStage.DESTROYED, f"{node_id}: restarted before destroyed"
+    check_put_back(node_id, old.life, new.life)
     if new.trial_time is not None and new.retry == RetryState():
         old = replace(old, retry=new.retry)  # A change: `paced.py` checks the cause.
     count, was = new.retry.consecutive_failures, old.retry.consecutive_failures

@@ -3,6 +3,9 @@
 - No success is repeated, unless the job's work was changed or its restart was asked for.
 - No machine goes before its outputs are fetched or named as lost.
 - No two lives of a node, and no two epochs of a gang, run at the same time.
+- A copy of checkpoints gives way only to a newer one or to a fetch that is not cut.  It is put back
+  on the next machine, and never on the same.
+- A try is given back only after a new copy and a lost machine.
 - `parallel`, `after` and `max_unavailable` hold.
 - No member of a gang holds a machine in vain for longer than `gather_timeout`.
 - A member that was released gives its machine back at once, and asks for no other.
@@ -99,6 +102,19 @@ def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode
         assert answered is OperationKind.STOP_COMMAND, f"{node_id}: stopped by {answered}"
     if isinstance(was.fetch, Fetched):
         assert now.fetch == was.fetch, f"{node_id}: forgot that its outputs are fetched"
+    assert now.resumes == was.resumes, f"{node_id}: {now.resumes} would replace newer files"
+    if was.saved_to and not now.saved_to:
+        is_whole = isinstance(now.fetch, Fetched) and now.fetch.is_cut is not True
+        is_needed = _lifecycle(new).checkpoints and not now.has_succeeded
+        assert is_whole or not is_needed, f"{node_id}: forgot its copy {was.saved_to}"
+    if now.runs and not was.runs and not now.is_setup:
+        assert not now.has_progress, f"{node_id}: begins with the progress of an earlier try"
+
+
+def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -> None:
+    """Check the step from one attempt to the next."""
+    if was is not None and now is not None and was.saved_to and not was.has_succeeded:
+        assert now.resumes == was.saved_to, f"{node_id}: gets {now.resumes!r}, not {was.saved_to}"
 
 
 def check_lives(
@@ -113,6 +129,8 @@ def check_lives(
         if node is not None and node.life is not None:
             _check_success_is_kept(node, node.life, action, desired, groups[node.record.group_id])
             _check_effect(node, node.life, action, now)
+            if isinstance(action, NextLife):
+                _check_next_life(node, node.life, action, groups[node.record.group_id])
         if isinstance(action, Insert | Restart):
             _check_after(action, desired, groups)
     for name, group in desired.lives.items():
@@ -156,6 +174,17 @@ def _check_success_is_kept(
         ):
             return
     assert asked == (node.attempt, life.number), f"{node_id}: {action} repeats a success"
+
+
+def _check_next_life(
+    node: ManagedNode, life: Life, action: NextLife, group: list[ManagedNode]
+) -> None:
+    lives = [one.life for one in (group if _lifecycle(node).together else [node]) if one.life]
+    is_free = any(one.has_progress for one in lives) and any(one.was_preempted for one in lives)
+    assert action.tries >= life.tries - is_free, f"{action.node}: gets a try back for nothing"
+    if _lifecycle(node).shares_checkpoints:
+        assert not life.has_run, f"{action.node}: starts again beside its own old checkpoints"
+        assert life.resumes in {"", *action.shared}, f"{action.node}: its own are not shared"
 
 
 def _check_effect(node: ManagedNode, life: Life, action: NodeAction, now: datetime) -> None:

@@ -61,6 +61,12 @@ class Condition(Enum):
     """Its command could start now."""
     EXHAUSTED = auto()
     """It has used up its tries."""
+    OVERDRAWN = auto()
+    """Even if one is excused."""
+    HAS_PROGRESS = auto()
+    WAS_PREEMPTED = auto()
+    OWES_CHECKPOINTS = auto()
+    """Its gang shares them, and its machine may have newer ones than are known here."""
     CONCLUDED = auto()
     SUCCEEDED = auto()
     """This and FAILED also say that its machine is gone."""
@@ -143,7 +149,13 @@ def is_borrowed(node: ManagedNode) -> bool:
 def is_exhausted(node: ManagedNode, life: Life) -> bool:
     """Whether a job has no try left."""
     lifecycle = lifecycle_of(node)
-    return lifecycle.is_job and life.tries >= lifecycle.tries and not life.has_succeeded
+    tries = life.tries - is_excused(node, life)
+    return lifecycle.is_job and tries >= lifecycle.tries and not life.has_succeeded
+
+
+def is_excused(node: ManagedNode, life: Life) -> bool:
+    """Whether its latest try does not count.  Each such try needs a new copy of its own."""
+    return life.has_progress and life.was_preempted and lifecycle_of(node).restart != "never"
 
 
 class Groups:
@@ -235,13 +247,18 @@ class Groups:
         if counts[Condition.IN_STEP] == spec.count:
             return GangStep.WHOLE
         is_quiet = not counts[Condition.BUSY]
-        if counts[Condition.EXHAUSTED]:
+        if counts[Condition.OVERDRAWN if self.is_excused(group) else Condition.EXHAUSTED]:
             is_current = not counts[Condition.OUTDATED] and counts[Condition.EXISTS] >= spec.count
             return GangStep.FAIL if is_quiet and is_current else GangStep.STOP
         if counts[Condition.MAY_BE_DONE] == spec.count:
             return GangStep.STOP
         is_prepared = counts[Condition.PREPARED] == spec.count
         return GangStep.START if is_quiet and is_prepared else GangStep.GATHER
+
+    def is_excused(self, gang: NodeGroupId) -> bool:
+        """`is_excused` for a gang.  Often one member saves, another is lost, and a third exits."""
+        counts = self._counts[gang]
+        return bool(counts[Condition.HAS_PROGRESS] and counts[Condition.WAS_PREEMPTED])
 
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
         """Those in the group's `after` that have not succeeded."""
@@ -333,6 +350,9 @@ def _conditions(
         Condition.OUTDATED: outdated,
         Condition.BUSY: life.may_run,
         Condition.CONCLUDED: concluded,
+        Condition.OWES_CHECKPOINTS: life.has_run
+        and not is_gone
+        and lifecycle_of(node).shares_checkpoints,
         Condition.SUCCEEDED: rests and life.outcome is JobResult.SUCCEEDED,
         Condition.FAILED: rests and life.outcome is JobResult.FAILED,
         Condition.LEFT_OUT: rests and life.outcome is JobResult.FAILED and spec is None,
@@ -346,6 +366,11 @@ def _conditions(
             and not (outdated or life.is_setup)
             and (life.may_run or life.has_succeeded),
             Condition.EXHAUSTED: not outdated and is_exhausted(node, life),
+            Condition.OVERDRAWN: not outdated
+            and is_exhausted(node, life)
+            and life.tries > lifecycle_of(node).tries,
+            Condition.HAS_PROGRESS: life.has_progress and lifecycle_of(node).restart != "never",
+            Condition.WAS_PREEMPTED: life.was_preempted,
             Condition.PREPARED: _is_prepared(node, life, spec, now)
             and not (outdated or must_leave(node, life, desired))
             and not awaited(node, observed, desired),
@@ -374,7 +399,7 @@ def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
     """Whether a node that is not desired stays in the state: `start` must not repeat a success,
     and gives unfinished work its outputs back."""
     life = node.life or Life()
-    has_history = life.result or life.has_succeeded or life.fetched_to or life.resumes
+    has_history = life.result or life.has_succeeded or life.goes_on_from
     return bool(has_history) and node.record.logical_node_id in desired.stopped
 
 

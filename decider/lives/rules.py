@@ -25,9 +25,11 @@ from cluster_reconciler.decider.addresses import (
 from cluster_reconciler.decider.changes import decide_paced, is_spared
 from cluster_reconciler.decider.life import Ending, JobResult, Life
 from cluster_reconciler.decider.lives.groups import (
+    Condition,
     GangStep,
     Groups,
     is_borrowed,
+    is_excused,
     is_kept,
     is_outdated,
     must_leave,
@@ -60,6 +62,7 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.messages import (
     FetchOutputs,
+    Lifecycle,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeGroupId,
@@ -91,6 +94,7 @@ class LifeRules:
         self._observed, self._desired, self._groups, self._now = observed, desired, groups, now
         self._gangs: dict[NodeGroupId, _Gang] = {}
         self._inputs: dict[NodeGroupId, tuple[str, ...]] = {}
+        self._shared: dict[NodeGroupId, tuple[str, ...]] = {}
 
     def decide(self, node_id: LogicalNodeId) -> NodeDecision:
         """The node's next step."""
@@ -220,6 +224,8 @@ class LifeRules:
         if not steps.due(life.next_at, now):
             return NodeDecision(None, life.next_at)
         starts = needs_setup(node, life) or step is not GangStep.GATHER
+        # A machine gets its files once, so a setup waits until those of all members are here.
+        starts = starts and not self._groups.count(spec.group_id, Condition.OWES_CHECKPOINTS)
         if holds or not starts or awaited(node, observed, desired):
             return WAITS
         return NodeDecision(self._next_life(node, life, spec))
@@ -258,7 +264,8 @@ class LifeRules:
     def _next_life(self, node: ManagedNode, life: Life, spec: LogicalNodeSpec) -> NextLife:
         desired = self._desired
         group, is_setup = desired.lives[spec.group_id], needs_setup(node, life)
-        start = _Gang(life.number, life.tries, life.code, (), None)
+        tries = life.tries - (is_excused(node, life) and not is_setup)
+        start = _Gang(life.number, tries, life.code, (), None)
         if lifecycle_of(node).together and not is_setup:
             start = self._gang(spec.group_id)
         references = desired.references.get(spec.group_id, ())
@@ -268,13 +275,24 @@ class LifeRules:
             life.number,
             number=start.number + 1,
             is_setup=is_setup,
-            tries=start.tries,
+            tries=max(0, start.tries),
             size=group.count,
             peers=start.peers,
             code=start.code or desired.shape.code.get(spec.group_id, ""),
             inputs=self.inputs(spec.group_id),
             addresses=addresses_for(spec, references, self._observed),
+            shared=self.shared(spec.group_id),
         )
+
+    def shared(self, group: NodeGroupId) -> tuple[str, ...]:
+        """See `LifeSpec.shared`."""
+        if group not in self._shared:
+            spec = self._desired.lives[group]
+            count = spec.count if (spec.boot.lifecycle or Lifecycle()).shares_checkpoints else 0
+            nodes = (self._observed.nodes.get(LogicalNodeId(f"{group}-{n}")) for n in range(count))
+            folders = (node.life.goes_on_from for node in nodes if node and node.life)
+            self._shared[group] = tuple(filter(None, folders))
+        return self._shared[group]
 
     def inputs(self, group: NodeGroupId) -> tuple[str, ...]:
         """The folders that the jobs in the group's `after` have filled in this run.  What a failed
@@ -303,7 +321,7 @@ class LifeRules:
             failures = (one for one in ends.items() if one[1].result is JobResult.FAILED)
             self._gangs[group] = _Gang(
                 max(life.number for life in lives.values()),
-                max(life.tries for life in lives.values()),
+                max(life.tries for life in lives.values()) - self._groups.is_excused(group),
                 next((life.code for life in lives.values() if life.code), ""),
                 tuple(host_of(n.record) for n in nodes.values() if n.record.connection),
                 min(failures, key=lambda failure: failure[1].at, default=None),

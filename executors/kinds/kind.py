@@ -35,6 +35,11 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
         """The value of a field of `Lifecycle`, in whichever form it is written."""
         return self.short.get(key, getattr(self.boot.lifecycle or Lifecycle(), key))
 
+    @property
+    def all_outputs(self) -> tuple[str, ...]:
+        """Its `outputs` and its `checkpoints`."""
+        return (*(self.of_lifecycle("outputs") or ()), *(self.of_lifecycle("checkpoints") or ()))
+
     def option(self, key: str, settings: Values) -> Any:  # noqa: ANN401
         """In its short form, in `shape.options`, or as the provider's default.  Else None."""
         return self.short.get(key, self.shape.options.get(key, settings.get(key)))

@@ -172,6 +172,10 @@ class NodeView(Struct, frozen=True, gc=False):
     """Of a job whose command has succeeded.  It is equal for equal commands."""
     has_old_command: bool = False
     """It has succeeded with another command, setup, image or `env` than its group has now."""
+    checkpoint: str | None = None
+    """The newest copy of its `checkpoints`, unless a fetch has brought later ones."""
+    checkpoint_at: datetime | None = None
+    """When its command wrote them."""
 
     def __post_init__(self) -> None:
         if self.wait_kind is None and self.waits_for:  # It is from an older reconciler.

@@ -28,6 +28,8 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
         exit_code=view.exit_code if life.exit_code is None else life.exit_code,
         outputs=life.outputs or None,
         origin=(life.outputs and life.origin) or None,
+        checkpoint=life.saved_to or None,
+        checkpoint_at=life.saved_at,
         missing_outputs=life.fetch.missing if type(life.fetch) is Fetched else (),
         **versions.fields(node),
     )

@@ -128,6 +128,8 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
             "" if node.state == "succeeded" and node.node not in done else home_of(node),
             node.origin or "",
             Version(node.code or "", node.command_digest or ""),
+            _copy_of(node),
+            node.checkpoint_at,
         )
         for node in results.nodes
         if node.attempt is not None
@@ -149,6 +151,12 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
         raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
     with suppress(OSError):  # Missing logs are no reason to refuse the run.
         shutil.copytree(last.path / "output", folder.path / "output", dirs_exist_ok=True)
+
+
+def _copy_of(job: NodeView) -> str:
+    """Without it, as after the user has removed it, the job gets its fetched outputs."""
+    folder = job.checkpoint or ""
+    return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
 
 
 def _place_of(job: NodeView) -> str | None:

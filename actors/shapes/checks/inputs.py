@@ -5,7 +5,12 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from cluster_reconciler.actors.shapes.checks.jobs import SEARCH_S, folder_of, place_of
+from cluster_reconciler.actors.shapes.checks.jobs import (
+    SEARCH_S,
+    folder_of,
+    output_entries,
+    place_of,
+)
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
@@ -98,8 +103,7 @@ def _judge_outputs(
     """A fetch would bring the data home, once for each node."""
     from cluster_reconciler.executors.node.files import covers, may_match_in
 
-    outputs = checked.groups[path].of_lifecycle("outputs")
-    for place, glob in entries(document, place_of(document, path, "outputs"), outputs):
+    for place, glob in output_entries(document, path, checked.groups[path]):
         if not document.has_fault(place) and (covers if is_file else may_match_in)(glob, name):
             cause = f"{quoted(glob)} would also fetch from the input {quoted(name)}"
             remedy = 'write the results to a folder of their own, and name that, such as "runs"'

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.shapes.schema.group_keys import (
 )
 from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
-from cluster_reconciler.executors.kinds.key import Path, entries
+from cluster_reconciler.executors.kinds.key import Path, as_text, entries
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
 from cluster_reconciler.executors.text import nearest, quoted, some
@@ -28,7 +28,15 @@ from cluster_reconciler.messages.lifecycle import why_no_output
 if TYPE_CHECKING:
     from cluster_reconciler.executors.copied_files import Differences
 
-_DECISIVE = ("restart", "together", "command", "start_swactor_command", "outputs", "group_id")
+_DECISIVE = (
+    "restart",
+    "together",
+    "command",
+    "start_swactor_command",
+    "outputs",
+    "checkpoints",
+    "group_id",
+)
 """A key with a fault looks as if it were left out, and conflicts would follow from that."""
 
 SHARED_FOLDER = "all nodes run in one folder, so outputs with the same name overwrite each other"
@@ -74,7 +82,7 @@ def judge_output_folders(
     """
     for path, group in checked.groups.items():
         place = place_of(document, path, "outputs_to")
-        if not group.of_lifecycle("outputs") or document.has_fault(place):
+        if not group.all_outputs or document.has_fault(place):
             continue
         given = group.of_lifecycle("outputs_to") or OUTPUTS_TO
         folder = existing = os.path.normpath(full_path(document.file, given))
@@ -118,7 +126,7 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
     writers: dict[tuple[str, str, str], str] = {}
     for path, group in checked.groups.items():
         folder = folder_of("workdir", checked, path)[1]
-        outputs = group.of_lifecycle("outputs") if folder and group.count else ()
+        outputs = group.all_outputs if folder and group.count else ()
         for output in outputs:
             place = os.path.normpath(full_path(document.file, folder))
             key = group.provider, place, os.path.normpath(output)
@@ -172,10 +180,16 @@ def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | Non
     return next((nearest(name, names - {group.group_id}) for name in unknown), None)
 
 
+def output_entries(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[Path, str]]:
+    """Each entry of `outputs` and `checkpoints`, with its place."""
+    for key in ("outputs", "checkpoints"):
+        yield from entries(document, place_of(document, path, key), group.of_lifecycle(key))
+
+
 def _judge_group(document: Document, checked: Checked, path: Path) -> None:
     group, of_outputs = checked.groups[path], place_of(document, path, "outputs")
-    outputs, is_gang = group.of_lifecycle("outputs"), group.of_lifecycle("together")
-    for place, text in entries(document, of_outputs, outputs):
+    outputs, is_gang = group.all_outputs, group.of_lifecycle("together")
+    for place, text in output_entries(document, path, group):
         if why := why_no_output(HOME.sub("~/", text)):
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
             document.fault(place, "a path in the node's working folder", quoted(text), hint=hint)
@@ -204,19 +218,33 @@ def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tu
     is_idle = group.of_lifecycle("setup_time") and not group.of_lifecycle("setup")
     if is_idle and is_written("setup_time") and not document.was_tried("setup", path):
         yield "setup_time", "this group has no setup", "add one, or remove setup_time"
+    is_idle = group.of_lifecycle("checkpoint_every") and not group.of_lifecycle("checkpoints")
+    if is_idle and is_written("checkpoint_every") and not document.was_tried("checkpoints", path):
+        remedy = 'name them, such as checkpoints = ["ckpt"], or remove checkpoint_every'
+        yield "checkpoint_every", "this group has no checkpoints", remedy
     for key in ("outputs_to", "fetch_timeout"):
-        if not group.of_lifecycle("outputs") and group.of_lifecycle(key) and is_written(key):
+        if not group.all_outputs and group.of_lifecycle(key) and is_written(key):
             remedy = f'name them, such as outputs = ["model.pt"], or remove {key}'
             yield key, "this group has no outputs to fetch", remedy
 
 
 def judge_missing_outputs(document: Document, checked: Checked) -> None:
-    """For a start.  Only with `copy`, whose user may expect the results beside the code."""
+    """For a start.  With `spot`, and with `copy`, whose user may expect results beside the code."""
     how = "with --outputs" if document.is_from_options else "in outputs, or write outputs = []"
     for path, group in checked.groups.items():
         is_job = group.count and group.of_lifecycle("restart") != "always"
         is_declared = place_of(document, path, "outputs") in document.places
-        if is_job and not is_declared and folder_of("copy", checked, path)[1]:
+        is_spot = as_text(group.option("spot", checked.providers[group.provider].settings) or "")
+        has_key = place_of(document, path, "checkpoints") in document.places
+        if is_job and is_spot == "true" and not has_key:
+            cause = "a spot machine can be taken away at any time, with all that the job has saved"
+            remedy = 'name its checkpoints, as in checkpoints = ["ckpt"], or write checkpoints = []'
+            document.notice(path, f"{cause}; {remedy}")
+        if (
+            is_job
+            and not (is_declared or group.all_outputs)
+            and folder_of("copy", checked, path)[1]
+        ):
             cause = "the job works in a copy on its machine, and no file that it makes is fetched"
             document.notice(path, f"{cause}; name its results {how}")
 
@@ -236,8 +264,9 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
         if given and not document.has_fault(place):
             places.setdefault(folder := os.path.normpath(full_path(document.file, given)), place)
             inputs[folder] = inputs.get(folder, {*lifecycle.inputs}) & {*lifecycle.inputs}
-            place = place_of(document, path, "outputs")
-            if lifecycle.outputs and not document.has_fault(place):
+            keys = ("outputs", "checkpoints") if group.of_lifecycle("outputs") else ("checkpoints",)
+            place, *more = (place_of(document, path, key) for key in keys)
+            if lifecycle.outputs and not any(map(document.has_fault, (place, *more))):
                 outputs.setdefault(folder, {}).setdefault(tuple(lifecycle.outputs), place)
     for folder, place in places.items():
         own = outputs.get(folder, {})

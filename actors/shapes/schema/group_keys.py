@@ -194,7 +194,8 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "Where the command starts again.  On the same machine, its files stay.  Default: "
             '"same-machine" for a job, on a built-in cloud or scheduler, and with `setup`, '
-            '`time_limit`, `together`, `inputs`, `outputs` or `after`; else "new-machine".',
+            '`time_limit`, `together`, `inputs`, `outputs` or `after`; else "new-machine", as also '
+            "for a gang with `checkpoints`.",
             choices=get_args(RestartPlace),
             to="boot.lifecycle.restart_on",
         ),
@@ -255,6 +256,24 @@ class GroupKeys(TypedDict, total=False):
             "is removed.",
             to="boot.lifecycle.outputs",
             replaces=False,
+        ),
+    ]
+    checkpoints: Annotated[
+        Texts | str | PathText,
+        Key(
+            "Outputs that are also copied while the command runs.  After a lost machine, the "
+            "newest copy is put back.",
+            to="boot.lifecycle.checkpoints",
+            replaces=False,
+        ),
+    ]
+    checkpoint_every: Annotated[
+        Duration | None,
+        Key(
+            "The least time between two copies of `checkpoints`.  Default: 10m.",
+            to="boot.lifecycle.checkpoint_every",
+            replaces=False,
+            expected=partial(expected_time, "checkpoint_every"),
         ),
     ]
     outputs_to: Annotated[

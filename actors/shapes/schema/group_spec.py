@@ -108,6 +108,11 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     if not (given or long or group.after or stays):
         return None
     made = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
+    if more := [one for one in made.checkpoints if one not in made.outputs]:
+        made = replace(made, outputs=(*made.outputs, *more))
+    has_place = long or "restart_on" in given or group.option("workdir", {})
+    if made.together and made.checkpoints and not has_place:  # See `shares_checkpoints`.
+        made = replace(made, restart_on="new-machine")
     has_steps = made.setup or made.time_limit or made.together or made.outputs or group.after
     if not (long or stays or made.is_job or has_steps or made.inputs):
         return None

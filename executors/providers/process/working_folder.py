@@ -23,6 +23,7 @@ from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Op
 from cluster_reconciler.executors.providers.common.outputs import EARLIER, INCOMPLETE, Transfer
 from cluster_reconciler.executors.providers.common.staging import STAGED
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
+from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
 LINK_BYTES_MIN = 1024 * 1024
 """A smaller output is copied."""
@@ -78,7 +79,7 @@ class WorkingFolder:
             left_out = (*lifecycle.outputs, *filter(None, [lifecycle.outputs_to]))
             self._copy_as_it_is(life.copy or self._copy, (*left_out, *no_code(session.boot)))
         if self.workdir:  # It still has the files of `resumes`.
-            life = replace(life, resumes="")
+            life = replace(life, resumes="", shared=())
         if life.has_inputs and not delivered(self._lease, INPUTS):
             link_in(self.path, life.named_inputs)
             self._bring_inputs(life)
@@ -160,7 +161,8 @@ def _fetched_in(workdir: str, folder: str) -> Callable[[str], object]:
     above, name = os.path.split(folder)
     top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
     group = re.escape(name.rpartition("-")[0])
-    ours = rf"{EARLIER}|{re.escape(BESIDE)}|{re.escape(STAGED)}[^/]*|({INCOMPLETE}/)?{group}-\d+"
+    of_nodes = rf"({INCOMPLETE}/|{CHECKPOINTS}/)?{group}-\d+"
+    ours = rf"{EARLIER}|{re.escape(BESIDE)}|{re.escape(STAGED)}[^/]*|{of_nodes}"
     start = "^" if top == "." else f"/{re.escape(top)}"
     search = re.compile(f"{start}/({ours})/").search
     return lambda path: search(f"/{path}/")

@@ -1,0 +1,52 @@
+"""The checkpoints of a gang's members, as they would be in one shared folder."""
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from threading import Event
+
+from cluster_reconciler.executors.copied_files import all_in
+from cluster_reconciler.executors.node.files import covers, may_match_in
+from cluster_reconciler.executors.node.trees.delivery import is_folder
+
+_NUMBERED = re.compile(r"((?:.*/)?(?:[^/]*(?:checkpoint|ckpt|step|epoch|iter)[-_=]?)?)(\d+)")
+"""Such as `checkpoint-500`, and not `rank1`."""
+
+
+def merged(
+    own: dict[str, str], folders: Sequence[str], globs: Sequence[str], stop: Event | None
+) -> dict[str, str]:
+    """`own`, with the newest file of each path that the globs match in these folders.  Both map a
+    path to its place here, each folder before its content.  Raises OSError."""
+    found = dict(own)
+    for folder in filter(os.path.isdir, folders):
+        for path in all_in(folder, stop):
+            full, above = f"{folder}/{path}", os.path.dirname(path)
+            matches = may_match_in if is_folder(full) else covers
+            fits = not above or is_folder(found.get(above, ""))
+            if fits and any(matches(glob, path) for glob in globs):
+                known = found.setdefault(path, full)
+                if not is_folder(known) and _time_of(full) > _time_of(known):
+                    found[path] = full
+    parts = tuple(f"{one}/" for one in _incomplete(found) if any(covers(g, one) for g in globs))
+    return {path: full for path, full in found.items() if not f"{path}/".startswith(parts)}
+
+
+def _time_of(full: str) -> int:
+    return os.lstat(full).st_mtime_ns
+
+
+def _incomplete(found: dict[str, str]) -> Iterator[str]:
+    """The last numbered folders, while they have only a part of the files of an earlier one.  The
+    member with the rest was lost before its copy, and a program would try to load them."""
+    content: defaultdict[str, set[str]] = defaultdict(set)
+    series: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
+    for path, full in found.items():
+        if (match := _NUMBERED.fullmatch(path)) and is_folder(full):
+            series[match[1]].append((int(match[2]), path))
+        for slash in re.finditer("/", path):
+            content[path[: slash.start()]].add(path[slash.end() :])
+    for folders in map(sorted, series.values()):
+        while any(content[folders[-1][1]] < content[earlier] for _, earlier in folders):
+            yield folders.pop()[1]

@@ -1,0 +1,184 @@
+"""Copies of checkpoints: which folder the next machine gets, and which tries count."""
+
+from datetime import timedelta
+
+import pytest
+
+from cluster_reconciler.messages import (
+    CommandEnded,
+    EndCause,
+    Fetched,
+    LifeEnd,
+    NotFetched,
+    Saved,
+)
+from tests.kits.decider.lives_kit import World, gang, job
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+KEYS = {"outputs": ("ckpt", "log"), "checkpoints": ("ckpt",)}
+SHARING = {**KEYS, "restart_on": "new-machine"}
+GONE = NotFetched("its machine is gone")
+
+
+def save(world, folder, node="g-0"):
+    now = world.node(node)
+    world.cluster.observe(node, now.attempt, Saved(now.life.number, folder))
+    world.settle()
+
+
+def fetches(world, answer, node="g-0"):
+    world.provider.script.fetch(node).play(lambda _call, _effect: answer, 1)
+
+
+def lose(world, node="g-0"):
+    fetches(world, GONE, node)
+    world.lose(node)
+    world.run(120)
+
+
+def test_a_job_goes_on_from_its_newest_copy_as_often_as_it_makes_progress():
+    world = World(job(retries=0, setup="install", **KEYS))
+
+    for number in range(5):
+        world.exit("g-0")  # The setup.
+        save(world, f"/old-{number}")
+        save(world, f"/new-{number}")
+        lose(world)
+        assert world.running["g-0"].life.resumes == f"/new-{number}"
+    world.exit("g-0")
+    assert world.running["g-0"].life.variables["CLUSTER_RECONCILER_TRY"] == "1"
+    lose(world)
+
+    assert world.states == {"g-0": "failed"}
+    assert world.status("g-0").checkpoint == "/new-4"
+
+
+@pytest.mark.parametrize(
+    ("end", "restart", "goes_on"),
+    [
+        (LifeEnd(1, EndCause.EXIT, exit_code=143, is_last=True), "on-failure", True),
+        (LifeEnd(1, EndCause.LOST), "on-failure", True),
+        (LifeEnd(1, EndCause.LOST), "never", False),
+        (LifeEnd(1, EndCause.EXIT, exit_code=1), "on-failure", False),
+        (LifeEnd(1, EndCause.TIME_LIMIT), "on-failure", False),
+    ],
+)
+def test_only_a_preemption_is_excused(end, restart, goes_on):
+    world = World(job(retries=0, restart=restart, **KEYS))
+    save(world, "/copy")
+
+    world.cluster.observe(
+        "g-0", 1, CommandEnded(world.node("g-0").record.bootstrap.session_id, end)
+    )
+    world.run(10)
+
+    assert bool(world.running) == goes_on
+
+
+def test_a_retry_on_the_same_machine_keeps_its_files_and_remembers_the_copy():
+    world = World(job(**KEYS))
+    save(world, "/copy")
+
+    world.exit("g-0", code=1)
+    world.run(5)
+    world.change(job(command="new", **KEYS))
+    assert world.running["g-0"].life.resumes == ""
+    lose(world)
+
+    assert world.running["g-0"].life.resumes == "/copy"
+
+
+@pytest.mark.parametrize(
+    ("answer", "folder"),
+    [
+        (Fetched(2), "/results/g-0"),
+        (Fetched(2, is_cut=True), "/copy"),
+        (Fetched(1, missing=("ckpt",)), "/copy"),
+        (Fetched(0), "/copy"),
+        (GONE, "/copy"),
+    ],
+)
+def test_a_last_fetch_replaces_the_copy_only_with_whole_checkpoints(answer, folder):
+    world = World(job(**SHARING))
+    save(world, "/copy")
+
+    fetches(world, answer)
+    world.exit("g-0", code=1)
+    world.run(5)
+
+    assert world.running["g-0"].life.resumes == folder
+
+
+@pytest.mark.parametrize(
+    ("answer", "state", "folder"), [(Fetched(2), "succeeded", ""), (GONE, "failed", "/copy")]
+)
+def test_a_copy_is_no_result_and_serves_a_restart_only_after_a_failure(answer, state, folder):
+    world = World(job(**KEYS))
+    save(world, "/copy")
+
+    fetches(world, answer)
+    world.exit("g-0")
+    assert world.states == {"g-0": state}
+    world.order("restart", "g-0")
+
+    assert world.running["g-0"].life.resumes == folder
+
+
+def test_a_late_report_changes_nothing():
+    world = World(job(retries=1, **KEYS))
+    world.exit("g-0", code=1)
+    world.run(5)
+
+    world.cluster.observe("g-0", 1, Saved(1, "/of-the-life-before"))
+    world.exit("g-0", code=1)
+    world.cluster.observe("g-0", 1, Saved(2, "/after-the-fetch"))
+    world.settle()
+
+    assert world.status("g-0").checkpoint is None
+
+
+def test_both_keys_change_in_place():
+    world = World(job())
+
+    world.change(job(checkpoint_every=timedelta(minutes=1), **KEYS))
+
+    assert world.commands() == [(1, "run")]
+
+
+def test_a_gang_is_excused_if_one_member_saves_another_is_lost_and_a_third_exits():
+    world = World(gang(retries=0, **SHARING))
+
+    for number in range(3):
+        save(world, f"/copy-{number}")
+        fetches(world, Fetched(1, is_cut=True))
+        world.provider.exit(world.identity("g-2"), 1)
+        lose(world, "g-1")
+        shared = {session.life.shared for session in world.running.values()}
+        assert shared == {(f"/copy-{number}", "/results/g-2")} and len(world.running) == 3
+    lose(world, "g-1")
+
+    assert set(world.states.values()) == {"failed"}
+
+
+def test_no_member_is_set_up_before_the_checkpoints_of_all_are_here():
+    world = World(gang(count=2, setup="install", **SHARING))
+    world.exit("g-0", "g-1")
+
+    world.slow(world.provider.script.fetch("g-0"), 30)
+    world.exit("g-1", code=1)
+    world.run(20)
+    assert not world.running and world.node("g-1").record.connection
+    world.run(20)
+
+    lives = [session.life for session in world.running.values()]
+    assert [life.shared for life in lives] == [("/results/g-0", "/results/g-1")] * 2
+
+
+def test_members_that_stay_on_their_machines_keep_their_own_checkpoints():
+    world = World(gang(count=2, **KEYS))
+    save(world, "/copy")
+
+    lose(world, "g-1")
+
+    assert not any(session.life.has_inputs for session in world.running.values())
