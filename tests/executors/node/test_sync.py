@@ -4,17 +4,29 @@ import builtins
 import errno
 import os
 import random
+import shutil
 import socket
 import stat
 import threading
+from collections import defaultdict
 from contextlib import suppress
 
 import pytest
 
 from cluster_reconciler.executors.node import sync
 from cluster_reconciler.executors.node.sync import Copy, Sender, name_of
-from cluster_reconciler.executors.node.trees.listing import BadStream, Changed, Entry, packed
-from cluster_reconciler.executors.node.trees.stream import END, Receiver, section
+from cluster_reconciler.executors.node.trees.listing import BadStream, Changed, Entry, Tree, packed
+from cluster_reconciler.executors.node.trees.stream import (
+    END,
+    Progress,
+    Reader,
+    Receiver,
+    content,
+    digest_of,
+    plain,
+    section,
+    wanted_in,
+)
 from tests.kits.trees import as_rsync_brings, described, random_tree
 
 FILE, FOLDER, LINK = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755, stat.S_IFLNK | 0o777
@@ -227,3 +239,47 @@ def test_a_part_that_is_removed_under_a_copy_does_not_become_a_hole(folder, tmp_
         copy(folder / "model", tmp_path)
 
     assert not (tmp_path / "model").exists()
+
+
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(3000), marks=pytest.mark.proof)])
+def test_no_random_stream_changes_what_lies_outside_the_target(tmp_path, seeds):
+    def says(chance, entries, turns):
+        yield from section(packed(entries))
+        asked = wanted_in(Reader(turns[0]).section(), entries)
+        yield from (plain(digest_of([(0, b"mine")])) for _ in asked)
+        yield END
+        wanted = wanted_in(Reader(turns[1]).section(), entries)
+        tree = Tree(entries, defaultdict(str))
+        data = bytearray(b"".join(content(tree, wanted, Progress(), lambda *_: [(0, b"evil")])))
+        if chance.random() < 0.2:
+            data[chance.randrange(len(data))] = chance.randrange(256)
+        yield bytes(data)
+
+    (outside := tmp_path / "outside").mkdir()
+    (outside / "a").write_text("mine")
+    before, time_ns, copied = described(outside), (outside / "a").stat().st_mtime_ns, 0
+    for chance in map(random.Random, seeds):
+        (target := tmp_path / "target").mkdir()
+        (target / "a").symlink_to(outside)
+        (target / "b").symlink_to(outside / "a")
+        os.link(outside / "a", target / "c")
+        for _ in range(3):  # Each copy meets the links of those before.
+            entries, turns = [Entry("PATH", FOLDER)], []
+            for _ in range(chance.randrange(1, 4)):
+                other = chance.choice(entries).path
+                path, mode = f"{other}/{chance.choice('abcd')}", FILE | chance.choice([0, 0o111])
+                kinds = [
+                    Entry(path, FOLDER),
+                    Entry(path, LINK, link=chance.choice([str(outside), "../outside/a"])),
+                    Entry(path, FILE, link=other),
+                    Entry(path, mode, 4, time_ns, key=chance.choice("kS")),
+                ]
+                entries.append(chance.choice(kinds))
+            with suppress(BadStream, OSError):
+                pieces = says(chance, entries, turns)
+                Copy().receive(str(target), ".", pieces, lambda b, to=turns: to.append([*b]))
+                copied += 1
+
+            assert described(outside) == before
+        shutil.rmtree(target)
+    assert copied > len(seeds) / 4
