@@ -15,6 +15,7 @@ from cluster_reconciler.executors.outages import HasOutages, KeepsOutputs, Rescu
 from cluster_reconciler.executors.provider import (
     DescribesNodes,
     FetchesOutputs,
+    FinishesJobs,
     GivesNotices,
     HearsAmendments,
     KeepsNodes,
@@ -47,6 +48,7 @@ class Capabilities(Struct, frozen=True):
     diagnosis: Diagnoses | None = None
     exec: OpensNodes | None = None
     exit_codes: KnowsExitCodes | None = None
+    finishing: FinishesJobs | None = None
     hosts: HasHosts | None = None
     images: RunsImages | None = None
     kept_outputs: KeepsOutputs | None = None

@@ -26,6 +26,8 @@ class Silence(Struct, frozen=True):
     host: str
     seconds: float
     """For how long so far."""
+    may_finish: bool = False
+    """The node is a job that goes on without a reconciler, beyond the usual time."""
 
 
 class Login(Struct, frozen=True):

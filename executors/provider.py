@@ -299,6 +299,18 @@ class LimitsStopTime(Protocol):
 
 
 @runtime_checkable
+class FinishesJobs(Protocol):
+    """Optional: a `KeepsNodes` that can let jobs run to their end without a reconciler."""
+
+    @property
+    def finishes_jobs(self) -> bool:
+        """Whether it does.  Their results and outputs then wait for the next reconciler."""
+
+    def finish_jobs(self, finishes: bool) -> None:
+        """Change that, also for the jobs that run.  Return at once."""
+
+
+@runtime_checkable
 class KeepsNodes(Protocol):
     """Optional: a provider whose nodes the next process of a run can take over.
 

@@ -21,9 +21,8 @@ _HEAD = """\
 # Editors complete and check this file after: cluster-reconciler schema > cluster.schema.json
 
 name = "{name}"  # each project needs a name of its own
-
 """
-_SERVICE = """\
+_SERVICE = """
 # A group is a number of identical nodes: worker-0, worker-1 and so on.
 [groups.worker]
 count = 2
@@ -41,6 +40,8 @@ env = {{ GREETING = "hello" }}
 # and use `init --job`.
 """
 _JOB = """\
+unattended = "finish"  # a job that has started runs to its end, also without a reconciler
+
 [groups.worker]
 count = 1
 command = {command}

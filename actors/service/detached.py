@@ -82,7 +82,7 @@ class DetachedStart:
             self._caller.agree(quote)
             began = monotonic()
 
-        if folder.pid() is None and self._launch(arguments, ask):
+        if folder.pid() is None and launch_in(folder, arguments, ask):
             self._caller.launched(folder)
         elif (info := Run(folder).status(details=False).run).pid is not None:
             run_identity.refuse_other_run(self._loaded, folder, self._takes_over)
@@ -91,12 +91,13 @@ class DetachedStart:
         run = Run(folder, self._caller.progress)
         return run.wait_after(news, limit, once_timeout(self._loaded.shape))
 
-    def _launch(self, arguments: Sequence[str], ask: Callable[[Quote], None]) -> bool:
-        """False: another start was faster."""
-        try:
-            launch = Launch(arguments)
-        except OSError as failure:
-            raise RequestRefused(f"the reconciler cannot be started: {failure}") from None
-        if (error := launch.error(ANSWER_S, ask)) and self.folder.pid() in {None, launch.pid}:
-            raise RequestRefused(error)
-        return not error
+
+def launch_in(folder: RunFolder, arguments: Sequence[str], ask: Callable[[Quote], None]) -> bool:
+    """Start a reconciler for this folder.  False: another start was faster."""
+    try:
+        launch = Launch(arguments)
+    except OSError as failure:
+        raise RequestRefused(f"the reconciler cannot be started: {failure}") from None
+    if (error := launch.error(ANSWER_S, ask)) and folder.pid() in {None, launch.pid}:
+        raise RequestRefused(error)
+    return not error

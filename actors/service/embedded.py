@@ -21,7 +21,7 @@ from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
 from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
-from cluster_reconciler.actors.runtime.takeover.resume import unattended_of
+from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
 from cluster_reconciler.actors.service.resume.run_identity import folder_of, is_of_another_project
 from cluster_reconciler.actors.service.resume.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
@@ -111,7 +111,7 @@ def started(
     shape = in_run(shape, run_id_of(text, create=True)) if takes_id else shape
     run_id, program = shape.run_id, os.path.realpath(path) if path else str(current_directory())
     unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
-    finishes = any(getattr(provider, "finishes_jobs", False) is True for provider in providers)
+    finishes = any(map(finishes_jobs, providers))
 
     def locked_start(service: "RunService") -> "DesiredShape":
         try:

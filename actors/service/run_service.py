@@ -135,6 +135,7 @@ class RunService:
         cluster = start_cluster(start, run.folder)
         self.desired = DesiredShape(cluster, self.phase, file, start)
         providers = cluster.internals.providers
+        self._warn_of_stopping_jobs()
         self._search = Search(start.shape.run_id, providers, is_named=bool(start.name))
         if not self._is_sealed:
             run.folder.forget_results()
@@ -151,6 +152,15 @@ class RunService:
             if one.state is LeaseState.DEAD:
                 handler.note(f"{one.identity.node} had ended: {one.detail or one.lease.lease_id}")
         return self.desired
+
+    def _warn_of_stopping_jobs(self) -> None:
+        """A plug-in that is a whole provider may not know "finish"."""
+        if (desired := self.desired) and desired.finishes_jobs and not self._is_sealed:
+            for one in desired.cluster.internals.providers:
+                if Capabilities.of(one).finishing is None:
+                    self._say(
+                        f'provider {one.kind} ignores unattended = "finish"; its jobs may stop'
+                    )
 
     def start_unstored(self, cluster: Cluster, loaded: LoadedShape) -> DesiredShape:
         """`start`, for a running cluster that has no folder."""
@@ -302,6 +312,8 @@ class RunService:
             lasts = machines_last(cluster.shape, cluster.internals.providers)
             self.machines_last = None if lasts is None else lasts.total_seconds()
         if self._run is not None:
+            if desired.file.file:
+                self._run.note_finishing(desired.finishes_jobs)
             self._run.note_file(desired.file, cluster.drain_timeout(), self.machines_last)
         self._follow_targets(desired)
 

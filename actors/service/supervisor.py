@@ -113,6 +113,7 @@ class Supervisor:
         self._running_generation: int | None = None
         """The latest one whose convergence was told."""
         self._limit = TimeLimit(settings.timeout)
+        self._leaves_jobs = False
         self._has_doubts = False
         """Whether a host or service that could not be asked at the end may still run nodes."""
         self.release: Callable[[], None] = lambda: None
@@ -204,7 +205,17 @@ class Supervisor:
     @property
     def drains(self) -> bool:
         """False: an end would leave the nodes for the next reconciler."""
-        return not self._settings.background or self._phase.is_ending
+        return not self._may_leave or self._phase.is_ending
+
+    @property
+    def _may_leave(self) -> bool:
+        """Jobs that are to finish also outlast a closed terminal and a shutdown, unlike Ctrl-C."""
+        return self._settings.background or self._leaves_jobs
+
+    def lose_terminal(self) -> None:
+        """Call it before `stop` or `interrupt` if the user has not asked for the end."""
+        if (desired := self.service.desired) is not None and self._phase.now is Phase.RUNNING:
+            self._leaves_jobs = desired.finishes_jobs and has_jobs(desired.file.shape)
 
     def left(self) -> tuple[errors.LeftLease, ...] | None:
         """What is or may be left.  None: there is no cluster yet, or its nodes are to stay."""
@@ -456,7 +467,7 @@ class Supervisor:
         service, reporter = self.service, self.reporter
         if self._watcher is not None:
             self._watcher.ended.set()
-        may_leave = self._settings.background and not service.is_ending
+        may_leave = self._may_leave and not service.is_ending
         self._phase.advance(Phase.LEAVING if may_leave else Phase.ENDING)
         if not self.drains:
             service.leave(reporter.signal or reporter.report.error)
@@ -466,7 +477,7 @@ class Supervisor:
         if self._events is not None:
             wait([self._events])
         if not self.drains:
-            return RunEnd.COMPLETED if reporter.signal else ending
+            return RunEnd.COMPLETED if reporter.signal and self._settings.background else ending
         return self._settle(ending)
 
     def _settle(self, ending: RunEnd) -> RunEnd:

@@ -308,6 +308,8 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
         if name in old.providers and old.providers[name].kind == each.kind
         for key in each.live_settings()
     }
+    if new.finishes_jobs or (old.finishes_jobs and new.unattended is None):
+        live.add(("unattended",))
     return _changes(before, after, {}, live)
 
 

@@ -47,6 +47,8 @@ RESERVED_IDS = 1_000
 
 ATTACH_MAX = timedelta(hours=1)
 """However long `unattended` is, a node that cannot be attached is replaced after this."""
+ATTACH_TO_JOB = timedelta(days=365)
+"""A job that is to finish may still run.  Its provider decides when its machine is given up."""
 
 LISTED_WITHIN = timedelta(minutes=5)
 """An older machine that a listing lacks is left out of the rate.  This destroys nothing."""
@@ -61,6 +63,7 @@ class Listing(Struct, frozen=True):
     """None: it is no `KeepsNodes`."""
     ends_after: Callable[[LogicalNodeSpec], timedelta | None] = lambda _spec: None
     """See `Rents`."""
+    finishes_jobs: bool = False
 
 
 class FoundMachines(Struct, frozen=True):
@@ -309,6 +312,8 @@ def _joined(
     ending = entry.ending or (is_dead and entry.life is None) or unattended is None
     runs = entry.ready or (entry.life is not None and entry.life.runs)
     time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
+    if runs and listing and listing.finishes_jobs and (job := spec.boot.lifecycle) and job.is_job:
+        time = ATTACH_TO_JOB
     node = InheritedNode(
         identity.attempt,
         spec,

@@ -11,6 +11,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Callable
 
+FOREVER = 999_999_999
+"""`NEVER` as a number of seconds, for a reader that may be a shell or an earlier release."""
 NEVER = float("inf")
 WAIT_MAX_S = 3600.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)

@@ -114,8 +114,8 @@ class _SpecOptions(TypedDict, total=False):
     time_limit: float
     """From the command's start."""
     hold: float
-    """Above 0, with `time_limit`: the command needs no reconciler.  Its machine's timer is kept so
-    far ahead until the command has ended; see `keeper/timer.py`."""
+    """Above 0: the life needs no reconciler.  Its machine's timer is kept so far ahead until the
+    life has ended; see `keeper/timer.py`.  `loop.FOREVER`: there is no timer."""
     shell: list[str]
     """The program that gets `-c` and a command line, with its own arguments."""
     stop_signal: str

@@ -217,6 +217,13 @@ def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: 
 def wait(options: Options, output: Output) -> int:
     """Wait until all nodes run, or until all jobs have ended."""
     run, _ = _run_and_words(options, output, most=0, results=True)
+    folder = run._run.folder
+    info = folder.info()
+    is_alone = info.state == "unattended" and not (run._run.has_ended() or folder.is_ending())
+    if is_alone and info.finishes_jobs and folder.results() is None:
+        from cluster_reconciler.actors.cli.up.detached import take_over_to_wait
+
+        take_over_to_wait(folder, options, output)
     found = run.wait(options.timeout)
     return (tell_end if found.run.jobs else tell_result)(found, options, output)
 

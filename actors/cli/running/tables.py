@@ -27,7 +27,7 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.control.client.run import LAST_LINES
 from cluster_reconciler.actors.system.text import counted, listed, printable, size_text
-from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.durations import FINISH, format_duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import WaitKind
 from cluster_reconciler.messages.money import dollars
@@ -262,6 +262,8 @@ def _wait(node: NodeView, now: datetime) -> str:
 def _unattended(run: RunInfo) -> str:
     if run.state in {"needs upgrade", "damaged"}:
         return "?"
+    if run.finishes_jobs:
+        return FINISH
     if run.unattended_left is None:
         return _span(run.unattended)
     return f"{_span(run.unattended_left)} left" if run.unattended_left else "over"

@@ -190,6 +190,8 @@ class UpSession:
         """Stdout can no longer be written.  A service needs no reader."""
         if self._options.service:
             return
+        if not isinstance(error, BrokenPipeError):
+            self._supervisor.lose_terminal()
         self._supervisor.stop(RunEnd.UNREAD)
         if isinstance(error, BrokenPipeError):
             self._screen.warn("stopping, because the reader of stdout is gone")
@@ -199,6 +201,8 @@ class UpSession:
         name = "Ctrl-C" if number is signal.SIGINT else number.name
         if count == 1:
             self._signal = number
+            if number is not signal.SIGINT:
+                self._supervisor.lose_terminal()
             self._supervisor.interrupt(number.name)
             is_asked = self._service.desired is None and self._reporter.report.quote is not None
             if self._supervisor.drains and not is_asked:

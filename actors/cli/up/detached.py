@@ -17,14 +17,14 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.client.waiting import successful
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.detached import DetachedStart
+from cluster_reconciler.actors.service.detached import DetachedStart, launch_in
 from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_told
+from cluster_reconciler.actors.service.resume.night import cost_of_a_night
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
-from cluster_reconciler.executors.text import some
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 
 
 @reporting.reported
@@ -67,6 +67,22 @@ def up(options: Options, output: Output) -> int:
     return code
 
 
+def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
+    """Give a run whose jobs were left to finish a reconciler, which collects their results.  An
+    edited file could replace them, so that takes an `up`.  Raises ControlError."""
+    if (record := folder.record()) is None or not record.file:
+        return
+    file = record.first_file
+    loaded, before = load(file).loaded, run_identity.stored_file(record, file)
+    if loaded is None or before is None or not run_identity.is_same(before, loaded):
+        output.say(printable(f"{file} is not as it was at the start, so `wait` does not take over"))
+        return
+    output.tell("no reconciler keeps the run, so a new one takes over")
+    last = run_identity.stored_file(record) or loaded
+    words = [f"--run={folder.path.name}", *[f"--unattended={FINISH}"] * (not last.finishes_jobs)]
+    launch_in(folder, [*words, "--", file], lambda quote: agree(quote, options, output))
+
+
 def _next_steps(folder: RunFolder) -> str:
     status, logs, down = (hint(folder, verb) for verb in ("status", "logs", "down"))
     return printable(f"{status} and {logs} show the run, {down} ends it")
@@ -103,17 +119,9 @@ class _Caller:
     def launched(self, folder: RunFolder) -> None:
         if address := metrics_address(self._options):
             tell_address(address, None if self._options.quiet else self.say, self.say)
-        groups = {} if self._options.quiet else run_identity.outputs_in_pods(self._loaded)
-        if not groups or not (seconds := folder.info().unattended):
-            return
-        stop, end = map(format_duration, (timedelta(seconds=seconds), min(groups.values())))
-        text = (
-            "if this computer, which runs the reconciler, is off, asleep or offline, the commands "
-            f"of {some([*groups])} are stopped after {stop} (unattended), and their pods end {end} "
-            "later (fetch_timeout); outputs that were not fetched go with them"
-        )
-        self.say(printable(text))
-        self.say("  to be away for longer, raise `unattended` at the top of the file")
+        record = None if self._options.quiet else folder.record()
+        if record and (text := cost_of_a_night(self._loaded, record)):
+            self.say(printable(text))
 
     def found(self, folder: RunFolder, run: RunInfo) -> None:
         options, record = self._options, folder.record()

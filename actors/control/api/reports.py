@@ -86,6 +86,8 @@ class RunInfo(Struct, frozen=True):
     """So many machines have outlasted its drain.  A reconciler that still runs keeps trying."""
     other_host: str | None = None
     """The host of `pid`, if that is another one with the same state directory."""
+    finishes_jobs: bool = False
+    """Its jobs run to their end without a reconciler.  The two times are then for its services."""
 
 
 class GroupView(Struct, frozen=True):

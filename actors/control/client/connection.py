@@ -185,8 +185,10 @@ class Connection:
 
     def _outputs_left(self) -> str:
         record = self.folder.record()
-        if record is None or record.outputs_last is None or not record.unattended:
+        if record is None or record.outputs_last is None or not record.leaves_nodes:
             return ""
+        if record.finishes_jobs:
+            return "the pods of jobs keep their GPUs until their results are collected"
         try:
             alone = time.time() - self.folder.lock.stat().st_mtime
         except OSError:
@@ -203,6 +205,14 @@ class Connection:
             return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
+        if run.finishes_jobs and run.file:
+            return (
+                f"no reconciler keeps run {run.name}: jobs that have started run to their end, and "
+                f"any services {nodes}; {self.hint('wait')} collects the results, "
+                f"{start_hint(self.folder)} takes over, {self.hint('down')} ends the run"
+            )
+        if run.finishes_jobs:
+            nodes = f"that are jobs run to their end, while others {nodes}"
         # The timers of rented machines decide their end, which `billing_text` tells.
         nodes = "" if run.spend and run.spend.ends_in is not None else f", and its nodes {nodes}"
         if not run.file:

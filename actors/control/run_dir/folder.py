@@ -375,6 +375,7 @@ class RunFolder:
             spend=spend,
             left=len(record.left),
             other_host=self.other_host(),
+            finishes_jobs=record.finishes_jobs,
         )
 
     def stored_spend(self) -> SpendView | None:

@@ -208,6 +208,7 @@ class HostDrain:
         limits = {one.group_id: one.replace_after for one in self._driver.desired.shape.groups}
         waiting: dict[str, list[LogicalNodeId]] = defaultdict(list)
         silent: set[AttemptIdentity] = set()
+        finishing: set[str] = set()
         for provider in self._outages:
             nodes = provider.silent_nodes()
             silent |= nodes.keys()
@@ -218,8 +219,9 @@ class HostDrain:
                     provider.give_up(identity)
                 else:
                     waiting[silence.host].append(identity.node)
+                    finishing |= {silence.host} if silence.may_finish else set()
         self._silent = silent | self._unblock(self._silent - silent)
-        return self._warnings(waiting)
+        return self._warnings(waiting, finishing)
 
     def _unblock(self, released: set[AttemptIdentity]) -> set[AttemptIdentity]:
         """A cleanup that has failed at a silent host would wait out its backoff.  Returns the
@@ -235,13 +237,16 @@ class HostDrain:
                 self._tell(NodeObserved(identity.node, identity.attempt, CleanupUnblocked()))
         return pending
 
-    def _warnings(self, waiting: Mapping[str, list[LogicalNodeId]]) -> dict[str, str]:
+    def _warnings(
+        self, waiting: Mapping[str, list[LogicalNodeId]], finishing: Collection[str]
+    ) -> dict[str, str]:
         if self._hint is None:
             return {}
         does = "ends the run without it" if self._driver.draining else "starts its nodes elsewhere"
+        others = "; a job is otherwise waited for until its `replace_after` or `time_limit`, if any"
         return {
             host: f"{host} does not answer, and may still run {some(sorted(nodes))}; "
-            f"if it is off, {self._hint(DECLARE_GONE, host)} {does}"
+            f"if it is off, {self._hint(DECLARE_GONE, host)} {does}{others * (host in finishing)}"
             for host, nodes in waiting.items()
         }
 

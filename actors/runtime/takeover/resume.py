@@ -66,6 +66,11 @@ def unattended_of(provider: Provider) -> timedelta | None:
     return duration(f"unattended of provider {provider.kind}", takeover.unattended)
 
 
+def finishes_jobs(provider: Provider) -> bool:
+    """See `FinishesJobs`."""
+    return (can := Capabilities.of(provider).finishing) is not None and can.finishes_jobs
+
+
 def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) -> Takeover:
     """Raises RunLocked or StartFailed, and then has changed nothing."""
     run_id = shape.run_id
@@ -152,7 +157,8 @@ def _listings(
                 raise
             leases = None
             logger.warning("{}; each of its known machines is looked for directly", failed)
-        listing = Listing(leases, unattended_of(provider), partial(ends_after, provider))
+        alone = unattended_of(provider), partial(ends_after, provider), finishes_jobs(provider)
+        listing = Listing(leases, *alone)
         listings[ProviderKind(provider.kind)] = listing
     return listings
 

@@ -83,7 +83,7 @@ class DesiredShape:
         self, cluster: Cluster, phase: RunPhase, file: LoadedShape, start: LoadedShape | None = None
     ) -> None:
         """`start`: the file with what its providers have looked up."""
-        self.cluster, self._phase = cluster, phase
+        self.cluster, self._phase, self._start = cluster, phase, start
         self._providers = (start or file).providers
         self.file = self.started = file
         """The file that was used last, and the one with the settings that the providers have."""
@@ -93,6 +93,11 @@ class DesiredShape:
         self.ends_with_jobs = False
         """Whether the run ends when its jobs have."""
         self.provisioning = ProvisioningErrors()
+
+    @property
+    def finishes_jobs(self) -> bool:
+        """Whether the providers of a stored file let jobs run to their end without a reconciler."""
+        return self._start is not None and self._start.finishes_jobs
 
     @property
     def is_spent(self) -> bool:
@@ -165,6 +170,10 @@ class DesiredShape:
                 if corrected:
                     self.cluster.restart(corrected)
             self.started = started
+            if self._start is not None:
+                self._start = live_settings.tell_finishing(
+                    self.cluster, self._start, self.file, new
+                )
             if new.retry != self.retry:
                 self.cluster.update_retry(new.retry)
             self.file = replace(new, shape=next_generation(self.file.shape, new))

@@ -3,6 +3,7 @@ and those that no run can change."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
+from datetime import timedelta
 
 from msgspec.structs import asdict, replace
 
@@ -27,6 +28,21 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
     providers = started.providers.items()
     changed = {name: one.following(new.providers.get(name, one)) for name, one in providers}
     return replace(started, providers=changed)
+
+
+def tell_finishing(
+    cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
+) -> LoadedShape:
+    """Pass on a change to or from "finish", and return `start` as it holds then.  An option holds
+    while the key stays as it is.  A longer period waits for a new start, so "finish" stays."""
+    if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
+        return start
+    is_longer = (new.unattended or timedelta(0)) > (start.unattended or timedelta(0))
+    finishes = new.finishes_jobs or (start.finishes_jobs and is_longer)
+    if finishes != start.finishes_jobs:
+        for one in by_kind(cluster.internals.providers, lambda can: can.finishing).values():
+            one.finish_jobs(finishes)
+    return replace(start, finishes_jobs=finishes)
 
 
 def refuse_to_move(

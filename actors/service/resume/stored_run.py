@@ -210,6 +210,10 @@ class StoredRun:
             **self._new_owner(Path(file.file)),
         )
 
+    def note_finishing(self, finishes: bool) -> None:
+        """The providers have this setting now."""
+        self.update(finishes_jobs=finishes, **({"version": 3} if finishes else {}))
+
     def _new_owner(self, file: Path) -> dict[str, object]:
         """The fields that change if this file moves the run to another project."""
         origin = msgspec.convert(self.record, Origin, from_attributes=True)

@@ -28,7 +28,8 @@ export function notices(status) {
 
 /** The warnings say what to do, and what the machines cost meanwhile. */
 function silence({ run, warnings }) {
-  const left = run.unattended_left ? ` Its nodes go on for at most ${span(run.unattended_left)}.` : "";
+  const [jobs, nodes] = run.finishes_jobs ? [" Jobs that have started run to their end.", "Any services"] : ["", "Its nodes"];
+  const left = jobs + (run.unattended_left ? ` ${nodes} go on for at most ${span(run.unattended_left)}.` : "");
   const text = `This is the last stored state, and nothing restarts a node that fails.${left}`;
   return notice("bad", SILENCES[run.state], [text, ...warnings.filter(Boolean).map(sentence)].join("\n"));
 }

@@ -47,7 +47,7 @@ from cluster_reconciler.executors.node.keeper.main import main as keeper_main
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER, SHARED_FILE, Presence
 from cluster_reconciler.executors.node.keeper.timer import find_timer, renew
 from cluster_reconciler.executors.node.keeper.wall_time import plan_stop, stop_in
-from cluster_reconciler.executors.node.loop import NEVER, Loop
+from cluster_reconciler.executors.node.loop import FOREVER, NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
     OF_THE_LOGIN,
     boot_id,
@@ -65,7 +65,7 @@ from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Callable, Dict, NoReturn
+    from typing import Any, Callable, Container, Dict, NoReturn
 
     Message = Dict[str, Any]
 
@@ -91,6 +91,9 @@ class Agent:
         self._directories = NodeDirectories(None)
         self._gpus, self._presence = Ledger(), Presence()
         self._keepers: dict[str, Connection] = {}
+        self._finishing: set[str] = set()
+        """The keeper of an earlier release heeds `hold` only with a time limit.  So those that are
+        to hold `FOREVER` also get that as their `orphan_after`, and keep it."""
         self._awaited: dict[Connection, Message] = {}
         """Requests that are answered when a keeper or child says something."""
         self._caches = Caches()
@@ -110,7 +113,8 @@ class Agent:
         self._loop.run_until(lambda: not self._reconciler.is_open or self._loop.stop_signal)
         has_hung_up = not (self._reconciler.is_open or self._reconciler.was_silent)
         if has_hung_up and self._after_hang_up is not None:
-            self._tell_keepers({"t": "orphan_after", "seconds": self._after_hang_up})
+            limit = {"t": "orphan_after", "seconds": self._after_hang_up}
+            self._tell_keepers(limit, but=self._finishing)
         self._directories.leave(self._directories_stay)
         if self._has_left:
             self._caches.leave(self._directories)
@@ -239,7 +243,10 @@ class Agent:
             if keeper is not None and fits and is_known:
                 with suppress(OSError):  # The directory then outlasts its keeper, for a restart.
                     directories.hold(name)
-                limit = {"t": "orphan_after", "seconds": request["orphan_after"]}
+                finishes = request.get("hold") == FOREVER
+                (self._finishing.add if finishes else self._finishing.discard)(name)
+                seconds = FOREVER if finishes else request["orphan_after"]
+                limit = {"t": "orphan_after", "seconds": seconds}
                 hold = {"t": "hold", "seconds": request.get("hold", 0)}
                 relay = self._relay(name, keeper.detach(), request["key"])
                 relay.send(encoded(request["hello"]) + encoded(limit) + encoded(hold))
@@ -460,9 +467,10 @@ class Agent:
         if request is not None:
             self._reconciler.send(encoded({"id": request.get("id"), **answer}))
 
-    def _tell_keepers(self, message: Message) -> None:
-        for keeper in self._keepers.values():
-            keeper.send(encoded(message))
+    def _tell_keepers(self, message: Message, but: Container[str] = ()) -> None:
+        for name, keeper in self._keepers.items():
+            if name not in but:
+                keeper.send(encoded(message))
 
     def _connect(self, end: int, handle: Callable[[Connection, Message], None]) -> Connection:
         connection = Connection(self._loop, end, end, handle)

@@ -188,19 +188,26 @@ class Attachment:
         self._position = 0
         self._is_job = is_job
         self._spool = SpoolReader(os.curdir)
-        self._owes_state = False
+        self._owes_state = self._listens = False
         self._steady = Allowance(SPOOL_COST if is_job else BURST_COST)
         self._peak = Allowance(COST_A_SECOND, BURST_SPEED * COST_A_SECOND)
         self._is_flooded = False
         """Lines were dropped before they were sent, and the reader has not caught up since."""
         loop.ticks.append(self._tick)
 
+    @property
+    def patience(self) -> float:
+        """How long the node goes on with nobody attached."""
+        return NEVER if self.hold > 0 else self.orphan_after
+
     def connect(self, reads: int, writes: int) -> Connection:
         """A new connection, which may attach."""
         return Connection(self._loop, reads, writes, self._handle)
 
     def listen(self) -> None:
-        """Let others connect.  Raises OSError."""
+        """Let others connect, once the node may outlive its first connection.  Raises OSError."""
+        if self._listens or not self.patience:
+            return
         with suppress(FileNotFoundError):
             os.unlink(SOCKET)
         listener = socket.socket(socket.AF_UNIX)
@@ -215,6 +222,7 @@ class Attachment:
                 self.connect(descriptor, descriptor)
 
         self._loop.watch(listener.fileno(), accept)
+        self._listens = True
 
     def is_out_of_reach(self) -> bool:
         """Whether nobody is attached, and nobody can attach any more."""
@@ -276,6 +284,8 @@ class Attachment:
             self.orphan_after = float(message["seconds"])
         elif message["t"] == "hold":
             self.hold = float(message["seconds"])
+            with suppress(OSError):  # The node then ends when it is alone: see `is_out_of_reach`.
+                self.listen()
         elif message["t"] == "beat":
             connection.beat(float(message["seconds"]))
 

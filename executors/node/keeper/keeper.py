@@ -35,7 +35,7 @@ from cluster_reconciler.executors.node.keeper.streams import DRAINED_MAX, Lines,
 from cluster_reconciler.executors.node.keeper.swarm_client import SwarmClient
 from cluster_reconciler.executors.node.keeper.timer import extend
 from cluster_reconciler.executors.node.keeper.wall_time import REASON, WallTime
-from cluster_reconciler.executors.node.loop import NEVER, Loop
+from cluster_reconciler.executors.node.loop import FOREVER, NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
     LEASE_VARIABLE,
     how_it_ended,
@@ -248,7 +248,9 @@ class Keeper:
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
         if self._end is not None:
             finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
-        OF_KEEPER.keeper_ends(self._spec, self._end, was_asked=over.reason is None)
+        OF_KEEPER.keeper_ends(
+            self._spec, self._end, was_asked=over.reason is None, hold=self.attachment.hold
+        )
         self._enter("ended")
         self.attachment.flush()
         may_be_read = self._life is not None or self.attachment.orphan_after > 0
@@ -385,17 +387,15 @@ class Keeper:
             raise Over("stopped", REASON)
 
     def _orphaned_at(self) -> float:
-        if self._holds_machine():
-            return NEVER
-        return self.attachment.alone_since + self.attachment.orphan_after
+        return self.attachment.alone_since + self.attachment.patience
 
     def _holds_machine(self) -> bool:
-        """Only a command whose time limit runs: nothing else would end the bill."""
-        return self.attachment.hold > 0 and self._overdue_at < NEVER
+        """Whether it keeps a timer from ending its machine."""
+        return 0 < self.attachment.hold < FOREVER
 
     def _must_hurry(self) -> bool:
         """Whether the reconciler is gone, and the node must not outlive it."""
-        return self.attachment.orphan_after == 0 and self.attachment.alone_since < NEVER
+        return self.attachment.patience == 0 and self.attachment.alone_since < NEVER
 
     def _enter(self, stage: Stage) -> None:
         self._stage = stage

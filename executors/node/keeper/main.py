@@ -132,8 +132,7 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
         os.write(1, b"\n" + encoded({"t": "ended", "end": end}))
         return
     keeper = Keeper(spec, loop, processes, is_first=is_first)
-    if spec["orphan_after"] > 0:  # Otherwise the node ends with its first connection.
-        keeper.attachment.listen()
+    keeper.attachment.listen()
     wake_on_input(0)
     first = keeper.attachment.connect(os.dup(0), os.dup(1))
     _release_stdio()

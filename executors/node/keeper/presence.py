@@ -13,7 +13,7 @@ import socket
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.logs import replace_file
-from cluster_reconciler.executors.node.loop import Loop
+from cluster_reconciler.executors.node.loop import FOREVER, Loop
 from cluster_reconciler.executors.node.machine import how_it_ended
 
 TYPE_CHECKING = False
@@ -64,8 +64,11 @@ class Presence:
         """The machine waits so much longer for a reconciler."""
         self._say(b"h%f" % seconds)
 
-    def keeper_ends(self, spec: Spec, end: End | None, *, was_asked: bool) -> None:
-        """Without a reconciler, the machine stays only for what would be lost with it."""
+    def keeper_ends(
+        self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
+    ) -> None:
+        """Without a reconciler, the machine stays only for what would be lost with it.  For a job
+        that was to finish, that includes its last lines, and its place in a gang."""
         if not self.address:
             return
         is_shared = os.path.exists(os.path.join(spec["folder"], SHARED_FILE))
@@ -74,6 +77,9 @@ class Presence:
             # Other reasons quote the command's output, and others may read a pod's status.
             told = {**end, "reason": how_it_ended(0)} if end["code"] == 0 else end
             self._say(f"w{LAST_WORDS}{json.dumps({**told, 'holds': holds})}\n".encode())
+        if hold == FOREVER and not (is_shared or was_asked or spec.get("is_setup")):
+            self.keep_outputs(FOREVER)
+            return
         if holds:
             return
         self.keep_outputs(0)

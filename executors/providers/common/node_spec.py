@@ -1,5 +1,6 @@
 """Makes what a keeper is told about its node.  It contains secrets."""
 
+import math
 import os
 import re
 import shlex
@@ -95,6 +96,20 @@ def node_spec(
         if lifecycle.outputs and not life.is_setup:
             spec["fetch_timeout"] = lifecycle.fetch_timeout.total_seconds()
     return spec
+
+
+def is_job(boot: BootSpec | None) -> bool:
+    """Also for the session of a job's setup."""
+    return boot is not None and boot.lifecycle is not None and boot.lifecycle.is_job
+
+
+def time_to_finish(boot: BootSpec | None) -> float:
+    """How long a job's checks and command may last, which may be infinite.  0: it is no job."""
+    if boot is None or boot.lifecycle is None or not boot.lifecycle.is_job:
+        return 0.0
+    checks = (boot.verify_time or VERIFY_TIMEOUT) * len(boot.verify_commands)
+    limit = boot.lifecycle.time_limit
+    return (checks + limit).total_seconds() if limit else math.inf
 
 
 def shell_of(boot: BootSpec) -> list[str]:

@@ -25,6 +25,7 @@ from cluster_reconciler.executors.provider import (
     Notices,
     ProviderError,
 )
+from cluster_reconciler.executors.providers.common.node_spec import is_job
 from cluster_reconciler.executors.providers.common.outputs import LostFiles
 from cluster_reconciler.executors.providers.common.ownership import DIGEST, Ownership
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -121,7 +122,6 @@ class DockerProvider:
         check(values | {"host": host, "address": address}, {"mounts": mounts, **lists})
         silence = duration("lost_after", lost_after, above=timedelta(0)).total_seconds()
         self._unattended = duration("unattended", unattended).total_seconds()
-        self.finishes_jobs = finishes_jobs
         require("docker")
         self._kind, self._run_name = ProviderKind(kind), run_name
         self._settings = values, tuple(mounts), {key: tuple(one) for key, one in lists.items()}
@@ -132,6 +132,7 @@ class DockerProvider:
         self._fault: str | None = None
         self._exec_sessions, self._usage = ExecSessions(self._engine), ContainerUsage(self._engine)
         self._watches = Watches(self._engine, silence, self._unattended, lambda: self._notices)
+        self._watches.finish_jobs(finishes_jobs)
         self._leases = Leases(
             self._kind, self._engine, self._ownership, self._watches, lambda: self._notices, address
         )
@@ -148,11 +149,22 @@ class DockerProvider:
         """See `KeepsNodes`.  A container that outlives us also waits for `lost_after`."""
         return timedelta(seconds=self._unattended and self._watches.alone_max)
 
+    @property
+    def finishes_jobs(self) -> bool:
+        """See `FinishesJobs`."""
+        return self._watches.finishes_jobs
+
+    def finish_jobs(self, finishes: bool) -> None:
+        """See `FinishesJobs`."""
+        self._watches.finish_jobs(finishes)
+
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
         """See `KeepsNodes`.  Labels have a container's times, and a silent engine is an error."""
         self._gpus.expect(identity, spec, lease_id)
+        if spec is not None and is_job(spec.boot):
+            self._watches.jobs.add(identity)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
         """See `KeepsSlots`."""
@@ -215,6 +227,8 @@ class DockerProvider:
         """Start the container, or begin to pull its image."""
         tags = self._ownership.tags(identity) | {DIGEST: digest_of(spec)}
         request = containers.describe(spec, *self._settings, tags, self._watches.alone_max)
+        if is_job(spec.boot):
+            self._watches.jobs.add(identity)
 
         def undo() -> None:
             self._stop(identity)
@@ -269,6 +283,7 @@ class DockerProvider:
                 end = latest.as_end() if (latest := record.read(disk)) else None
                 kept, left = (disk, []) if end and end.is_success else (None, left)
         self._stop(identity)
+        self._watches.jobs.discard(identity)
         self._watches.forget(identity)
         if kept:
             self._leases.keep(kept, identity.node)

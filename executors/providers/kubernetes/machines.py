@@ -17,11 +17,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.machines import Address, Machine, Pace, Throttled, Traits
+from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import (
     first_command,
     unused_timeout,
 )
+from cluster_reconciler.executors.providers.common.node_spec import time_to_finish
 from cluster_reconciler.executors.providers.kubernetes import states
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import Target, find
 from cluster_reconciler.executors.providers.kubernetes.kubectl import (
@@ -101,6 +103,7 @@ class KubernetesMachines:
             noun="pod",
         )
         self._python, self._alone, self._boot_of = python, alone, boot_of
+        self.finishes_jobs: Callable[[], bool] = bool
         self._is_unused, self._kubectl = is_unused, Kubectl(target)
         self._creator = Creator(self._kubectl)
         self._starts = Starts(
@@ -145,7 +148,7 @@ class KubernetesMachines:
             after = FETCH_S if has_outputs else KILL_S
             grace = max(grace, round(boot.stop_time.total_seconds()) + after)
         pod["spec"].setdefault("terminationGracePeriodSeconds", grace)
-        pod["metadata"]["annotations"][ALONE] = str(round(self._alone))
+        pod["metadata"]["annotations"][ALONE] = str(round(self._alone_of(tags)))
         return pod
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
@@ -232,25 +235,33 @@ class KubernetesMachines:
             self._force_if_due(pod)
         return False
 
+    def _alone_of(self, tags: Mapping[str, str]) -> float:
+        """For how long the command of this pod goes on without a reconciler."""
+        job = time_to_finish(self._boot_of(tags)) if self.finishes_jobs() else 0.0
+        return min(max(self._alone, job), FOREVER)
+
     def _force_if_due(self, pod: Json) -> None:
         """A pod on a silent host never ends for the server, and may still run after a forced
         delete.  So its node gets no successor before its keeper has stopped it."""
         metadata = pod["metadata"]
         if not (due := metadata.get("deletionTimestamp")):
             return
-        overdue, name, alone = states.seconds_since(due), metadata["name"], self._alone
+        overdue, name = states.seconds_since(due), metadata["name"]
         if overdue < OVERDUE_S:
             return
         if finalizers := metadata.get("finalizers"):
             cause = f"pod {name} is held by the finalizer {', '.join(finalizers)}"
             raise ProviderError(cause, advice="ask whoever runs the cluster")
+        alone = self._alone_of(self._machine(pod).tags)
         with suppress(KeyError, ValueError):
             alone = max(alone, int(metadata["annotations"][ALONE]))
         if overdue < alone + NOTICE_S:
             at = (datetime.fromisoformat(due) + timedelta(seconds=alone + NOTICE_S)).astimezone()
+            then = f"which is removed by force after {at:%H:%M:%S}"
+            then = "whose job may still run" if alone >= FOREVER else then
             raise ProviderError(
-                f"{pod['spec'].get('nodeName')} does not confirm the end of pod {name}, which is "
-                f"removed by force after {at:%H:%M:%S}; if that host is off, run "
+                f"{pod['spec'].get('nodeName')} does not confirm the end of pod {name}, {then}; "
+                "if that host is off, run "
                 f"`kubectl delete pod {name} -n {metadata['namespace']} --force`"
             )
         self._delete(name, metadata["uid"], gracePeriodSeconds=0)
@@ -372,6 +383,7 @@ class KubernetesProvider(MachinesProvider):
             unattended=unattended,
             **others,
         )
+        self.machines.finishes_jobs = lambda: self.finishes_jobs
 
     def _boot_of(self, tags: Mapping[str, str]) -> BootSpec | None:
         identity = self._ownership.identity(tags)

@@ -102,6 +102,7 @@ class Lives:
     def forget(self, identity: AttemptIdentity) -> None:
         """Its lease is gone."""
         self._followed.discard(identity)
+        self._sessions.jobs.discard(identity)
         self._answered.pop(identity, None)
         self._stopped.pop(identity, None)
 

@@ -37,7 +37,7 @@ from cluster_reconciler.executors.provider import (
     Notices,
     ProviderError,
 )
-from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
+from cluster_reconciler.executors.providers.common.node_spec import is_job, join_after_of, node_spec
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
 from cluster_reconciler.executors.providers.common.usage import GpuQueryTimeout, readings_in
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -134,7 +134,6 @@ class ProcessProvider:
         """
         self._launcher = Launcher(containment)
         self._unattended = duration("unattended", unattended)
-        self.finishes_jobs = finishes_jobs
         self._join_after = duration("join_after", join_after)
         self._verify_timeout = duration("verify_timeout", verify_timeout, above=timedelta(0))
         root = expanded(state_dir) if state_dir is not None else default_state_dir()
@@ -156,7 +155,9 @@ class ProcessProvider:
         self._leases = LeaseDirectories(Path(os.path.realpath(root)), self._instance)
         self._gpu_timeout = GpuQueryTimeout()
         self._run_name = run_name
-        self._sessions = Sessions(kind, self._launcher, self._unattended)
+        self._sessions = Sessions(
+            kind, self._launcher, self._unattended, finishes_jobs=finishes_jobs
+        )
         self._lives = Lives(self._sessions)
         self._exec_sessions = ExecSessions(self._launcher, self._leases, self._sessions)
         self._fetches, self._lost_files = Fetches(), LostFiles()
@@ -180,6 +181,15 @@ class ProcessProvider:
     def unattended(self) -> timedelta:
         """See `KeepsNodes`."""
         return self._unattended
+
+    @property
+    def finishes_jobs(self) -> bool:
+        """See `FinishesJobs`."""
+        return self._sessions.finishes_jobs
+
+    def finish_jobs(self, finishes: bool) -> None:
+        """See `FinishesJobs`."""
+        self._sessions.finish_jobs(finishes)
 
     @property
     def ended_dir(self) -> Path:
@@ -424,6 +434,8 @@ class ProcessProvider:
             order = kept.Order.of(spec, digest_of(session.boot), address)
             if session.life is not None:
                 OPEN_FILES.reserve(self._instance, identity, FILES_A_KEPT_NODE)
+                jobs = self._sessions.jobs
+                (jobs.add if is_job(session.boot) else jobs.discard)(identity)
                 self._lives.start(path, context, spec, order, prepare)
             elif not self._take_over(record, context, order):
                 prepare()

@@ -14,6 +14,7 @@ import msgspec
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.life import aged, read_life
 from cluster_reconciler.executors.node.keeper.logs import KEEPER_LOG, encoded, replace_file
+from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.node.machine import how_it_ended
 from cluster_reconciler.executors.node.protocol import Hello, State
 from cluster_reconciler.executors.provider import BootstrapContext
@@ -78,7 +79,7 @@ class Session(KeeperReports):
     def end_now(self) -> None:
         """Ask the keeper to kill the node."""
         if self.is_kept:
-            self.keeper.write(_orphan_after(0))
+            self.keeper.write(terms(0, finishes=False))
         self.asked_to_end = True
         self.keeper.end()
 
@@ -166,11 +167,15 @@ class Session(KeeperReports):
         return said and f": {said[:LAST_WORDS_MAX]}"
 
 
-def kept_hello(unattended: float) -> bytes:
+def kept_hello(its_terms: bytes) -> bytes:
     """What attaches a connection to the keeper of a kept session."""
     beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
-    return encoded(HELLO) + _orphan_after(unattended) + beat
+    return encoded(HELLO) + its_terms + beat
 
 
-def _orphan_after(seconds: float) -> bytes:
-    return encoded({"t": "orphan_after", "seconds": seconds})
+def terms(unattended: float, *, finishes: bool) -> bytes:
+    """Tells a keeper what to do when it is alone.  That of an earlier release heeds `hold` only
+    with a time limit, so it gets the same time as `orphan_after`."""
+    hold = FOREVER if finishes else 0
+    limit = {"t": "orphan_after", "seconds": hold or unattended}
+    return encoded(limit) + encoded({"t": "hold", "seconds": hold})

@@ -3,6 +3,7 @@
 import os
 import threading
 from collections.abc import Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 from time import monotonic
@@ -20,7 +21,7 @@ from cluster_reconciler.executors.providers.process import kept
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import KILL_SECONDS, kill_lease
 from cluster_reconciler.executors.providers.process.reader import Reader
-from cluster_reconciler.executors.providers.process.session import HELLO, Session, kept_hello
+from cluster_reconciler.executors.providers.process.session import HELLO, Session, kept_hello, terms
 from cluster_reconciler.executors.providers.process.spawning import Launcher
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
 
@@ -65,10 +66,15 @@ INHERITED = (
 class Sessions:
     """Safe for threads.  Methods raise OSError, RuntimeError (no thread) or ProviderError."""
 
-    def __init__(self, kind: str, launcher: Launcher, unattended: timedelta) -> None:
-        self.limits = StopLimits()
+    def __init__(
+        self, kind: str, launcher: Launcher, unattended: timedelta, *, finishes_jobs: bool
+    ) -> None:
+        self.limits, self.finishes_jobs = StopLimits(), finishes_jobs
+        self.jobs: set[AttemptIdentity] = set()
         self._kind, self._launcher, self._unattended = kind, launcher, unattended.total_seconds()
         self._lock = threading.Lock()
+        self._telling = threading.Lock()
+        """A keeper gets its first message before any change of its terms."""
         self._latest: dict[AttemptIdentity, Session] = {}
         self._stopping: dict[Session, float] = {}
         """When each has got TERM."""
@@ -79,6 +85,20 @@ class Sessions:
         """The latest session of a lease that exists."""
         return self._latest.get(identity)
 
+    def finish_jobs(self, finishes: bool) -> None:
+        """See `FinishesJobs`."""
+        with self._telling:
+            self.finishes_jobs = finishes
+            for identity, session in self._latest.copy().items():
+                if identity in self.jobs and not (session.ended.is_set() or session.asked_to_end):
+                    session.keeper.write(self._terms(identity))
+
+    def _finishes(self, identity: AttemptIdentity) -> bool:
+        return self.finishes_jobs and identity in self.jobs
+
+    def _terms(self, identity: AttemptIdentity) -> bytes:
+        return terms(self._unattended, finishes=self._finishes(identity))
+
     def forget(self, identity: AttemptIdentity) -> None:
         """Its lease is gone, or its life was stopped."""
         with self._lock:
@@ -88,19 +108,17 @@ class Sessions:
         """Start a keeper and send it the spec."""
         kept.forget_start(path)
         keeper = self._launcher.start(str(path))
-        spec, hello = {**spec, "owner_pidfd": keeper.owner_pidfd}, encoded(HELLO)
+        spec = {**spec, "owner_pidfd": keeper.owner_pidfd}
         try:
             if is_kept := bool(self._unattended) or "life" in spec:
                 kept.write_start(path, keeper, order)
                 spec = {**spec, "orphan_after": self._unattended, "swarm": None}
-                hello = kept_hello(self._unattended)
             session = Session(keeper, context, str(path), order, is_kept=is_kept)
             session.verifies = bool(spec["verify"])
-            self._add(session)
+            self._add(session, spec)
         except BaseException:
             keeper.discard()
             raise
-        keeper.write(encoded(spec) + hello)
 
     def attach(
         self, path: Path, context: BootstrapContext, start: kept.Start, misfit: str | None = None
@@ -116,7 +134,6 @@ class Sessions:
         except BaseException:
             keeper.release()
             raise
-        keeper.write(kept_hello(self._unattended))
         return session
 
     def end(self, session: Session) -> bool:
@@ -171,21 +188,30 @@ class Sessions:
             self._closed = True
             sessions, stopping = list(self._latest.values()), self._stopping.copy()
         self._launcher.close()
-        if not self._unattended:
-            for session, began in stopping.items():
-                if not session.ended.is_set():
-                    setting = "the drain timeout and let the drain finish"
-                    _warn(session, began, setting, "because the run ends")
-            _kill(sessions)
+        staying = {
+            one
+            for one in sessions
+            if self._unattended or (self._finishes(one.context.identity) and not one.asked_to_end)
+        }
+        for session, began in stopping.items():
+            if session not in staying and not session.ended.is_set():
+                setting = "the drain timeout and let the drain finish"
+                _warn(session, began, setting, "because the run ends")
+        _kill([one for one in sessions if one not in staying])
         self._reader.close(1.0)
-        for session in sessions if self._unattended else ():
+        for session in staying:
             session.leave()
 
-    def _add(self, session: Session) -> None:
-        with self._lock:
-            self.refuse_if_closed()
-            self._reader.add(session)
-            self._latest[session.context.identity] = session
+    def _add(self, session: Session, spec: Spec | None = None) -> None:
+        """Follow it, and greet its keeper.  `spec` is for a new one."""
+        identity = session.context.identity
+        with self._telling if identity in self.jobs else nullcontext():
+            with self._lock:
+                self.refuse_if_closed()
+                self._reader.add(session)
+                self._latest[identity] = session
+            hello = kept_hello(self._terms(identity)) if session.is_kept else encoded(HELLO)
+            session.keeper.write(hello if spec is None else encoded(spec) + hello)
 
 
 def _unheard(identity: AttemptIdentity) -> BootstrapContext:

@@ -172,8 +172,18 @@ class MachinesProvider:
 
     @property
     def finishes_jobs(self) -> bool:
-        """Whether a job that has started runs to its end without a reconciler."""
+        """See `FinishesJobs`."""
         return self._links.settings.finishes_jobs
+
+    def finish_jobs(self, finishes: bool) -> None:
+        """See `FinishesJobs`."""
+
+        async def change() -> None:
+            self._links.change_settings(replace(self._links.settings, finishes_jobs=finishes))
+            for node in self._runner.nodes.copy().values():
+                node.settings_have_changed()
+
+        self._links.run(change())
 
     def lock_run(self, run_id: RunId) -> RunLock:
         """See `Ownership.lock_run`."""

@@ -185,6 +185,12 @@ class SshProvider(MachinesProvider):
                 self._links.run(node.host_is_gone())
         return names
 
+    def finish_jobs(self, finishes: bool) -> None:
+        """See `FinishesJobs`."""
+        if finishes:
+            self._hosts.note_finishing(finishes)
+        super().finish_jobs(finishes)
+
     # -- outages ----------------------------------------------------------------------------------
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:

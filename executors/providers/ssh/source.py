@@ -125,7 +125,8 @@ class Hosts:
             why_barred=self.placement.why_barred,
         )
         self._expected: list[AttemptIdentity] = []
-        self._earlier_orphan_after = 0.0
+        self._earlier_orphan_after, self._earlier_finished = 0.0, False
+        self._run_id: RunId | None = None
         self._cordons: dict[RunId, Cordons] = {}
         self._tidying: asyncio.Task[None] | None = None
 
@@ -136,11 +137,21 @@ class Hosts:
         file = self._ownership.file_of_run(run_id, "unattended")
         with suppress(OSError, ValueError):
             self._earlier_orphan_after = float(file.read_text())
+        self._earlier_finished = self._ownership.file_of_run(run_id, "finish").exists()
         self._save_orphan_after(run_id)
 
     def _save_orphan_after(self, run_id: RunId) -> None:
         longest = max(self._earlier_orphan_after, self._links.settings.orphan_after)
         replace_file(str(self._ownership.file_of_run(run_id, "unattended")), str(longest).encode())
+        self._run_id = run_id
+        self.note_finishing(self._earlier_finished or self._links.settings.finishes_jobs)
+
+    def note_finishing(self, finishes: bool) -> None:
+        """Store for later processes whether a keeper may have been told to let its job finish."""
+        if self._run_id is not None:
+            file = self._ownership.file_of_run(self._run_id, "finish")
+            with suppress(OSError):
+                file.touch(0o600) if finishes else file.unlink()
 
     def serve(self, run_id: RunId) -> Cordons:
         """From now on the cordons of this run count."""
@@ -211,7 +222,8 @@ class Hosts:
         """Claim a slot.  Raises Throttled while none is free."""
         self.serve(identity.run_id)
         if self._earlier_orphan_after and not any(map(self.records.get, self._expected)):
-            self._earlier_orphan_after = 0.0  # No node of an earlier process is left.
+            # No node of an earlier process is left.
+            self._earlier_orphan_after, self._earlier_finished = 0.0, False
             self._save_orphan_after(identity.run_id)
         if (machine := self._record(identity).machine) is None:
             with self.gpus.creating(identity, spec):
@@ -340,6 +352,8 @@ class Hosts:
         node.note_unfit = lambda: self.placement.note_unfit(
             node.identity.node, host, self._fitting(options.hosts, requirement)
         )
+        if self._earlier_finished and spec is not None:
+            node.timeout.may_finish(spec.boot)
         if self.pool.mark_of(host) == "gone":
             node.timeout.give_up()
 

@@ -46,7 +46,7 @@ class Contact:
         self.engine, self.waits = engine, waits
         self.every = min(BEAT_S, lost_after / 4)
         self.wake, self.stopped = threading.Event(), threading.Event()
-        self._lost_after, self._alone_max = lost_after, alone_max
+        self._lost_after, self.alone_max = lost_after, alone_max
         self.silent_since: float | None = None
         """Since when the engine answers and the container does not."""
         self._connection: Connection | None = None
@@ -96,7 +96,7 @@ class Contact:
 
     def _beat(self) -> str:
         stop_time = stop_time_of(self.found, self.session.spec if self.session else None)
-        return node_scripts.beat(secrets.token_hex(4), math.ceil(self._alone_max), stop_time)
+        return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
 
     def silence(self, found: Json, fault: str) -> End | None:
         """The engine answers and the container does not.  After `lost_after` that is its end."""

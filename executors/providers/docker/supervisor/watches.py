@@ -8,6 +8,7 @@ from functools import cache, partial
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.images import IMAGE
+from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.provider import Notices, ProviderError, Wait
 from cluster_reconciler.executors.providers.common.stop_limits import (
     Deadline,
@@ -52,6 +53,8 @@ class Watches:
         self._lost_after, self.is_guarded = lost_after, not unattended
         self.alone_max = max(lost_after, unattended)
         """A container that has not heard us for so long stops."""
+        self.finishes_jobs = False
+        self.jobs: set[AttemptIdentity] = set()
         self.limits, self._guard = StopLimits(), Guard(engine)
         self._lock = threading.Lock()
         self._watches: dict[AttemptIdentity, Watch] = {}
@@ -70,11 +73,24 @@ class Watches:
             if self._closed:
                 raise NoAnswer("the Docker provider is closed", advice="make another one")
             if identity not in self._watches:
-                if self.is_guarded:
-                    self._guard.hold(found["Id"])
                 contact = Contact(self._engine, found, self._lost_after, self.alone_max, waits)
+                self._set_terms(identity, contact)
                 self._watches[identity] = (LifeWatch if has_lives(found) else NodeWatch)(contact)
             return self._watches[identity]
+
+    def finish_jobs(self, finishes: bool) -> None:
+        """See `FinishesJobs`.  A container hears of it with its next heartbeat."""
+        with self._lock:
+            self.finishes_jobs = finishes
+            for identity, watch in self._watches.copy().items():
+                if not watch.contact.stopped.is_set():
+                    self._set_terms(identity, watch.contact)
+
+    def _set_terms(self, identity: AttemptIdentity, contact: Contact) -> None:
+        holds = self.finishes_jobs and identity in self.jobs
+        contact.alone_max = FOREVER if holds else self.alone_max
+        is_guarded = self.is_guarded and not holds
+        (self._guard.hold if is_guarded else self._guard.release)(contact.container)
 
     def session(self, identity: AttemptIdentity) -> Session | None:
         """The latest that this process has begun."""

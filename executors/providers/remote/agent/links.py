@@ -98,6 +98,12 @@ class Links:
         self._users[address] += 1
         return self._links[address]
 
+    def change_settings(self, settings: Settings) -> None:
+        """Also those of the links that exist."""
+        self.settings = settings
+        for link in self._links.values():
+            link.settings = settings
+
     def connected(self) -> list[Link]:
         """Those that are up."""
         return [link for link in self._links.values() if link.up.is_set()]

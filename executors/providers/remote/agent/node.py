@@ -20,11 +20,13 @@ from cluster_reconciler.executors.code import (
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.named_inputs import no_code
 from cluster_reconciler.executors.node.directories import KEPT
+from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
 from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT, keeper_gone
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS
 from cluster_reconciler.executors.outages import Silence
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.providers.common.node_spec import is_job
 from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.common.reporter import (
     End,
@@ -182,6 +184,7 @@ class Node:
         self._planning: asyncio.Task[None] | None = None
         self.excuse: Callable[[], Wait | None] = lambda: None
         """What its silent machine waits for, if `lost_after` is not to run meanwhile."""
+        self._silence_warning: str | None = None
         self._amended: Lifecycle | None = None
         self._untold: Lifecycle | None = None
         self._telling: asyncio.Task[None] | None = None
@@ -218,6 +221,19 @@ class Node:
         self._amended = lifecycle
         self._pass_on(lifecycle)
 
+    def settings_have_changed(self) -> None:
+        """Its keeper gets the new `hold` with the next attach, which is made now."""
+        if (session := self.session) is not None and is_job(session.asked.boot):
+            self.timeout.allow_for(session.asked, session.spec)
+            self._detached.set()
+            if (lifecycle := self._amended or session.asked.boot.lifecycle) and lifecycle.outputs:
+                self._pass_on(lifecycle)
+
+    def _outputs_wait(self, lifecycle: Lifecycle) -> float:
+        """Its `Spec.fetch_timeout`."""
+        finishes = self.timeout.finishes(lifecycle)
+        return FOREVER if finishes else lifecycle.fetch_timeout.total_seconds()
+
     def _pass_on(self, lifecycle: Lifecycle) -> None:
         self._untold = lifecycle
         if self._telling is None or self._telling.done():
@@ -225,7 +241,7 @@ class Node:
 
     async def _tell(self) -> None:
         while not self.is_forgotten and (lifecycle := self._untold) is not None:
-            self._untold, seconds = None, lifecycle.fetch_timeout.total_seconds()
+            self._untold, seconds = None, self._outputs_wait(lifecycle)
             try:
                 await self.link.ask(
                     "amend", name=self.name, outputs=lifecycle.outputs, fetch_timeout=seconds
@@ -327,6 +343,8 @@ class Node:
         except Unreachable as error:
             if self._may_run and (seconds := self.timeout.stopped_at() - monotonic()) > 0:
                 self.waits(Wait(f"an answer of {self.link.name}", seconds, unreachable=True))
+                if seconds == math.inf:
+                    raise Unreachable(f"{error}; its job may still run") from None
                 reason = f"{error}; the node stops by itself within {rounded(seconds)}"
                 raise Unreachable(reason) from None
         self._may_run = False
@@ -386,8 +404,20 @@ class Node:
         self.timeout.give_up()
 
     async def show_silence(self) -> float:
-        """See `OutageTimeout`."""
+        """See `OutageTimeout`.  Hosts have their own ways out, which the runtime names."""
+        if self._may_run and self.timeout.outlasts_period and not self._is_shared:
+            node = self.identity.node
+            self._warn_of_silence(
+                f"{node} may still run on {self.link.name}, which does not answer; unless its "
+                f"machine is listed as ended or its time_limit passes, only `restart {node}` "
+                "starts it elsewhere"
+            )
         return self.timeout.show_silence(self.excuse(), may_run=self._may_run)
+
+    def _warn_of_silence(self, text: str | None) -> None:
+        if text != self._silence_warning:
+            self._silence_warning = text
+            self._links.notices.warn(f"silence of {self.name}", text)
 
     def silence(self) -> Silence | None:
         """None: nothing waits for its machine.  For any thread."""
@@ -396,11 +426,14 @@ class Node:
         if link.up.is_set() or link.fault is None or not is_needed:
             return None
         is_given_up = now >= self.timeout.stopped_at()
-        return None if is_given_up else Silence(link.name, now - link.down_since)
+        finishes = self.timeout.outlasts_period
+        return None if is_given_up else Silence(link.name, now - link.down_since, finishes)
 
     def waits(self, wait: Wait | None) -> None:
         """Show this in its status."""
         self._links.notices.waits(self.identity, wait)
+        if wait is None:
+            self._warn_of_silence(None)
 
     def _take(self, report: Message) -> None:
         if report["t"] == "closed":
@@ -506,6 +539,8 @@ class Node:
         own = {"CLUSTER_RECONCILER_SLOT": str(slot), **link.variables()}
         spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
         spec["hold"], spec["may_expire"] = self.timeout.hold_of(session.asked), not self._is_shared
+        if (lifecycle := session.asked.boot.lifecycle) and "fetch_timeout" in spec:
+            spec["fetch_timeout"] = self._outputs_wait(lifecycle)
         await self._plan_stop()
         start = {
             "key": session.key,
@@ -524,7 +559,7 @@ class Node:
                 start=start,
                 hello=self._hello(session),
                 is_setup=life is not None and life.is_setup,
-                outputs=lifecycle.outputs if (lifecycle := session.asked.boot.lifecycle) else (),
+                outputs=lifecycle.outputs if lifecycle else (),
             )
             self._is_unused = False
 

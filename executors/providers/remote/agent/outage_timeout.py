@@ -6,6 +6,8 @@ for each life of a node.
 
 On a machine with a timer, a job may use its whole time limit alone.  It is given up as early as any
 other node, but no stop is confirmed, so the reconciler destroys the machine before it goes on.
+
+On any other machine, a job that is to finish is waited for until its time limit, or without end.
 """
 
 import asyncio
@@ -14,13 +16,17 @@ from datetime import timedelta
 from time import monotonic
 
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError, Wait
+from cluster_reconciler.executors.providers.common.node_spec import time_to_finish
 from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.messages import (
     DEFAULT_STOP_TIME,
+    BootSpec,
     BootstrapSessionSpec,
     Disposition,
+    Lifecycle,
     LogicalNodeSpec,
 )
 from cluster_reconciler.messages.boot import KILL_TIME
@@ -37,6 +43,9 @@ class OutageTimeout:
         self._link, self._waits, self._is_inherited = link, waits, False
         self.stop_time, self._orphan_after = 0.0, link.settings.orphan_after
         self._hold = self._job_time = self._excused_at = 0.0
+        self._has_timer = False
+        self._finish_time = 0.0
+        """For how long its keeper may hold `FOREVER`."""
         self._given_up = asyncio.Event()
         self._given_up_outage: float | None = None
         """The link's `down_since` when it was given up, which holds for that outage only."""
@@ -45,30 +54,52 @@ class OutageTimeout:
         """An earlier process may have told its keeper these times."""
         self.stop_time = (spec.boot.stop_time if spec else DEFAULT_STOP_TIME).total_seconds()
         self._is_inherited, self._orphan_after = True, max(self._orphan_after, orphan_after)
+        if self._link.settings.finishes_jobs:
+            self.may_finish(spec.boot if spec else None)
+
+    def may_finish(self, boot: BootSpec | None) -> None:
+        """If it is a job, its keeper may have been told to let it finish."""
+        self._finish_time = max(self._finish_time, time_to_finish(boot))
 
     def has_timer(self, hold: float, job_time: float) -> None:
         """Its machine destroys itself.  `hold` is the `Spec.hold` of a job with a time limit, and
         `job_time` how long that job lasts at most."""
-        self._hold = hold
+        self._hold, self._has_timer = hold, True
         if hold or self._is_inherited:
             self._job_time = max(self._job_time, job_time)
 
     def hold_of(self, asked: BootstrapSessionSpec) -> float:
         """Its `Spec.hold`."""
         life, job = asked.life, asked.boot.lifecycle
-        holds = life and not life.is_setup and job and job.is_job and job.time_limit
+        if life is None or job is None or not job.is_job:
+            return 0.0
+        if self.finishes(job):
+            return FOREVER
+        holds = not life.is_setup and (job.time_limit or self._link.settings.finishes_jobs)
         return self._hold if holds else 0.0
+
+    def finishes(self, lifecycle: Lifecycle) -> bool:
+        """Whether it is a job that holds its machine until a reconciler has its result."""
+        return self._link.settings.finishes_jobs and lifecycle.is_job and not self._has_timer
 
     def allow_for(self, asked: BootstrapSessionSpec, spec: Spec) -> None:
         """Its keeper is about to get the times of this session."""
         self.stop_time = max(self.stop_time, spec["stop_time"])
-        if self.hold_of(asked):
-            checks = spec["verify_time"] * len(spec["verify"])
-            self._job_time = max(self._job_time, checks + spec["time_limit"])
+        if (hold := self.hold_of(asked)) == FOREVER:
+            self.may_finish(asked.boot)
+        elif hold:
+            self._job_time = max(self._job_time, time_to_finish(asked.boot))
 
     def keeper_has_answered(self) -> None:
-        """So it has the `orphan_after` of this process."""
+        """So it has the `orphan_after` and the `hold` of this process."""
         self._orphan_after = self._link.settings.orphan_after
+        if not self._link.settings.finishes_jobs:
+            self._finish_time = 0.0
+
+    @property
+    def outlasts_period(self) -> bool:
+        """Whether it is waited for longer than other nodes, because it may be finishing."""
+        return self._finish_time > self._orphan_after and not self._has_timer
 
     def give_up(self) -> None:
         """Wait no longer during the present outage, although the node may still run."""
@@ -88,7 +119,8 @@ class OutageTimeout:
             # The host may have returned, and a new process may just be logging in.
             return link.down_since + (RECONNECT_S if link.fault is None else 0.0)
         since = max(link.down_since, self._excused_at)
-        orphaned_at = since + 2 * link.silence + self._orphan_after
+        alone = self._finish_time if self.outlasts_period else self._orphan_after
+        orphaned_at = since + 2 * link.silence + alone
         return orphaned_at + self.stop_time + KILL_TIME.total_seconds()
 
     async def await_machine(self, show: Callable[[], Awaitable[float]]) -> None:
@@ -98,7 +130,9 @@ class OutageTimeout:
             seconds = await show()
             news = [asyncio.create_task(one.wait()) for one in (self._link.up, self._given_up)]
             try:
-                await asyncio.wait(news, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(
+                    news, timeout=min(seconds, FOREVER), return_when=asyncio.FIRST_COMPLETED
+                )
             finally:
                 for task in news:
                     task.cancel()

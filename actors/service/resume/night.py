@@ -1,0 +1,47 @@
+"""What the jobs of a background run would lose if its reconciler stayed away for a night."""
+
+from datetime import timedelta
+
+from cluster_reconciler.actors.control.run_dir.folder import Record
+from cluster_reconciler.actors.service.resume.run_identity import outputs_in_pods
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.text import some
+
+
+def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
+    """One line for the start; empty if nothing would be lost.  The quote speaks for rented
+    machines."""
+    period, pods = timedelta(seconds=record.unattended), outputs_in_pods(loaded)
+    jobs = [
+        group.group_id
+        for group in loaded.shape.groups
+        if (job := group.boot.lifecycle) and job.is_job
+        if _is_elsewhere(loaded.providers[group.provider], record)
+        if group.group_id in pods or not job.time_limit or job.time_limit > period
+    ]
+    if record.finishes_jobs:
+        pods = {name: time for name, time in pods.items() if name not in jobs}
+        jobs = []
+    if not (jobs or pods):
+        return ""
+    text = (
+        "if this computer, which runs the reconciler, is off, asleep or offline, the commands of "
+        f"{some([*dict.fromkeys([*jobs, *pods])])} are stopped after {format_duration(period)}"
+    )
+    if pods:
+        end = format_duration(min(pods.values()))
+        text += f", and their pods end {end} later (fetch_timeout), with the unfetched outputs"
+    else:
+        text += ", and lose their unsaved work"
+    remedy = 'set unattended = "finish"' if jobs else "raise `unattended`"
+    return f"{text}; {remedy} at the top of the file"
+
+
+def _is_elsewhere(entry: ProviderEntry, record: Record) -> bool:
+    if entry.kind == "docker":
+        host = entry.settings.get("host") or record.environment.get("DOCKER_HOST", "")
+        return bool(host) and not host.startswith("unix:")
+    return entry.kind != "process" and not kind_of(entry.kind).rents

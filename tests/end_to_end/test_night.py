@@ -1,0 +1,275 @@
+"""`unattended = "finish"` through the command line: a night without the reconciler, scaled down."""
+
+import json
+import os
+import signal
+import subprocess
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from tests.kits.cli.process_kit import until
+from tests.kits.exec_kit import PROGRAM, User
+from tests.kits.ssh.hosts import Lab
+from tests.kits.variants import proofs
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+FINISH = 'unattended = "finish"'
+SHAPE = """\
+name = "night"
+{top}
+retry.initial_delay = "20ms"
+{provider}
+[groups.job]
+provider = "{kind}"
+restart = "on-failure"
+outputs = ["model"]
+command = '''
+echo x >>{seen}/starts
+until test -f {seen}/go; do echo x >>{seen}/beats; sleep 0.1; done
+echo weights >model; echo trained; echo >{seen}/done
+'''
+{more}
+"""
+OUTLAST_S = {"process": 1.0, "ssh": 1.0, "docker": 5.0}
+"""Longer than a node of the foreground goes on without "finish", once the reconciler has ended."""
+
+
+class Night(User):
+    def __init__(self, folder, kind, stack):
+        super().__init__(folder)
+        self.kind, self.seen, self._stack, self.provider = kind, folder / "seen", stack, ""
+        self.seen.mkdir()
+        if kind == "ssh":
+            lab = stack.enter_context(Lab(folder / "lab"))
+            self.hosts = [lab.host()]
+            self.lab = lab
+        elif kind == "docker":
+            from tests.kits.docker.engines import IMAGE, own_engine
+
+            host = stack.enter_context(own_engine()).host
+            self.provider = (
+                f"[providers.docker]\nhost = '{host}'\nimage = '{IMAGE}'\nnetwork = 'host'\n"
+                f"lost_after = 2\nmounts = ['{self.seen}:{self.seen}']"
+            )
+        stack.callback(self._clean_up)
+
+    def _clean_up(self):
+        for pid in filter(None, (folder.pid() for folder in run_folders())):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+        subprocess.run([*PROGRAM, "down", "--timeout=20"], capture_output=True, check=False)
+
+    def write(self, top=FINISH, more=""):
+        if self.kind == "ssh":
+            self.provider = (
+                f"[providers.ssh]\nhosts = {[one.name for one in self.hosts]}\nlost_after = 1\n"
+                f"ssh_config = '{self.lab.config}'"
+            )
+        fields = {"provider": self.provider, "kind": self.kind, "seen": self.seen}
+        Path("cluster.toml").write_text(SHAPE.format(top=top, more=more, **fields))
+
+    def up(self, *options):
+        """In the foreground, where other nodes end with the reconciler."""
+        log = self._stack.enter_context((self.folder / "up.log").open("ab"))
+        process = self._stack.enter_context(self.starts("up", *options, stdout=log, stderr=log))
+        self.works_for(0)
+        return process
+
+    def count(self, name):
+        return len(path.read_text().split()) if (path := self.seen / name).exists() else 0
+
+    def works_for(self, seconds):
+        """The job still makes progress after so long."""
+        time.sleep(seconds)
+        before = self.count("beats")
+        until(lambda: self.count("beats") > before, lambda: self.count("starts"), 60)
+
+    def let_it_end(self):
+        (self.seen / "go").touch()
+        until((self.seen / "done").exists, seconds=60)
+
+    def has_the_model_made_once(self):
+        model = self.folder / "outputs/job-0/model"
+        return (model.read_text(), self.count("starts")) == ("weights\n", 1)
+
+    def info(self):
+        (run,) = json.loads(self("ps --json").out)["runs"]
+        return run
+
+
+@pytest.fixture
+def night(kind, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with ExitStack() as stack:
+        yield Night(tmp_path, kind, stack)
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "morning"),
+    [
+        ("process", signal.SIGKILL, "wait"),
+        *proofs(
+            ("process", signal.SIGHUP, "down"),
+            ("process", signal.SIGKILL, "up"),
+            ("ssh", signal.SIGKILL, "down"),
+            ("ssh", signal.SIGHUP, "up"),
+            ("docker", signal.SIGKILL, "wait"),
+            ("docker", signal.SIGTERM, "down"),
+        ),
+    ],
+)
+def test_a_job_outlasts_the_end_of_its_reconciler(night, kind, number, morning):
+    night.write()
+    up = night.up()
+
+    up.send_signal(number)
+    up.wait(60)
+    # A host waits 10 s for a reconciler that has not said goodbye.
+    night.works_for(12 if (kind, number) == ("ssh", signal.SIGKILL) else OUTLAST_S[kind])
+    night.let_it_end()
+
+    assert "jobs that have started run to their end" in night("status", code=1).out
+    night(morning)
+    assert night.has_the_model_made_once()
+    assert not [*run_folders()]
+
+
+@pytest.mark.parametrize("kind", ["process", *proofs("docker")])
+def test_a_job_outlasts_a_frozen_reconciler(night, kind):
+    night.write()
+    up = night.up()
+
+    up.send_signal(signal.SIGSTOP)
+    night.works_for(OUTLAST_S[kind])
+    night.let_it_end()
+    up.send_signal(signal.SIGCONT)
+
+    assert up.wait(60) == 0
+    assert night.has_the_model_made_once()
+
+
+@pytest.mark.parametrize("kind", ["ssh"])
+def test_a_night_on_a_host_with_a_frozen_and_a_killed_reconciler(night):
+    # given a job that has lost its first reconciler, and gets "finish" from an option
+    night.write(top="unattended = 1")
+    first = night.up("--unattended=finish")
+    first.kill()
+    first.wait()
+    second = night.up("--unattended=finish")
+    until(lambda: night.info()["running"] == 1, seconds=60)
+
+    # when the next one is frozen until the host has hung up, and the period has passed
+    second.send_signal(signal.SIGSTOP)
+    night.works_for(13)
+    night.let_it_end()
+    second.kill()
+    second.wait()
+
+    # then
+    assert "job-0" in night("wait").out
+    assert night.has_the_model_made_once()
+
+
+@pytest.mark.parametrize("kind", [*proofs("ssh")])
+def test_a_reconciler_that_wakes_collects_from_a_host(night):
+    night.write(more="fetch_timeout = 2")
+    up = night.up()
+
+    up.send_signal(signal.SIGSTOP)
+    night.works_for(15)
+    night.let_it_end()
+    time.sleep(45)  # Beyond the time after which any other node is given up.
+    up.send_signal(signal.SIGCONT)
+
+    assert up.wait(60) == 0
+    assert night.has_the_model_made_once()
+
+
+@pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
+def test_apply_lets_a_running_job_finish(night, kind):
+    night.write(top="")
+    up = night.up()
+    assert not night.info()["finishes_jobs"]
+
+    night.write()
+    assert "new start" not in night("apply -y").out
+    assert " finish " in night("ps").out
+    night.works_for(1)  # A container hears of it with its next heartbeat.
+    up.send_signal(signal.SIGTERM)
+    up.wait(60)
+
+    night.works_for(OUTLAST_S[kind])
+    night.let_it_end()
+    night("wait")
+    assert night.has_the_model_made_once()
+
+
+@pytest.mark.parametrize("kind", [*proofs("process")])
+def test_without_the_key_a_job_ends_with_its_reconciler_again(night):
+    night.write()
+    up = night.up()
+
+    night.write(top="")
+    night("apply -y")
+    up.kill()
+
+    def stands_still():
+        before = night.count("beats")
+        time.sleep(1)
+        return night.count("beats") == before
+
+    until(stands_still, seconds=30)
+    assert not night.info()["finishes_jobs"]
+
+
+@pytest.mark.parametrize("kind", [*proofs("process")])
+def test_wait_does_not_take_over_with_an_edited_file(night):
+    night.write()
+    night.up().kill()
+    night.let_it_end()
+    night.write(more="env.NEW = 'x'")
+
+    assert "`wait` does not take over" in night("wait", code=1).said
+    night("down")
+    assert night.has_the_model_made_once()
+
+
+@pytest.mark.parametrize("kind", [*proofs("ssh")])
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_silent_job_starts_elsewhere_only_when_the_user_says_so(night, returns):
+    # given a job on a host that is silent at a takeover, beside a free one
+    night.hosts = [silent := night.lab.isolated_host()]
+    night.write(top=f"{FINISH}\nretry.endpoint_timeout = 2\nretry.join_timeout = 5")
+    first = night.up()
+    silent.plug(is_in=False)
+    first.kill()
+    first.wait()
+    night.hosts.append(night.lab.host())
+    night.write(top=f"{FINISH}\nretry.endpoint_timeout = 2\nretry.join_timeout = 5")
+    second = night.up()
+
+    # when any other node would have been given up
+    night.works_for(50)
+
+    # then
+    status = night("status")
+    assert night.count("starts") == 1
+    assert all(way in status.out + status.said for way in ("hosts gone", "replace_after", "time_l"))
+    if returns:
+        silent.plug(is_in=True)
+        night.let_it_end()
+        assert second.wait(90) == 0
+        assert night.has_the_model_made_once()
+    else:
+        night("hosts gone", silent.name)
+        until(lambda: night.count("starts") == 2, seconds=60)
+        silent.plug(is_in=True)
+        night.let_it_end()
+        second.wait(90)
