@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from cluster_reconciler.actors.service.resume.night import cost_of_a_night
 from cluster_reconciler.actors.service.resume.run_identity import folder_of
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
@@ -150,4 +151,27 @@ def test_finish_is_stored_in_a_format_that_earlier_releases_refuse(user, in_file
     for each in (start, stored.to_finish()):
         with closing(each.make_provider("process")) as provider:
             assert (provider.finishes_jobs, provider.unattended.total_seconds()) == (True, 3600)
+    stored.abandon()
+
+
+@pytest.mark.parametrize(
+    ("top", "kind", "keys", "cost"),
+    [
+        ("", "ssh", "", 'after 1h, and lose their unsaved work; set unattended = "finish" at'),
+        ("", "kubernetes", "outputs = ['a']", 'unfetched outputs; set unattended = "finish" at'),
+        ("", "ssh", "time_limit = '9h'", ""),
+        ("", "process", "", ""),
+        ('unattended = "finish"', "kubernetes", "outputs = ['a']", ""),
+    ],
+)
+def test_the_start_says_what_a_night_would_cost(user, top, kind, keys, cost):
+    tables = {"ssh": "hosts = ['lab1']", "kubernetes": "image = 'a'", "process": ""}
+    job = f"provider = '{kind}'\nrestart = 'never'\n{keys}\n[providers.{kind}]\n{tables[kind]}"
+    user.write(top=top, more=job)
+    stored = StoredRun(folder_of(loaded := load("cluster.toml").loaded))
+    stored.to_start(loaded, None, print, background=True)
+
+    line = cost_of_a_night(loaded, stored.record)
+
+    assert (cost in line, bool(line)) == (True, bool(cost)), line
     stored.abandon()
