@@ -192,15 +192,7 @@ class RunService:
                 raise
             # Only its exit code keeps a service manager from trying again and again.
             raise BudgetUsedUp(f"{self._repeats}; change budget.total\n{refused}") from None
-        if quote is None:
-            return None
-        if (
-            folder
-            and not stored
-            and (again := earlier_run.repeated_work(loaded, folder, background))
-        ):
-            quote = replace(quote, warnings=(*quote.warnings, again))
-        return replace(quote, repeats=self._repeats)
+        return quote and replace(quote, repeats=self._repeats)
 
     def keep_unread(self, providers: Sequence[Provider]) -> None:
         """Call it before the cluster starts, so that `logs` gets what nodes have printed alone."""

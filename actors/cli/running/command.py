@@ -289,6 +289,8 @@ def _tell_down(run: Run, report: DownReport, options: Options, output: Output) -
         output.data(f"run {printable(report.name)} has ended{rest}{spent}")
     output.tell(*(f"not checked: {text}" for text in report.unchecked))
     output.tell(*kept_lines(report.kept_outputs))
+    if run.has_ended() and not options.quiet:
+        output.tell(*filter(None, [selection.way_to_continue(run._run.readable())]))
     if options.run is None and not options.names:
         output.tell(*selection.still_up_here(besides=run._run.folder))
 

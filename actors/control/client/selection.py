@@ -203,14 +203,16 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
 def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
     """How to keep the work of a run that has ended unfinished.  Empty: it has none to keep."""
     results = ended.results()
-    if results is None or not results.run.file or ended.origin().is_command:
+    if results is None or not results.run.file:
         return ""
     rest = [job for job in jobs_of(results) if job.state != "succeeded"]
     again = rerun_command(results.run.file, background=background)
+    if (origin := ended.origin()).is_command:
+        again = f"the same `run` with `{shlex.join(['--name', origin.name, '--failed'])}`"
     if rest and (done := results.run.succeeded):
         kept = "the job that has" if done == 1 else f"the {done} jobs that have"
         return f"{again} keeps {kept} succeeded in the last run, and runs only the rest"
-    if any(job.state == "stopped" and (job.outputs or job.checkpoint) for job in rest):
+    if any(job.outputs or job.checkpoint for job in rest):
         return f"{again} gives the jobs of the last run their fetched outputs back"
     return ""
 

@@ -56,7 +56,8 @@ def complete_ending(
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
     """If the reconciler was killed after the run's jobs had ended or its budget was spent, end the
-    run and return its results, for which the caller then calls `mark_told`.
+    run and return its results, for which the caller then calls `mark_told`.  A start that leaves
+    unfinished work of the last run unused is told so.
 
     `reruns`: the failed jobs are to run again, so any ending is completed, and nothing is returned.
     `named`: see `refuse_other_run`.  Raises ControlError.
@@ -75,6 +76,8 @@ def complete_ending(
     if record is None and not reruns and (last := _last_run(loaded, folder)):
         results = last.results() if last.is_untold() else None
         if results is None or not results.finished or folder.store.exists():
+            if not folder.store.exists():
+                _warn_of_repeated_work(last, say)
             return None
     elif is_own and (was_spent or (results is not None and (reruns or results.finished))):
         run_identity.refuse_other_run(loaded, folder, named)
@@ -109,11 +112,10 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, Run
     return last, results
 
 
-def repeated_work(loaded: LoadedShape, folder: RunFolder, background: bool) -> str:
-    """A warning for a new start that would pay again for work of the last run.  Or empty."""
-    last = _last_run(loaded, folder)
-    way = way_to_continue(last, background=background) if last else ""
-    return way and f"this start runs all jobs anew; {way}"
+def _warn_of_repeated_work(last: RunFolder, say: Callable[[str], None]) -> None:
+    results = last.results()
+    if results and (way := way_to_continue(last, background=results.run.background)):
+        say(printable(f"warning: this start runs all jobs anew; {way}"))
 
 
 def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:
@@ -224,6 +226,7 @@ def finish_down(
     for text in report.unchecked:
         say(printable(f"not checked: {text}"))
     if run.has_ended():
+        _warn_of_repeated_work(run.readable(), say)
         return
     if is_spent:
         raise ControlError(f"{report.error}\n{way_out(folder)}")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.control.jobs import starts, write_jobs
+from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import Lab
 
 NEVER = 'restart = "never"\n'
@@ -28,12 +29,35 @@ def test_a_job_continues_from_its_fetched_checkpoints_only_with_failed(user):
     Path("fixed").touch()
 
     # when it is continued, then it finds its checkpoint
-    user("up --failed")
+    assert "anew" not in user("up --failed")
     assert Path("outputs/task-0/saved").read_text() == "step\nstep\n"
 
-    # but a new run starts over
-    user("up")
+    # but a new run starts over, and has no unfinished work to speak of
+    assert "anew" not in user("up")
     assert Path("outputs/task-0/saved").read_text() == "step\n"
+
+
+@pytest.mark.slow
+def test_down_and_a_plain_start_name_the_way_back_to_a_checkpoint(user):
+    # given a job that has saved a step
+    line = "echo 7 >saved; touch {here}/begun; exec sleep 1000"
+    write_jobs(user, line, NEVER + 'outputs = ["saved"]')
+    user("up -d")
+    wait_until(Path("begun").exists, "it has saved")
+
+    # when the run is ended and started again, then both say how to continue
+    way = "`up -d --failed` gives the jobs of the last run their fetched outputs back"
+    assert way in user("down")
+    assert user("up -d").count(f"this start runs all jobs anew; {way}") == 1
+
+
+@pytest.mark.slow
+def test_a_repeated_command_names_the_way_back_to_the_checkpoint_of_its_failure(user):
+    Path("train").write_text("echo 7 >saved; exit 1")
+    run, way = "run --name a --copy . --outputs saved -- sh train", "`--name a --failed` gives"
+
+    assert way not in user(run, code=5)
+    assert way in user(run, code=5)
 
 
 @pytest.mark.slow
