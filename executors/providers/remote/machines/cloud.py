@@ -11,6 +11,7 @@ from time import monotonic
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.empty_listing_guard import EmptyListingGuard
+from cluster_reconciler.executors.providers.remote.agent.outage_timeout import rounded
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
@@ -27,6 +28,7 @@ from cluster_reconciler.messages import (
     LifeEnd,
     LogicalNodeSpec,
 )
+from cluster_reconciler.messages.addresses import group_of
 
 LOOK_S, LOOK_MAX_S = 1.0, 10.0
 """Between two looks while a link is broken.  A service learns of a machine's end late too."""
@@ -38,6 +40,28 @@ class CloudRecord(LeaseRecord):
 
     misses: int = 0
     """How many listings in a row lack it while its link is down."""
+    was_kept: bool = False
+    """It has been offline with a job's work."""
+
+    @property
+    def holds_work(self) -> bool:
+        """Whether a job's command may have begun on it."""
+        if (session := self.runner.session(self.identity)) is None:
+            return self.lifecycle.is_job and not self.is_new
+        return self.lifecycle.is_job and not (session.asked.life and session.asked.life.is_setup)
+
+    def has_moved(self, found: Machine) -> bool:
+        """Whether it is back from being offline, but not where its session looks for it."""
+        if not self.was_kept or self.answers or (node := self.node) is None or not node.session:
+            return False
+        return found.alive and found.address not in {None, node.link.address}
+
+    def offline_wait(self) -> Wait | None:
+        """None: it is not offline, or its time is up."""
+        if not (seconds := self.offline_timeout()):
+            return None
+        cause = (self.listed and self.listed.cause) or "it is offline"
+        return Wait(f"an answer of its machine, although {cause}", seconds, unreachable=True)
 
     @property
     def may_be_hidden(self) -> bool:
@@ -54,6 +78,7 @@ class Cloud:
         self._listing = Listing(machines, runner.ownership, self._take)
         self.leases = leases = Leases(self.records, self._listing)
         leases.believes, runner.links.broke = self._believes, self._wake
+        leases.excuse = lambda record: record.offline_wait() if record.kept_for else None
         self._lock, self._woken = threading.Lock(), threading.Event()
         self._is_looking = False
         self._guard = EmptyListingGuard()
@@ -104,9 +129,8 @@ class Cloud:
     def _not_alive(self, record: CloudRecord, found: Machine) -> Lookup:
         if found.is_over and record.identity not in self.records:
             return LeaseAbsent()
-        if found.is_offline and (seconds := record.offline_timeout()):
-            what = f"an answer of its machine, although {found.cause or 'it is offline'}"
-            record.waits(Wait(what, seconds, unreachable=True))
+        if found.is_offline and (wait := record.offline_wait()):
+            record.waits(wait)
             return EndpointLookup(is_queued=True)
         if found.is_offline and record.answers:
             return EndpointLookup()  # It has answered during the listing.
@@ -129,6 +153,7 @@ class Cloud:
             if self.leases.rescues(record, machine):
                 return False
             self.leases.remove_node(record, machine)
+            self._keep(record, 0.0)
         if record.may_be_hidden:
             self._listing.refresh(identity.run_id)
         is_hidden = record.may_be_hidden
@@ -153,7 +178,9 @@ class Cloud:
             with self._lock:
                 living = (one for one in self.records.held() if not one.has_died)
                 runs = {
-                    one.identity.run_id for one in living if self._guard.is_on or one.is_cut_off
+                    one.identity.run_id
+                    for one in living
+                    if self._guard.is_on or one.is_cut_off or one.kept_for
                 }
                 if not runs or self._machines.closed.is_set():
                     self._is_looking = False
@@ -180,8 +207,13 @@ class Cloud:
             record.misses = record.misses + 1 if is_missed else 0
             if found is not None:
                 records.note(record, found)
+            self._keep(record, self._time_to_keep(record))
+            if found is not None:
                 if not found.alive and not record.offline_timeout():
                     self._give_up(record, records.why_stopped(found))
+                elif record.has_moved(found):
+                    record.can_resume = True  # That way connects anew, and reads its result.
+                    self._give_up(record, f"{records.name_of(found.id)} has a new address")
             elif (
                 record.misses >= MISSES_MIN
                 and not record.has_died
@@ -189,6 +221,39 @@ class Cloud:
             ):
                 reason = f"is gone: provider {self._runner.kind} does not list it any more"
                 self._give_up(record, f"{records.name_of(record.machine)} {reason}")
+
+    def _time_to_keep(self, record: CloudRecord) -> float:
+        """An offline machine is kept like a stopped one, if that is free or a budget bounds it.
+        The rest of a gang is billed while it waits."""
+        if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
+            return 0.0
+        waiting, group = [record], group_of(record.identity.node)
+        if record.lifecycle.together:
+            waiting = [one for one in self.records.held() if group_of(one.identity.node) == group]
+        is_free = self._machines.traits.is_free or all(one.bill.rate == 0 for one in waiting)
+        if not is_free and self.leases.timers.spending.seconds_left() is None:
+            return 0.0
+        return record.lifecycle.resume_timeout.total_seconds()
+
+    def _keep(self, record: CloudRecord, seconds: float) -> None:
+        """Set `kept_for`, and tell people of it."""
+        before, record.kept_for, warning = record.kept_for, seconds, None
+        if seconds:
+            record.was_kept = True
+            record.waits(record.offline_wait())
+            warning = (
+                f"{record.identity.node}: {self.records.name_of(record.machine)} is offline, and "
+                f"holds the job's work. It is kept for at most {rounded(seconds)}"
+            )
+            if record.lifecycle.outputs:
+                warning += (
+                    "; to go on without that work, lower fetch_timeout and run `apply`, or end "
+                    "the run with `down --abandon-outputs`"
+                )
+        elif before and record.answers:
+            record.waits(None)
+        if seconds or before:  # Again each time: a takeover lists before anybody hears notices.
+            self._runner.links.notices.warn(f"offline machine of {record.identity}", warning)
 
     def _believes(self, record: CloudRecord, listed: Listed) -> bool:
         """An empty listing is suspect, and certainly wrong while a machine of the run answers."""

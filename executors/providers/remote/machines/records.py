@@ -80,6 +80,8 @@ class LeaseRecord(Struct):
     """The service has listed it, or has given its address."""
     offline_since: float | None = None
     """Since when it is listed as offline and does not answer."""
+    kept_for: float = 0.0
+    """For how many seconds of that it is kept, because it holds a job's work."""
     can_resume: bool = False
     """It was stopped with its disk, and has not answered since."""
 
@@ -127,7 +129,8 @@ class LeaseRecord(Struct):
         if self.offline_since is None or self.is_unused:
             return 0.0
         since = max(self.offline_since, node.link.down_since if (node := self.node) else 0.0)
-        return max(0.0, since + self.runner.links.settings.lost_after - monotonic())
+        seconds = max(self.runner.links.settings.lost_after, self.kept_for)
+        return max(0.0, since + seconds - monotonic())
 
     def waits(self, wait: Wait | None) -> None:
         """Show this in its node's status."""

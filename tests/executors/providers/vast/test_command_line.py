@@ -1,10 +1,12 @@
 """A user's whole tasks at the fake Vast.ai, through the real command line."""
 
+import re
 import shutil
 
 import pytest
 
 from tests.kits.clouds.fake_vast import KEY
+from tests.kits.clouds.vast_container import MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.process.process_kit import wait_until
 
@@ -137,6 +139,52 @@ def test_a_job_goes_on_from_its_checkpoint_after_the_credit_has_run_out(project)
     assert project.process.wait(60) == 0
     assert saved(project) == ["first", "second"]
     assert not project.fake.existing()
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    "then", ["returns", "new ports", "stopped", "takeover", "abandoned", "shortened"]
+)
+def test_the_checkpoint_on_an_offline_host_is_waited_for(project, then):
+    # given a job whose host has been offline for longer than `lost_after`
+    fake = project.fake
+    job, settings = f"{CHECKPOINTS}\nstop_time = '1s'", ("unattended = '5m'", "lost_after = '2s'")
+    project.write(job, *settings)
+    project.up()
+    project.until(lambda: "| saved" in project.said(), "the job has a checkpoint")
+    project.until(lambda: "running at" in project.said(), "it counts as running")
+    [rental] = fake.running()
+    fake.offline(rental.id)
+    if then == "takeover":
+        project.kill()
+        project.up()
+    project.until(lambda: "It is kept for" in project.said() or rental.ended, "it is noticed")
+    listings = len(fake.calls("list"))
+    project.until(lambda: len(fake.calls("list")) > listings + 2 or rental.ended, "time passes")
+
+    # then its machine is kept, and the status says for how long and how to end that
+    assert not rental.ended
+    status = " ".join(project.run("status")[1].split())
+    assert re.search(r"although its host is offline\W+at most (59m|1h)", status), status
+    assert "`down --abandon-outputs`" in status
+
+    if then == "shortened":
+        project.write(f"{job}\nfetch_timeout = '3s'", *settings)
+        project.run("apply", "--yes")
+        project.until(lambda: project.said().count("| saved") == 2, "it starts anew")
+        assert rental.ended
+        assert project.run("down")[0] == 0
+    elif then == "abandoned":
+        assert project.run("down", "--abandon-outputs")[0] == 0
+    else:
+        # when the host returns, then the job goes on from its checkpoint
+        if then == "new ports":
+            rental.ports[22].close()
+            rental.ports[22] = MappedPort(fake.host, 22, lambda: rental.box)
+        (fake.stop if then == "stopped" else fake.wake)(rental.id)
+        assert project.process.wait(90) == 0
+        assert saved(project) == ["first", "second"]
+    assert not fake.existing()
 
 
 @pytest.mark.parametrize("fault", ["stopped", "unlisted", "lost key", "offline"])

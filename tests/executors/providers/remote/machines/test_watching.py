@@ -1,8 +1,10 @@
 """How `MachinesProvider` follows its machines: listings, addresses, logins and losses."""
 
 import threading
+from contextlib import contextmanager
 from datetime import timedelta
 from time import monotonic
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -242,6 +244,61 @@ def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
 
         cloud.cut("m0")
         assert "its host is offline" in failure(cluster)
+
+
+@contextmanager
+def offline_job(tmp_path, price, *, total=None, gang=0, kept=3600):
+    """A job that has begun, and ends when the file `go` exists.  Its first machine goes offline."""
+    cloud = Cuttable(tmp_path)
+    job = Lifecycle(
+        restart="never", outputs=("a",), outputs_to=str(tmp_path / "out"), together=bool(gang),
+        fetch_timeout=timedelta(seconds=kept),
+    )  # fmt: skip
+    line = f"echo ran >>a; until test -e {tmp_path}/go; do sleep 0.05; done; : >{tmp_path}/done"
+    shape = workers(gang or 1, f"sh -c '{line}'", lifecycle=job)
+    provider = MachinesProvider(cloud, lost_after=1, unattended=60)
+    with Cluster.start(shape, providers=[provider], retry=RETRY, lease_check=600) as cluster:
+        cluster.wait_converged(30)
+        provider._leases.timers.spending = SimpleNamespace(seconds_left=lambda: total)
+        for machine in cloud.machines:
+            cloud.change(machine, price=1.0)
+        cloud.change("m0", alive=False, is_offline=True, price_now=price, cause="it is offline")
+        cloud.cut("m0")
+        yield cloud, cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("price", "total"), [(0.0, None), (1.0, 3600.0)], ids=["free", "budget"])
+def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, hasty, price, total):
+    with offline_job(tmp_path, price, total=total) as (cloud, cluster):
+        first(cluster, EventKind.WARNING, "It is kept for at most 1h")
+        late = monotonic() + 1.5
+        (tmp_path / "go").touch()
+        wait_until(lambda: monotonic() > late and (tmp_path / "done").exists(), "lost_after is up")
+        assert "m0" in cloud.machines
+        status = cluster.status()
+        assert status.nodes[0].waits_for == "an answer of its machine, although it is offline"
+        assert status.nodes[0].until - status.at > timedelta(minutes=50)
+        assert any("`down --abandon-outputs`" in text for text in status.warnings)
+
+        cloud.change("m0", alive=True, is_offline=False, price_now=None)
+        (tmp_path / "m0").touch()
+
+        wait_until(lambda: cluster.status().nodes[0].result, "it has its result")
+        assert (cluster.status().nodes[0].result, len(cloud.made)) == ("succeeded", 1)
+        assert (tmp_path / "out/w-0/a").read_text() == "ran\n"
+        assert not [text for text in cluster.status().warnings if "offline" in text]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 2}], ids=str
+)
+def test_the_wait_for_an_offline_job_ends_if_it_costs_or_its_time_is_up(tmp_path, hasty, terms):
+    began = monotonic()
+    with offline_job(tmp_path, **terms) as (cloud, _):
+        wait_until(lambda: "m0" not in cloud.machines, "it is destroyed")
+        assert monotonic() - began >= terms.get("kept", 1)
 
 
 @pytest.mark.slow
