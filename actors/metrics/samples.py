@@ -49,7 +49,10 @@ METRICS: dict[str, tuple[Literal["gauge", "counter", "histogram"], str]] = {
     "node_restarts": ("counter", "Restarts of nodes, after a failure, a change or a request."),
     "node_failures": ("counter", "Failures of a node's command or machine."),
     "job_results": ("counter", "Jobs whose command has succeeded, or has failed with no try left."),
-    "nodes_idle": ("gauge", "Nodes that cost money or hold GPUs, and have been idle for minutes."),
+    "nodes_idle": (
+        "gauge",
+        "Nodes idle for minutes that cost money, hold GPUs or are silent jobs.",
+    ),
     "idle_dollars_per_second": ("gauge", "The prices of the machines of idle nodes."),
     "cpu_usage_cores": ("gauge", "Cores that the group's nodes use."),
     "memory_usage_bytes": ("gauge", "Memory that the group's nodes use."),

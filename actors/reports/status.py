@@ -79,6 +79,8 @@ class NodeUsage(Struct, frozen=True, gc=False):
     """In bytes, as the sum over the node's devices."""
     idle_for: timedelta | None = None
     """For how long its GPUs have been idle, or its CPU if it has none.  None also at work."""
+    silent_for: timedelta | None = None
+    """For how long the command of a job or gang has printed nothing."""
 
 
 class NodeStatus(Struct, frozen=True, gc=False):
@@ -156,7 +158,7 @@ class NodeStatus(Struct, frozen=True, gc=False):
     checkpoint_at: datetime | None = None
     """When its command wrote them."""
     is_idle: bool = False
-    """It costs money or holds GPUs, and has been idle for five minutes."""
+    """It has been idle for five minutes, and costs money, holds GPUs or is a silent job or gang."""
     wait_kind: WaitKind | None = None
     """The code for `waits_for`.  None if that is None."""
 

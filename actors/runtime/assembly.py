@@ -391,6 +391,7 @@ class Assembly:
                 logger.error("{}: the swarm could not retire it: {!r}", identity, error)
 
     def _output(self, identity: AttemptIdentity, stream: Stream, sequence: int, line: str) -> None:
+        self.usage.heard(identity.node)
         name, step = str(stream), Step.OTHER
         if sequence == GAP_NUMBER:
             sequence, step = 0, Step.GAP

@@ -121,7 +121,8 @@ def _view(node: NodeStatus) -> NodeView:
     failure, usage = node.last_failure, None
     if use := node.usage:
         idle_for = None if use.idle_for is None else use.idle_for.total_seconds()
-        usage = UsageView(use.cpu, use.memory, use.gpu, use.gpu_memory, idle_for)
+        silent_for = None if use.silent_for is None else use.silent_for.total_seconds()
+        usage = UsageView(use.cpu, use.memory, use.gpu, use.gpu_memory, idle_for, silent_for)
     return NodeView(
         node.node,
         node.group,

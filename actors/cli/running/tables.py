@@ -201,6 +201,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "gpu use": _gpu_percent(usage),
         "gpu memory": None if usage.gpu_memory is None else size_text(usage.gpu_memory),
         "idle": _idle_text(node) if node.is_idle else None,
+        "silent": cells["SILENT"],
     }
     details = {"machine": node.machine, **node.details}
     shown = (key for key in details if verbose or key in _PLACES)
@@ -289,7 +290,14 @@ def _usage_cells(node: NodeView) -> dict[str, str | None]:
         "CPU": None if usage.cpu is None else f"{usage.cpu:.0%}",
         "MEMORY": None if usage.memory is None else size_text(usage.memory),
         "GPUS": ": ".join(filter(None, (devices, _gpu_percent(usage)))) or None,
+        "SILENT": None if node.is_idle else _silence(usage),
     }
+
+
+def _silence(usage: UsageView) -> str | None:
+    """None for a pause of a few minutes, which is usual."""
+    minutes = (usage.silent_for or 0) // 60
+    return format_duration(timedelta(minutes=minutes)) if minutes >= 5 else None
 
 
 def _idle_text(node: NodeView) -> str:
@@ -297,7 +305,8 @@ def _idle_text(node: NodeView) -> str:
     usage = node.usage or UsageView()
     span = format_duration(timedelta(minutes=(usage.idle_for or 0) // 60))
     price = "" if node.price is None else f", at {dollars(node.price)} per hour"
-    return f"{'CPU' if usage.gpu is None else 'GPU'} idle for {span}{price}"
+    silent = f", no output for {silence}" if (silence := _silence(usage)) else ""
+    return f"{'CPU' if usage.gpu is None else 'GPU'} idle for {span}{silent}{price}"
 
 
 def _idle_lines(nodes: Sequence[NodeView]) -> Iterator[str]:

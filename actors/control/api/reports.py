@@ -124,6 +124,8 @@ class UsageView(Struct, frozen=True, gc=False):
     """In bytes, as the sum over the node's devices."""
     idle_for: float | None = None
     """For how long it has been idle.  None also while it works."""
+    silent_for: float | None = None
+    """For how long the command of a job or gang has printed nothing."""
 
 
 class NodeView(Struct, frozen=True, gc=False):
@@ -163,7 +165,7 @@ class NodeView(Struct, frozen=True, gc=False):
     """Of its machine, in US dollars per hour."""
     usage: UsageView | None = None
     is_idle: bool = False
-    """It costs money or holds GPUs, and has been idle for minutes."""
+    """It has been idle for minutes, and costs money, holds GPUs or is a silent job or gang."""
     wait_kind: str | None = None
     """The code for `waits_for`: a value of `WaitKind`.  None if that is None."""
     origin: str | None = None

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus, NodeUsage
 from cluster_reconciler.decider import ManagedNode
-from cluster_reconciler.decider.state import is_live
+from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import checked, said
@@ -48,6 +48,8 @@ class _Sample(Struct, frozen=True, gc=False):
     is_at_work: bool
     rounds: int
     """Since `is_at_work` has last changed."""
+    since: float
+    """When the first of those rounds was."""
     reading: Reading | None = None
     usage: NodeUsage | None = None
     idle_since: float | None = None
@@ -121,20 +123,31 @@ class Sampler:
             logger.debug("provider {}, measure_nodes: {}", self._kind, said(error))
             return {}
 
-    def shown(self, status: NodeStatus, node: ManagedNode) -> NodeStatus:
-        """With the figures of its present start, if they are current."""
+    def shown(self, status: NodeStatus, node: ManagedNode, heard_at: float) -> NodeStatus:
+        """With the figures of its present start, if they are current.  `heard_at`: the time of its
+        last output."""
         sample = self._samples.get(start) if (start := _start_of(node)) else None
         is_stale = self._is_asking and self._now() > self._asked_at + STALE_S
         if sample is None or sample.usage is None or is_stale:
             return status
-        is_long = (sample.usage.idle_for or timedelta(0)) >= IDLE_AFTER
-        return replace(status, usage=sample.usage, is_idle=is_long and self._is_costly(sample))
+        usage, lifecycle = sample.usage, lifecycle_of(node)
+        if sample.is_at_work and (lifecycle.is_job or lifecycle.together):
+            seconds = round(self._now() - max(heard_at, sample.since))
+            usage = replace(usage, silent_for=timedelta(seconds=seconds))
+        is_long = (usage.idle_for or timedelta(0)) >= IDLE_AFTER
+        return replace(status, usage=usage, is_idle=is_long and self._is_costly(sample))
+
+
+def _seems_hung(node: NodeStatus) -> bool:
+    times = (node.usage.idle_for, node.usage.silent_for) if node.usage else (None,)
+    return all(one is not None and one >= IDLE_AFTER for one in times)
 
 
 def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: bool) -> _Sample:
-    rounds = last.rounds + 1 if last and last.is_at_work == is_at_work else 1
+    goes_on = last is not None and last.is_at_work == is_at_work
+    rounds, began = (last.rounds + 1, last.since) if last and goes_on else (1, now)
     if new is None:
-        return _Sample(now, is_at_work, rounds)
+        return _Sample(now, is_at_work, rounds, began)
     cpu = _cores(last.reading, new) if last and last.reading else _cores_since_start(new)
     percents = [gpu.percent for gpu in new.gpus if gpu.percent is not None]
     memories = [gpu.memory for gpu in new.gpus if gpu.memory is not None]
@@ -152,7 +165,7 @@ def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: 
         sum(memories) if memories else None,
         None if since is None else timedelta(seconds=round(now - since)),
     )
-    return _Sample(now, is_at_work, rounds, new, usage, since)
+    return _Sample(now, is_at_work, rounds, began, new, usage, since)
 
 
 def _cores_since_start(first: Reading) -> float | None:
@@ -181,6 +194,7 @@ class RunUsage:
     ) -> None:
         """`nodes` gives the driver's own, which may change meanwhile."""
         self._nodes, self._now = nodes, now
+        self._heard_at: dict[LogicalNodeId, float] = {}
         self.samplers = {
             kind: Sampler(kind, usage, lambda: dict(nodes()), now)
             for kind, provider in providers.items()
@@ -197,6 +211,10 @@ class RunUsage:
         for kind, sampler in self.samplers.items():
             threading.Thread(target=run, args=[sampler], name=f"usage-{kind}", daemon=True).start()
 
+    def heard(self, node: LogicalNodeId) -> None:
+        """It has printed something."""
+        self._heard_at[node] = self._now()
+
     def look(self) -> None:
         """Somebody watches the figures, so the next ones come soon.  Returns at once."""
         for sampler in self.samplers.values():
@@ -210,6 +228,18 @@ class RunUsage:
             sampler, node = self.samplers.get(one.provider), nodes.get(one.node)
             if sampler is None or node is None or node.attempt != one.attempt or one.unreachable:
                 return one
-            return sampler.shown(one, node)
+            return sampler.shown(one, node, self._heard_at.get(one.node, -math.inf))
 
-        return replace(status, nodes=tuple(map(shown, status.nodes))) if self.samplers else status
+        if not self.samplers:
+            return status
+        views = [*map(shown, status.nodes)]
+        at_work = {one.group for one in views if one.ready and not _seems_hung(one)}
+
+        def judged(one: NodeStatus) -> NodeStatus:
+            """A member of a gang may only be waiting for another one."""
+            node = nodes.get(one.node) if _seems_hung(one) else None
+            if node is None or (lifecycle_of(node).together and one.group in at_work):
+                return one
+            return replace(one, is_idle=True)
+
+        return replace(status, nodes=tuple(map(judged, views)))

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.service.notify.notification import Alert
 from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 from cluster_reconciler.actors.system.text import counted, listed
+from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import command_and_output, node_in_failure
 
@@ -91,6 +92,7 @@ class Alerts:
         yield from of_budget(status.run.spend)
         if idle := [node for node in status.nodes if node.is_idle]:
             head = f"{_names(idle)} {'is' if len(idle) == 1 else 'are'} idle{_price(idle)}"
+            head += _silence(idle)
             advice = "`logs` shows the last output, and `down` ends the run"
             yield _about("idle", idle, head, advice)
         paid = (node for node in status.nodes if node.price)
@@ -218,6 +220,13 @@ def _names(nodes: Sequence[NodeView]) -> str:
 def _price(nodes: Sequence[NodeView]) -> str:
     price = sum(node.price or 0 for node in nodes)
     return f", at {dollars(price)} per hour" if price else ""
+
+
+def _silence(nodes: Sequence[NodeView]) -> str:
+    known = [one for node in nodes if node.usage and (one := node.usage.silent_for) is not None]
+    if len(known) < len(nodes):
+        return ""
+    return f", with no output for {format_duration(timedelta(seconds=min(known)))}"
 
 
 def _tally(status: RunStatus) -> str:

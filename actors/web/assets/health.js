@@ -16,6 +16,8 @@ const OF_STATE = {
 /** A node in a crash loop runs most of the time, and must not look healthy in between.
  * runs.py judges alike, for the list of runs. */
 const RECENT_S = 60;
+/** A shorter pause in a job's output is usual. */
+const SILENT_S = 300;
 
 export const isAttended = (run) => ["starting", "running", "stopping"].includes(run.state);
 
@@ -72,10 +74,12 @@ export function waitOf(node, now) {
 function whyOf(node, now) {
   if (node.error) return node.error;
   if (node.tone === "warn") return node.last_failure;
-  if (node.tone === "idle") return `no work for ${span(node.usage?.idle_for ?? 0)}`;
+  if (node.tone === "idle") return [`no work for ${span(node.usage?.idle_for ?? 0)}`, silenceOf(node)].filter(Boolean).join(", ");
   if (node.waits_for) return `waits for ${waitOf(node, now)}`;
-  return node.missing_outputs.length ? `missing outputs: ${node.missing_outputs.join(", ")}` : "";
+  return node.missing_outputs.length ? `missing outputs: ${node.missing_outputs.join(", ")}` : silenceOf(node);
 }
+
+const silenceOf = ({ usage }) => (usage?.silent_for >= SILENT_S ? `no output for ${span(usage.silent_for)}` : "");
 
 export const oldCodeOf = (node) =>
   node.has_old_code && (node.result ? "It ran with code from before your latest edit." : "It has code from before your latest edit. A restart gives it the new code.");

@@ -68,6 +68,7 @@ function facts(status, node) {
     ["GPU memory", known(usage?.gpu_memory, bytes)],
     ["CPU use", known(usage?.cpu, (use) => `${cores(use)} cores`)],
     ["Memory", known(usage?.memory, bytes)],
+    ["Last output", known(usage?.silent_for, (seconds) => `none for ${span(seconds)}`)],
     ["Price", known(node.price, (price) => `${dollars(price)} per hour`)],
     ["Provider", node.provider],
     ["Host", node.host],

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
 from cluster_reconciler.actors.service.status_view import _view
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.usage import GpuReading, Reading
+from cluster_reconciler.messages import Lifecycle
 from tests.kits.runtime.cluster_kit import started
 
 IDLE_GPU, BUSY_GPU = GpuReading(0, 2 * 10**9), GpuReading(30, 10**9)
@@ -57,6 +58,12 @@ class Meter:
     def node(self, **changes):
         nodes = (replace(self.status.nodes[0], **changes),)
         return self.usage.added_to(replace(self.status, nodes=nodes)).nodes[0]
+
+    def become(self, lifecycle):
+        node = self.nodes["g-0"]
+        spec = node.record.desired
+        spec = replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
+        self.nodes["g-0"] = replace(node, record=replace(node.record, desired=spec))
 
     def begin_life(self, number, *, is_setup=False):
         life = Life(number, is_setup=is_setup, may_run=True)
@@ -103,6 +110,70 @@ def test_a_paid_node_or_one_with_gpus_is_idle_after_five_minutes(
 
     assert not meter.run(290).is_idle
     assert meter.run(60).is_idle == is_idle
+
+
+JOB, GANG = Lifecycle(restart="never"), Lifecycle(together=True)
+
+
+@pytest.mark.parametrize(
+    ("lifecycle", "cores", "prints", "silent_for", "is_idle"),
+    [
+        (JOB, 0.0, False, 600, True),
+        (GANG, 0.0, False, 600, True),
+        (JOB, 1.0, False, 600, False),
+        (JOB, 0.0, True, 60, False),
+        (Lifecycle(), 0.0, False, None, False),
+    ],
+)
+def test_a_job_on_a_free_machine_is_idle_if_it_neither_prints_nor_computes(
+    meter, lifecycle, cores, prints, silent_for, is_idle
+):
+    meter.price("free")
+    meter.become(lifecycle)
+    meter.cores = cores
+    meter.run(10)
+
+    for minute in range(10):
+        if prints or not minute:
+            meter.usage.heard("g-0")
+        node = meter.run(60)
+
+    assert (_view(node).usage.silent_for, node.is_idle) == (silent_for, is_idle)
+
+
+def test_a_member_that_waits_for_one_at_work_does_not_hang(meter):
+    meter.price("free")
+    meter.become(GANG)
+    first = meter.nodes["g-0"]
+    meter.nodes["g-1"] = replace(first, record=replace(first.record, logical_node_id="g-1"))
+    both = meter.status.nodes[0], replace(meter.status.nodes[0], node="g-1")
+
+    def idle():
+        return [
+            one.is_idle for one in meter.usage.added_to(replace(meter.status, nodes=both)).nodes
+        ]
+
+    meter.run(400)
+    assert idle() == [True, True]
+    meter.usage.heard("g-1")
+    assert idle() == [False, False]
+
+
+def test_the_status_says_for_how_long_a_job_has_been_silent(meter):
+    meter.price("free")
+    meter.become(JOB)
+
+    def text():
+        node, run = _view(meter.run(781)), RunInfo("train", "train", "", "running", 1)
+        status = RunStatus(run, node.started_at, nodes=(node,))
+        return " ".join(" ".join([*status_lines(status), *node_lines(status)]).split())
+
+    assert text().count("CPU idle for 12m, no output for 13m") == 2
+    meter.cores = 1.0
+    busy = text()
+    assert "MEMORY SILENT" in busy
+    assert "silent: 26m" in busy
+    assert "idle" not in busy
 
 
 def test_work_ends_the_idleness_and_the_count_begins_again(meter):

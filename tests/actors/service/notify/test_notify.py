@@ -428,6 +428,22 @@ def test_machines_that_are_left_are_told_of_and_so_is_their_end(user, shop):  # 
 
 
 @slow
+def test_a_gang_that_prints_a_line_and_hangs_is_told_of(user, monkeypatch):
+    monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
+    Path("cluster.toml").write_text(
+        "[groups.w]\ncount = 2\ntogether = true\nrestart = 'never'\n"
+        "command = 'echo step 1; exec sleep 1000'\n"
+    )
+    add_notify(user)
+    with Cluster.from_file("cluster.toml") as cluster:
+        assert "w-1 are idle, with no output for" in await_notification(user, "idle")["text"]
+        nodes = cluster.status().nodes
+
+    assert [(node.ready, node.restarts) for node in nodes] == [(True, 0)] * 2
+    assert events(user).count("idle") == 1
+
+
+@slow
 def test_an_idle_paid_machine_is_told_of(user, shop, monkeypatch):  # noqa: F811
     monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
     shop.write(SERVICE, count=1)
