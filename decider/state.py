@@ -30,7 +30,7 @@ from cluster_reconciler.messages import (
     SessionObservation,
 )
 from cluster_reconciler.messages.addresses import Addresses
-from cluster_reconciler.messages.lifecycle import folder_name
+from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
 from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED
 
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
@@ -275,6 +275,12 @@ def owes_outputs(node: ManagedNode) -> bool:
 def outputs_folder(node: ManagedNode) -> str:
     """Where the node's outputs go."""
     return f"{lifecycle_of(node).outputs_to}/{folder_name(node.record.logical_node_id)}"
+
+
+def copies_folder(node: ManagedNode) -> str:
+    """Where the copies of the node's checkpoints go."""
+    name = folder_name(node.record.logical_node_id)
+    return f"{lifecycle_of(node).outputs_to}/{CHECKPOINTS}/{name}"
 
 
 def without_session(node: ManagedNode) -> ManagedNode:

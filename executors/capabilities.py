@@ -7,6 +7,7 @@ from typing import Any, TypeVar, get_args
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.checkpoints import CopiesCheckpoints
 from cluster_reconciler.executors.fleet import ChangesSettings, HasHosts, KeepsSlots
 from cluster_reconciler.executors.images import RunsImages
 from cluster_reconciler.executors.inside import OpensNodes, SyncsNodes
@@ -43,6 +44,7 @@ class Capabilities(Struct, frozen=True):
     """A field with the type of a protocol is the provider itself, or None if it lacks a member."""
 
     amendments: HearsAmendments | None = None
+    copies: CopiesCheckpoints | None = None
     credit: Prepaid | None = None
     descriptions: DescribesNodes | None = None
     diagnosis: Diagnoses | None = None

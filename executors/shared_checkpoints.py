@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from threading import Event
 
 from cluster_reconciler.executors.copied_files import all_in
+from cluster_reconciler.executors.node.checkpoints import is_log
 from cluster_reconciler.executors.node.files import covers, may_match_in
 from cluster_reconciler.executors.node.trees.delivery import is_folder
 
@@ -25,7 +26,7 @@ def merged(
             full, above = f"{folder}/{path}", os.path.dirname(path)
             matches = may_match_in if is_folder(full) else covers
             fits = not above or is_folder(found.get(above, ""))
-            if fits and any(matches(glob, path) for glob in globs):
+            if fits and not is_log(path) and any(matches(glob, path) for glob in globs):
                 known = found.setdefault(path, full)
                 if not is_folder(known) and _time_of(full) > _time_of(known):
                     found[path] = full

@@ -21,6 +21,7 @@ from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.runtime.errors import named_leftover
 from cluster_reconciler.actors.runtime.host import RuntimeHost
+from cluster_reconciler.actors.runtime.monitors.checkpoints import RunCheckpoints
 from cluster_reconciler.actors.runtime.monitors.demand import RunDemand
 from cluster_reconciler.actors.runtime.monitors.host_drain import HostDrain
 from cluster_reconciler.actors.runtime.monitors.leases import (
@@ -181,6 +182,9 @@ class Assembly:
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened, self.lost)
         self.hosts = HostDrain(providers, self.driver, self.state, self.actor.tell, self._warn)
+        self._copies = RunCheckpoints(
+            providers, self.driver, self._provenance, self._observed, self._warn
+        )
         self.usage = RunUsage({p.kind: p for p in providers}, lambda: self.driver.state.nodes)
 
     def _open_trace(self, shape: ClusterShape, now: datetime) -> TraceWriter | None:
@@ -321,6 +325,7 @@ class Assembly:
         if self._writer is not None:  # The executors' answers may have changed more.
             self._writer.look(self.driver.touched)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
+        self._copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
         for node_id in self.driver.amended:
             self._tell_amendment(self.driver.state.nodes[node_id])
@@ -434,6 +439,7 @@ class Assembly:
         providers = self._providers if close_providers else ()
         steps: list[Callable[[], object]] = [
             self._closed.set,
+            self._copies.close,
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
             lambda: _report_calls(self._executors.close(left(0.3))),

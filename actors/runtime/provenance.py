@@ -16,14 +16,16 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.runtime.commits import commit_of
-from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.decider import ClusterState, Life, ManagedNode
-from cluster_reconciler.decider.state import lifecycle_of
+from cluster_reconciler.actors.store.file import RunStore, StoreRefused
+from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
+from cluster_reconciler.decider.state import copies_folder, lifecycle_of
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.executors.operations.provisioner import Provisioner
 from cluster_reconciler.executors.origins import Origin, Stamp
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common import staging
 from cluster_reconciler.executors.redaction import secret_references as references
 from cluster_reconciler.executors.redaction.secret_words import (
     without_secrets,
@@ -53,6 +55,8 @@ class Provenance:
     ) -> None:
         self._state, self._since = state, now
         self._run, self._file = (store.run, store.file) if store else ("", "")
+        self._store = store and RunStore(store.path)
+        self._secrets: dict[LogicalNodeId, Callable[[], frozenset[str]]] = {}
         self._stamps: dict[NodeAttemptId, Stamp] = {}
         self._supplied: dict[LogicalNodeId, NodeAttemptId] = {}
         """The latest attempt of each node that was given its folders."""
@@ -64,6 +68,11 @@ class Provenance:
         node = self._state().nodes.get(provisioner.identity.node)
         if node is None or (life := node.life) is None:
             return provisioner.carry_out(command)
+        if type(command) is StartBootstrap:
+            self._secrets[provisioner.identity.node] = lambda: provisioner.secrets
+        if type(command) is DestroyLease:
+            self._secrets.pop(provisioner.identity.node, None)
+            self._clear_copies(node, life)
         if type(command) is StartBootstrap and not command.adopt_only:
             asked = command.session.life
             if asked is not None and (asked.inputs or asked.resumes or asked.shared):
@@ -88,6 +97,49 @@ class Provenance:
         """No start may follow."""
         if self._links is not None:
             self._links.cleanup()
+
+    # -- copies of checkpoints --------------------------------------------------------------------
+
+    def stamp_of(self, node: ManagedNode) -> Stamp:
+        """For a copy.  Raises ProviderError before the node's start, which tells its secrets."""
+        secrets = self._secrets.get(node.record.logical_node_id)
+        if secrets is None or node.life is None:
+            raise ProviderError("its command is not attached yet")
+        return Stamp(partial(self._origin, node, node.life, secrets()))
+
+    def prune_copies(self, node: ManagedNode, *newest: str) -> None:
+        """Also keeps the one that the next process would put back, if this one is killed now."""
+        try:
+            stored = self._store.read() if self._store else None
+        except StoreRefused:
+            stored = None
+        attempts = (*stored.attempts, *stored.resting) if stored else ()
+        self._remove_copies(node, {*newest, *(one.life.saved_to for one in attempts if one.life)})
+
+    def _clear_copies(self, node: ManagedNode, life: Life) -> None:
+        """Before its machine goes.  Nothing can go on with a copy that is under way."""
+        if not lifecycle_of(node).outputs or not os.path.isdir(home := copies_folder(node)):
+            return
+        is_done = life.result is JobResult.SUCCEEDED and type(life.fetch) is Fetched
+        if is_done and not life.saved_to:
+            self._remove_copies(node, ())
+        with suppress(OSError):
+            for name in (one for one in os.listdir(home) if one.startswith(staging.STAGED)):
+                staging.remove_unless_held(f"{home}/{name}")
+        for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
+            with suppress(OSError):
+                os.rmdir(empty)
+
+    def _remove_copies(self, node: ManagedNode, kept: Collection[str]) -> None:
+        """Only this job's own: other runs may share the folder."""
+        home = copies_folder(node)
+        with suppress(OSError):
+            for folder in (f"{home}/{name}" for name in os.listdir(home)):
+                if folder not in kept and self._own_fetch_in(folder, node, is_named=False):
+                    origins.drop_file(folder)
+                    # A part of it must never have the name of a copy.
+                    os.rename(folder, old := f"{home}/{staging.STAGED}{os.path.basename(folder)}")
+                    staging.remove(old)
 
     # -- what a start gets ------------------------------------------------------------------------
 
@@ -137,10 +189,10 @@ class Provenance:
                     if os.path.lexists(folder):
                         yield from filter(None, [self._place(folder, name, fetch, member)])
 
-    def _own_fetch_in(self, folder: str, node: ManagedNode) -> str:
+    def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
         """Any checkpoint of this job counts: the user may have moved an earlier one back, or a kill
         may have cost the id of a later one.  Runs without a name or file cannot be told apart."""
-        if (found := origins.read(folder)) is None or not (self._run or self._file):
+        if (found := origins.read(folder)) is None or (is_named and not (self._run or self._file)):
             return ""
         record = node.record
         own = self._run or str(record.run_id), self._file, record.run_id, record.logical_node_id

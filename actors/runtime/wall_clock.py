@@ -63,6 +63,7 @@ class WallClock:
             node,
             until=node.until and self._moved(node.until),
             started_at=node.started_at and self._moved(node.started_at),
+            checkpoint_at=node.checkpoint_at and self._moved(node.checkpoint_at),
             last_failure=None if note is None else replace(note, at=self._moved(note.at)),
         )
 

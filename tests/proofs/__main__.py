@@ -139,6 +139,9 @@ PROOFS = {
         "cuts of the link and kills of the reconciler during transfers",
         "tests.proofs.transfer_breaks --seed SEED",
     ),
+    "checkpoints": Proof(
+        "copies of checkpoints that are being written", "tests.proofs.checkpoints --seed SEED"
+    ),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 

@@ -155,7 +155,10 @@ def status_lines(status: RunStatus) -> Iterator[str]:
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
     """A table.  Failing nodes come first and then idle ones, each with a line below it."""
     nodes = sorted(nodes, key=lambda node: (node.error is None, not node.is_idle))
-    optional = [_usage_cells(n) | {"TIME LEFT": n.details.get("time_left")} for n in nodes]
+    optional = [
+        _usage_cells(n) | {"TIME LEFT": n.details.get("time_left"), "CHECKPOINT": _saved(n, now)}
+        for n in nodes
+    ]
     titles = [key for key in (optional[0] if nodes else ()) if any(row[key] for row in optional)]
     cells = []
     for node, more in zip(nodes, optional, strict=True):
@@ -186,6 +189,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "exit code": None if node.exit_code is None else str(node.exit_code),
         "duration": None if node.duration is None else duration_text(node.duration),
         "outputs": node.outputs and short_path(node.outputs),
+        "checkpoint": node.checkpoint and f"{_saved(node, now)}, in {short_path(node.checkpoint)}",
         "missing outputs": ", ".join(node.missing_outputs),
         "code": "older than `copy` or the image's tag" if node.has_old_code else "",
         "command": "older than its group's" if node.has_old_command else "",
@@ -249,6 +253,10 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """None is shown as a dash."""
     cells = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     return aligned(columns, cells)
+
+
+def _saved(node: NodeView, now: datetime) -> str | None:
+    return f"{_age(node.checkpoint_at, now)} ago" if node.checkpoint_at else None
 
 
 def _wait(node: NodeView, now: datetime) -> str:

@@ -50,6 +50,7 @@ export function nodeTable(status, nodes) {
     optional("memory", "Memory", (node) => node.usage?.memory, bytes),
     optional("price", "Per hour", (node) => node.price, dollars),
     optional("restarts", "Restarts", (node) => node.restarts || null, number),
+    optional("checkpoint", "Checkpoint", (node) => checkpointAge(node, status), (age) => `${span(age)} ago`),
     optional("age", "Time", (node) => timeOf(node, status), span),
   ].filter(Boolean));
 }
@@ -66,3 +67,5 @@ export function timeOf(node, status) {
   if (node.result) return node.duration;
   return status.isLive && node.started_at ? secondsBetween(node.started_at, status.at) : null;
 }
+
+export const checkpointAge = (node, status) => (node.checkpoint_at ? secondsBetween(node.checkpoint_at, status.at) : null);

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { bytes, cores, dollars, secondsBetween, span } from "./format.js";
 import { oldCodeOf, waitOf } from "./health.js";
 import { excerpt, useLastLines } from "./logs.js";
-import { timeOf } from "./nodes.js";
+import { checkpointAge, timeOf } from "./nodes.js";
 import { go, href } from "./route.js";
 import { plain } from "./terminal.js";
 import { history } from "./timeline.js";
@@ -75,6 +75,7 @@ function facts(status, node) {
     ["Address", node.address !== node.host && node.address],
     ["Ports", node.ports.join(", ")],
     ["Outputs", node.outputs],
+    ["Checkpoint", known(checkpointAge(node, status), (age) => `${span(age)} ago, in ${node.checkpoint}`)],
     ["Missing outputs", node.missing_outputs.join(", ")],
     ...Object.entries(DETAILS).map(([key, title]) => [title, node.details[key]]),
   ];

@@ -4,7 +4,7 @@ The agent lives as long as that connection.  It takes node directories, starts k
 their reports on.  Keepers outlive it, and the next agent attaches to them.  See `node/protocol.py`.
 
 Outputs, large uploads and large copies do not take this way: an agent on another connection gets
-`send`, `receive` or `sync` as its only request.
+`send`, `send_checkpoints`, `receive` or `sync` as its only request.
 
 Closing an SSH channel does not stop a process that has no terminal, so the agent ends when its
 standard input does.
@@ -19,8 +19,10 @@ from functools import partial
 
 from cluster_reconciler.executors.node.agent.bulk import Peer, serve_bulk
 from cluster_reconciler.executors.node.agent.send import send_outputs
+from cluster_reconciler.executors.node.agent.send_checkpoints import send_checkpoints
 from cluster_reconciler.executors.node.agent.uploads import Caches, Upload
 from cluster_reconciler.executors.node.agent.usage import measure
+from cluster_reconciler.executors.node.checkpoints import probe, runs
 from cluster_reconciler.executors.node.directories import START_FILE, NodeDirectories
 from cluster_reconciler.executors.node.exec.tunnels import Tunnels
 from cluster_reconciler.executors.node.files import (
@@ -395,6 +397,22 @@ class Agent:
         self._directories.root, name = request["root"], request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         serve_bulk(request, partial(send_outputs, folder, work, request))
+
+    def on_checkpoints(self, request: Message) -> None:
+        """See `checkpoints.probe`."""
+        name, asked = request["name"], (request["paths"], request["life"])
+        folder, work = self._directories.folder(name), self._directories.work(name)
+        self._in_child(request, lambda: {"mark": probe(folder, work, *asked)})
+
+    def on_send_checkpoints(self, request: Message) -> NoReturn:
+        """See `send_checkpoints.py`."""
+        self._directories.root, name = request["root"], request["name"]
+        folder, work = self._directories.folder(name), self._directories.work(name)
+
+        def goes_on() -> bool:
+            return runs(folder, request["life"]) and self._directories.has_keeper(name)
+
+        serve_bulk(request, partial(send_checkpoints, folder, work, request, goes_on))
 
     def on_sync(self, request: Message) -> NoReturn:
         """See `sync.serve`.  After a cut link it ends soon, because the next one waits."""

@@ -13,9 +13,13 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 
+from cluster_reconciler.executors.node.checkpoints import is_cut
+from cluster_reconciler.executors.node.directories import START_FILE
 from cluster_reconciler.executors.node.files import NAMED_MAX, outputs_to_fetch
 from cluster_reconciler.executors.node.keeper.logs import encoded
+from cluster_reconciler.executors.node.machine import read_record
 from cluster_reconciler.executors.node.trees.listing import packed
 from cluster_reconciler.executors.node.trees.stream import (
     Progress,
@@ -29,9 +33,10 @@ from cluster_reconciler.executors.node.trees.stream import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Iterable, Iterator
+    from typing import Any, Callable, Iterable, Iterator
 
     from cluster_reconciler.executors.node.agent.bulk import Peer
+    from cluster_reconciler.executors.node.files import Outputs
     from cluster_reconciler.executors.node.trees.listing import Tree
 
 COARSE_NS = 2 * 10**9
@@ -40,25 +45,42 @@ COARSE_NS = 2 * 10**9
 
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) -> None:
     """Raises OSError and BadStream."""
+    listed_at, outputs = time.time(), outputs_to_fetch(folder, work, request["paths"])
+    about = {
+        "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
+        "unreadable": _some(outputs.unreadable),
+        "large_links": _some(outputs.large_links),
+        "is_cut": True,
+    }
+    with suppress(OSError):  # The outputs matter more.
+        about["is_cut"] = is_cut(folder, work, read_record(folder, START_FILE).get("stop_time", 0))
+    send_tree(peer, request, about, outputs, listed_at, outputs.tree(as_it_is=request["as_it_is"]))
+
+
+def send_tree(
+    peer: Peer,
+    request: dict[str, Any],
+    about: dict[str, Any],
+    outputs: Outputs,
+    listed_at: float,
+    tree: Tree,
+    *,
+    prepare: Callable[[Iterable[int]], object] = list,
+) -> None:
+    """`tree` has the sources to read.  `prepare` gets the indexes of the files that are wanted."""
 
     def write(blocks: Iterable[bytes]) -> None:
         for block in blocks:
             peer.write(block)
 
-    began_ns, reader = int(time.time() * 1e9), Reader(peer.pieces())
-    outputs = outputs_to_fetch(folder, work, request["paths"])
-    about = {
-        "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
-        "unreadable": _some(outputs.unreadable),
-        "large_links": _some(outputs.large_links),
-    }
+    reader = Reader(peer.pieces())
     write(section([encoded(about)]))
     write(section(packed(outputs.entries)))
-    write(naming(_recent(outputs.tree(as_it_is=False), began_ns)))
-    tree = outputs.tree(as_it_is=request["as_it_is"])
+    write(naming(_recent(outputs.tree(as_it_is=False), int(listed_at * 1e9))))
     if request["compares"]:
         write(digests(tree, wanted_in(reader.section(), tree.entries)))
-    write(content(tree, wanted_in(reader.section(), tree.entries), Progress()))
+    prepare(wanted := wanted_in(reader.section(), tree.entries))
+    write(content(tree, wanted, Progress()))
 
 
 def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:

@@ -49,6 +49,7 @@ _AGENTS = (
     "trees.cache",
     "sync",
     "files",
+    "checkpoints",
     "directories",
     "shared_directories",
     "exec.records",
@@ -59,6 +60,7 @@ _AGENTS = (
     "agent.bulk",
     "agent.uploads",
     "agent.send",
+    "agent.send_checkpoints",
     "agent.agent",
 )
 _UP_TO_LOGS = MODULES[: MODULES.index("keeper.logs") + 1]

@@ -25,6 +25,8 @@ import time
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
+from msgspec import UNSET
+
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.files import NAMED_MAX, parts_of
@@ -89,7 +91,10 @@ class Transfer:
         self._checker = Checker()
         self._is_resumable = self._is_discarded = self._is_cut_short = False
         self._receiver: Receiver | None = None
-        self._failed: dict[str, OSError] = {}
+        self.failed: dict[str, OSError] = {}
+        """By path: why the sender could not read a listed file."""
+        self.is_cut = False
+        """See `Fetched`."""
         self._refused: list[str] = []
         self._large_links: set[str] = set()
         self._held, self._stamp = ExitStack(), origins.STAMP.get()
@@ -175,7 +180,7 @@ class Transfer:
         `sender`: without it, `base` is not used.
         """
         self._listed, self._receiver = entries, None
-        self._failed = {path: OSError(why) for path, why in unreadable.items()}
+        self.failed = {path: OSError(why) for path, why in unreadable.items()}
         for path, size in itertools.islice(large.items(), NAMED_MAX):
             self.warn_of_link(path, size)
         if not entries:
@@ -199,7 +204,7 @@ class Transfer:
             check_room(content, receiver.needs, len(entries) - self.progress.files)
             self._receiver = receiver
             yield receiver
-        self._failed.update({entries[n].path: error for n, error in receiver.failed.items()})
+        self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
         """Call `bring`, which uses `listed`.  If files have changed meanwhile, call it again with
@@ -318,10 +323,10 @@ class Transfer:
             raise _OfSender(error) from error
 
     def _changed(self) -> list[str]:
-        return [path for path, error in self._failed.items() if isinstance(error, Changed)]
+        return [path for path, error in self.failed.items() if isinstance(error, Changed)]
 
     def _finish(self, missing: tuple[str, ...]) -> Fetched | NotFetched:
-        failed, files, size, earlier = self._failed, 0, 0, ""
+        failed, files, size, earlier = self.failed, 0, 0, ""
         above, name = os.path.split(self.folder)
         folder = os.path.join(above, INCOMPLETE, name) if failed else self.folder
         entries = [
@@ -345,12 +350,12 @@ class Transfer:
         if files and self._stamp:
             with suppress(OSError):  # The result is safe, which matters more.
                 _clear_incomplete(self._stamp, folder)
-        return Fetched(files, size, missing, earlier)
+        return Fetched(files, size, missing, earlier, is_cut=self.is_cut or UNSET)
 
     def _incomplete(self, folder: str) -> NotFetched:
         """The rest stays out of the node's own folder, which stands for a whole result."""
-        why = "".join(filter(str.isprintable, str(next(iter(self._failed.values())))))[:200]
-        cause = f"{_some([*self._failed])} cannot be read ({why})"
+        why = "".join(filter(str.isprintable, str(next(iter(self.failed.values())))))[:200]
+        cause = f"{_some([*self.failed])} cannot be read ({why})"
         cause += f", and the other outputs are in {folder}" if folder else ""
         if self.kept_on:
             return NotFetched(f"{cause}; its working folder is kept on {self.kept_on}")

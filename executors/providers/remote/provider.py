@@ -10,6 +10,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.checkpoints import CopyOrder
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.log import logger
@@ -22,6 +23,7 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.common.exec import NO_MACHINE
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
+from cluster_reconciler.executors.providers.remote.agent import checkpoints
 from cluster_reconciler.executors.providers.remote.agent.download import rescued_of
 from cluster_reconciler.executors.providers.remote.agent.exec import open_exec
 from cluster_reconciler.executors.providers.remote.agent.links import UnreadSink
@@ -57,6 +59,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     RunId,
     RunNodeGroupSpec,
+    Saved,
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import group_of
@@ -301,6 +304,17 @@ class MachinesProvider:
         return self._links.run(self._runner.usage.measure([*nodes]))
 
     # -- the service ------------------------------------------------------------------------------
+
+    def has_new_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> bool:
+        """See `CopiesCheckpoints`."""
+        node = self._runner.nodes.get(identity)
+        return node is not None and checkpoints.has_news(self._links, node, order)
+
+    def copy_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> Saved:
+        """See `CopiesCheckpoints`."""
+        if (node := self._runner.nodes.get(identity)) is None:
+            raise ProviderError(NO_MACHINE)
+        return checkpoints.copy(node, order)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
         """See `KeepsOutputs`."""

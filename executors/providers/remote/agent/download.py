@@ -43,13 +43,15 @@ _WITHOUT_OUTPUTS = (
 )
 
 
-class _About(Struct, frozen=True):
+class About(Struct, frozen=True):
     """See `files.Outputs`."""
 
-    missing: frozenset[int]
+    missing: frozenset[int] = frozenset()
     """Indexes of the paths that were asked for."""
-    unreadable: dict[str, str]
-    large_links: dict[str, int]
+    unreadable: dict[str, str] = {}
+    large_links: dict[str, int] = {}
+    is_cut: bool = False
+    """See `Fetched`."""
 
 
 class _Sender(Struct):
@@ -112,20 +114,33 @@ class Download:
         with open_bulk(self._link, request, transfer.cancelled) as bulk:
             transfer.trouble, reader = None, Reader(bulk.pieces())
             lines = [*itertools.islice(reader.section(), 2)]
-            about = msgspec.json.decode(b"".join(lines), type=_About)
-            entries = unpacked(reader.section())
-            transfer.recent = wanted_in(reader.section(), entries).keys()
-            sender = _Sender(bulk, reader, self._link.silence / 5)
-            listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
-            with listed as receiver:
-                if receiver is not None:
-                    if self._smallest_first:
-                        by_size = sorted(receiver.wanted, key=lambda index: entries[index].size)
-                        receiver.wanted = {index: receiver.wanted[index] for index in by_size}
-                    for block in receiver.request():
-                        bulk.write(block)
-                    receiver.receive(reader.section())
+            about = msgspec.json.decode(b"".join(lines), type=About)
+            transfer.is_cut = about.is_cut
+            receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
         return [path for index, path in enumerate(self._paths) if index in about.missing]
+
+
+def receive_tree(
+    link: Link,
+    bulk: Bulk,
+    reader: Reader,
+    transfer: Transfer,
+    about: About,
+    smallest_first: bool = False,
+) -> None:
+    """All that follows the line about the outputs."""
+    entries = unpacked(reader.section())
+    transfer.recent = wanted_in(reader.section(), entries).keys()
+    sender = _Sender(bulk, reader, link.silence / 5)
+    listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
+    with listed as receiver:
+        if receiver is not None:
+            if smallest_first:
+                by_size = sorted(receiver.wanted, key=lambda index: entries[index].size)
+                receiver.wanted = {index: receiver.wanted[index] for index in by_size}
+            for block in receiver.request():
+                bulk.write(block)
+            receiver.receive(reader.section())
 
 
 class Rescue(Struct):

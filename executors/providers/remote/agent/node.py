@@ -26,6 +26,7 @@ from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT, keeper_gone
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS
 from cluster_reconciler.executors.outages import Silence
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.node_spec import is_job
 from cluster_reconciler.executors.providers.common.ownership import OWNER
 from cluster_reconciler.executors.providers.common.reporter import (
@@ -177,6 +178,8 @@ class Node:
         """Called when a session has reached its machine, before any start."""
         self.heard: dict[str, int] = {}
         """The number of the last line of each stream that has arrived."""
+        self.copied: Base | None = None
+        """The latest copy of its checkpoints.  It belongs to the thread that makes them."""
         self.is_removed = False
         """Its machine has confirmed that its directory is gone."""
         self._planned: float | None = math.inf

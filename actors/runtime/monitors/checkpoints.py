@@ -1,0 +1,108 @@
+"""Has the `checkpoints` of running commands copied, and tells the driver of each copy.
+
+A copy is no operation: it changes nothing of the attempt, and would hold the node's one pending
+slot for minutes.  All that it needs is in the state, so it goes on after a takeover or a change.
+"""
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.runtime.provenance import Provenance
+from cluster_reconciler.actors.system.text import one_line
+from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.state import copies_folder, lifecycle_of
+from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.capabilities import by_kind
+from cluster_reconciler.executors.checkpoints import CopiesCheckpoints, CopyOrder
+from cluster_reconciler.executors.node.checkpoints import QUIET_S
+from cluster_reconciler.executors.operations.checked_provider import said
+from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeObservation
+from cluster_reconciler.messages.ids import identity_in
+from cluster_reconciler.messages.lifecycle import CHECKPOINT_EVERY
+
+PROBE_S_MIN, PATIENCE_S_MAX = 0.2, 60.0
+WARN_PERIODS, WARN_S_MAX = 3, 600.0
+"""A warning comes when copies have failed for the shorter of these."""
+_Start = tuple[AttemptIdentity, int]
+
+
+class RunCheckpoints:
+    """Each life with checkpoints has a thread."""
+
+    def __init__(
+        self,
+        providers: Sequence[Provider],
+        driver: Driver,
+        provenance: Provenance,
+        observed: Callable[[AttemptIdentity, NodeObservation], None],
+        warn: Callable[[str, str | None], None],
+    ) -> None:
+        self._providers: Mapping[str, CopiesCheckpoints] = by_kind(providers, lambda c: c.copies)
+        self._driver, self._provenance = driver, provenance
+        self._observed, self._warn = observed, warn
+        self._running: dict[LogicalNodeId, tuple[_Start, threading.Event]] = {}
+        self._is_closed = False
+
+    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+        """In the driver's thread.  The end of a life cancels its copy, before any fetch begins."""
+        for name in touched if self._providers else ():
+            start = self._start_of(node) if (node := self._driver.state.nodes.get(name)) else None
+            if name in self._running and self._running[name][0] != start:
+                self._running.pop(name)[1].set()
+            if node and start and name not in self._running and not self._is_closed:
+                self._running[name] = start, (cancelled := threading.Event())
+                work = partial(self._follow, node, start, cancelled)
+                threading.Thread(target=work, name=f"checkpoints-{name}", daemon=True).start()
+
+    def close(self) -> None:
+        """Cancel all copies.  The next process goes on with what has arrived."""
+        self._is_closed = True
+        for _, cancelled in [*self._running.values()]:
+            cancelled.set()
+
+    def _start_of(self, node: ManagedNode) -> _Start | None:
+        record, life = node.record, node.life
+        if life is None or not lifecycle_of(node).checkpoints or life.is_setup or not life.runs:
+            return None
+        identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
+        return (identity, life.number) if record.desired.provider in self._providers else None
+
+    def _follow(self, node: ManagedNode, start: _Start, cancelled: threading.Event) -> None:
+        (identity, life), provider = start, self._providers[node.record.desired.provider]
+        last, topic = node.life.saved_to if node.life else "", f"checkpoints of {identity}/{life}"
+        copied_at = failed_at = -math.inf
+        pause, failures, failing_since = PROBE_S_MIN, 0, math.inf
+        while not cancelled.wait(pause):
+            node = self._driver.state.nodes.get(identity.node, node)
+            lifecycle, now = lifecycle_of(node), time.monotonic()
+            every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()
+            patience = min(WARN_PERIODS * every, PATIENCE_S_MAX)
+            prune = partial(self._provenance.prune_copies, node, last)
+            home = copies_folder(node)
+            order = CopyOrder(life, lifecycle.checkpoints, home, last, patience, cancelled, prune)
+            try:
+                has_news = provider.has_new_checkpoints(identity, order)
+                # A large folder takes long to list.
+                pause = max(PROBE_S_MIN, min(every / 4, QUIET_S), time.monotonic() - now)
+                backoff = min(every, pause * 2 ** min(failures, 20))
+                if not has_news or now < max(copied_at + every, failed_at + backoff):
+                    continue
+                origins.STAMP.set(self._provenance.stamp_of(node))
+                saved = provider.copy_checkpoints(identity, order)
+            except Exception as error:  # noqa: BLE001 - the next round may work, and costs no try
+                failed_at, failures = time.monotonic(), failures + 1
+                pause, failing_since = max(pause, min(every, QUIET_S)), min(failing_since, now)
+                is_long = failed_at - failing_since >= min(WARN_PERIODS * every, WARN_S_MAX)
+                if is_long and not cancelled.is_set():
+                    why = one_line(str(error) if isinstance(error, ProviderError) else said(error))
+                    self._warn(topic, f"{identity.node}: its checkpoints are not copied: {why}")
+            else:
+                last, copied_at, failures, failing_since = saved.folder, now, 0, math.inf
+                self._observed(identity, saved)
+                self._warn(topic, None)
+        self._warn(topic, None)

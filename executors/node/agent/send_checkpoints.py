@@ -1,0 +1,91 @@
+"""Sends a running command's checkpoints.  `remote/agent/checkpoints.py` is the other end.
+
+They go like outputs, and a last section confirms them.  Each file is held open from its listing on,
+so the command may rename or remove it.  What the other end lacks is first copied to files without
+a name, so the command may overwrite it too.  Nothing of that outlasts this process.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.agent.send import send_tree
+from cluster_reconciler.executors.node.checkpoints import at_rest, is_log
+from cluster_reconciler.executors.node.trees.listing import Source, Tree, content_of, room_for
+from cluster_reconciler.executors.node.trees.stream import free_bytes, write_at
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any, Callable, Iterable
+
+    from cluster_reconciler.executors.node.agent.bulk import Peer
+    from cluster_reconciler.executors.node.files import Outputs
+
+WHOLE = b"whole"
+SPARE_DESCRIPTORS = 64
+
+
+def send_checkpoints(
+    folder: str, work: str, request: dict[str, Any], runs: Callable[[], bool], peer: Peer
+) -> None:
+    """Raises OSError and BadStream."""
+
+    def check() -> None:
+        if not runs():
+            raise OSError("its command has ended")
+
+    look = at_rest(work, request["paths"], request["patience"], request["quiet"], check)
+    for path, why in look.outputs.unreadable.items():
+        raise OSError(f"{path[:200]!r} cannot be read: {why}")
+    held = _Held(folder, look.outputs)
+    about = {"mark": look.mark, "ago": max(0.0, time.time() - look.written)}
+    send_tree(peer, request, about, look.outputs, look.at, held.tree, prepare=held.freeze)
+    check()
+    peer.say([WHOLE])
+
+
+class _Held:
+    """Files beyond the limit of descriptors are read by their paths."""
+
+    def __init__(self, folder: str, outputs: Outputs) -> None:
+        self._folder, self.tree = folder, Tree(outputs.entries, {})
+        self._descriptors: dict[str, int] = {}
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - SPARE_DESCRIPTORS
+        for entry in (one for one in outputs.entries if one.size):
+            path, version = outputs.sources[entry.key]
+            # A rename or a removal changes the ctime.
+            self.tree.sources[entry.key] = Source(path, () if is_log(entry.path) else version[:-1])
+            if len(self._descriptors) < most and os.path.exists("/proc/self/fd"):
+                self._hold(entry.key, os.open(path, os.O_RDONLY), self.tree.sources[entry.key])
+
+    def _hold(self, key: str, descriptor: int, source: Source) -> None:
+        source.check(descriptor)
+        self._descriptors[key] = descriptor
+        self.tree.sources[key] = Source(f"/proc/self/fd/{descriptor}", source.version)
+
+    def freeze(self, indexes: Iterable[int]) -> None:
+        """Unless that would leave the command too little room for two more saves."""
+        entries = [self.tree.entries[index] for index in indexes]
+        for key in self._descriptors.keys() - {entry.key for entry in entries}:
+            os.close(self._descriptors.pop(key))
+        if free_bytes(self._folder) < 3 * room_for(entries):
+            return
+        for entry in (one for one in entries if one.key in self._descriptors):
+            path = os.path.join(self._folder, f"checkpoint.{os.getpid()}")
+            copy = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+            os.unlink(path)
+            try:
+                for offset, piece in content_of(entry, self.tree.sources[entry.key]):
+                    write_at(copy, offset, piece)
+                os.ftruncate(copy, entry.size)
+            except OSError:  # As under a quota.  If the file has changed, its transfer tells so.
+                os.close(copy)
+                return
+            os.close(self._descriptors[entry.key])
+            self._hold(entry.key, copy, Source(path))

@@ -1,0 +1,149 @@
+"""Tells when a command's checkpoints are whole, without any help from that command.
+
+They are *at rest* when no process has one open for writing, and none has changed for `QUIET_S`.  A
+program that saves more often than that gets a shorter time, once its rhythm is known.  Logs among
+them never rest, so they count for nothing here.
+
+    FOLDER/checkpoints.json   the globs, and their mark if one was open at the latest `probe`
+
+Functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import time
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.files import list_outputs
+from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.machine import read_record
+from cluster_reconciler.executors.node.trees.listing import name_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Callable, Sequence
+
+QUIET_S, POLL_S = 5.0, 0.02
+SAVES_MIN, SHARE_OF_PAUSE = 3, 0.6
+"""After so many versions of one file, the longest pause so far is one between two saves."""
+HANDLER_S = 0.25
+"""What is written so soon after a signal may be the flush of a save that it has interrupted."""
+RECORD_FILE = "checkpoints.json"
+_LOG = r"tfevents|\.(log|wandb)$|(^|_)(logs?|metrics)\.(txt|csv|jsonl)$"
+_STEP = r"(checkpoint|ckpt|step|epoch|iter)[-_=]?\d+|\b\d+/"
+
+
+def is_log(path: str) -> bool:
+    """By its name."""
+    return re.search(_LOG, os.path.basename(path)) is not None
+
+
+class Look:
+    """The checkpoints at one moment."""
+
+    def __init__(self, work: str, paths: Sequence[str]) -> None:
+        self.at = time.time()
+        self.outputs = outputs = list_outputs(work, paths)
+        others = (one for one in outputs.entries if not stat.S_ISDIR(one.mode))
+        self.entries = [one for one in others if not is_log(one.path)]
+        self.mark = name_of(self.entries)[:12]
+        """It changes with any of them."""
+        self.written, self.newest = 0.0, ""
+        """By the ctime, because a file that was put back has the mtime of another machine."""
+        self._paths: dict[str, str] = {}
+        for one in (one for one in self.entries if stat.S_ISREG(one.mode)):
+            source = outputs.sources.get(one.key)
+            full = source.path if source else os.path.realpath(f"{outputs.work}/{one.path}")
+            self._paths[full] = one.path
+            with suppress(FileNotFoundError):
+                at = (source.version[-1] if source else os.stat(full).st_ctime_ns) / 1e9
+                self.written, self.newest = max((self.written, self.newest), (at, one.path))
+
+    def open_file(self) -> str:
+        """One that a process has open for writing, as far as /proc shows that.  Or empty."""
+        for pid in filter(str.isdigit, _names_in("/proc")):
+            for link in (f"/proc/{pid}/fd/{one}" for one in _names_in(f"/proc/{pid}/fd")):
+                with suppress(OSError):
+                    path = self._paths.get(os.readlink(link))
+                    if path and os.lstat(link).st_mode & stat.S_IWUSR:
+                        return path
+        return ""
+
+
+def _names_in(folder: str) -> list[str]:
+    with suppress(OSError):
+        return os.listdir(folder)
+    return []
+
+
+def _time_of(folder: str, name: str) -> float:
+    """By the clock of that disk, which may be a server's."""
+    return os.stat(os.path.join(folder, name)).st_mtime_ns / 1e9
+
+
+def runs(folder: str, number: int) -> bool:
+    """Whether this life has begun, and has no end."""
+    life = read_life(folder)
+    return life is not None and life["number"] == number and life["end"] is None
+
+
+def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
+    """The mark of the checkpoints.  Empty unless this life runs, and has written one."""
+    if not runs(folder, number):
+        return ""
+    look = Look(work, paths)
+    is_own = look.written > _time_of(folder, LIFE_FILE)
+    record = {"paths": list(paths), "open": look.mark if is_own and look.open_file() else ""}
+    if record != read_record(folder, RECORD_FILE) and runs(folder, number):
+        with suppress(OSError):  # On a full disk, a copy matters all the more.
+            write_anew(os.path.join(folder, RECORD_FILE), encoded(record))
+    return look.mark if is_own else ""
+
+
+def at_rest(
+    work: str, paths: Sequence[str], patience: float, quiet: float, check: Callable[[], None]
+) -> Look:
+    """Wait for that.  `check` is called after each look, and raises if the command has ended: the
+    files of a killed one are closed and quiet too."""
+    until, mark = time.monotonic() + patience, ""
+    since = pause = longest = 0.0
+    versions: dict[str, set[float]] = {}
+    while True:
+        now, look = time.monotonic(), Look(work, paths)
+        busy = look.open_file()
+        check()
+        if busy or look.mark != mark or not look.written:
+            since, mark, longest = time.monotonic(), "" if busy else look.mark, max(longest, pause)
+        else:
+            versions.setdefault(re.sub(_STEP, "", look.newest), set()).add(look.written)
+            has_rhythm, pause = max(map(len, versions.values())) >= SAVES_MIN, now - since
+            if pause >= (min(quiet, SHARE_OF_PAUSE * longest) if has_rhythm else quiet):
+                return look
+        if now > until + quiet:
+            how = "is open for writing" if busy else "keeps changing"
+            advice = "if it is no checkpoint, name `checkpoints` more narrowly"
+            raise OSError(f"{(busy or look.newest or paths[0])[:200]!r} {how}; {advice}")
+        time.sleep(max(POLL_S, 2 * (time.monotonic() - now)))
+
+
+def is_cut(folder: str, work: str, stop_time: float) -> bool:
+    """After the end of a command: whether its checkpoints may be those of an unfinished save."""
+    if not (record := read_record(folder, RECORD_FILE)):
+        return False
+    life = read_life(folder)
+    if life is None or (end := life["end"]) is None:
+        return True
+    if end["code"] == 0:
+        return False
+    look, ended = Look(work, record["paths"]), _time_of(folder, LIFE_FILE)
+    if look.written < life["begun"] or look.mark == record["open"]:
+        return True  # An earlier life may have torn them, or a save has stalled.
+    if end["cause"] != "exit" and look.written > ended + HANDLER_S:
+        is_over = read_record(folder, STATE_FILE).get("stage") == "ended"
+        return not is_over or _time_of(folder, STATE_FILE) > ended + stop_time - HANDLER_S
+    return look.written > ended - 2 * QUIET_S  # A longer stall is seen by a `probe`.

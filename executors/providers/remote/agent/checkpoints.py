@@ -1,0 +1,79 @@
+"""Copies a running command's checkpoints.  `node/agent/send_checkpoints.py` is the other end.
+
+A copy is named TIME-MARK.  So the next process knows from the state alone whether there is
+anything new on the machine.
+"""
+
+import itertools
+import os
+import time
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from cluster_reconciler.executors.checkpoints import CopyOrder
+from cluster_reconciler.executors.node.agent.send_checkpoints import WHOLE
+from cluster_reconciler.executors.node.checkpoints import QUIET_S
+from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.base_folder import Base
+from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
+from cluster_reconciler.executors.providers.remote.agent.download import About, receive_tree
+from cluster_reconciler.executors.providers.remote.agent.link import Unreachable
+from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault
+from cluster_reconciler.messages import Saved
+
+
+class _Found(Struct, frozen=True):
+    mark: Annotated[str, Meta(pattern=r"\A[0-9a-f]{12}\Z")]
+    ago: Annotated[float, Meta(ge=0, le=1e10)]
+
+
+def has_news(links: Links, node: Node, order: CopyOrder) -> bool:
+    """See `CopiesCheckpoints`."""
+    asking = node.link.ask("checkpoints", name=node.name, paths=order.paths, life=order.life)
+    try:
+        return links.run(asking)["mark"] not in {"", order.last.rpartition("-")[2]}
+    except Unreachable:
+        return False
+
+
+def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
+    """See `CopiesCheckpoints`.  After a break, the next one goes on with what has arrived."""
+    base = node.copied if node.copied and node.copied.folder == order.last else None
+    base = base or (Base(order.last, links=True) if order.last else None)
+    transfer, written = Transfer(os.path.join(order.home, "next"), base), 0.0
+    transfer.cancelled = order.cancelled
+    request = {"t": "send_checkpoints", "name": node.name, "life": order.life, "paths": order.paths}
+    request |= {"patience": order.patience, "quiet": quiet, "compares": base is not None}
+
+    def bring(transfer: Transfer) -> Sequence[str]:
+        nonlocal written
+        with open_bulk(node.link, request, order.cancelled) as bulk:
+            reader = Reader(bulk.pieces())
+            found = msgspec.json.decode(
+                b"".join(itertools.islice(reader.section(), 2)), type=_Found
+            )
+            written = time.time() - found.ago
+            receive_tree(node.link, bulk, reader, transfer, About())
+            for path, error in transfer.failed.items():
+                raise ProviderError(f"{path[:200]!r} cannot be read: {error}")
+            if [*itertools.islice(reader.section(), 2)] != [WHOLE]:
+                raise ProviderError("its machine has not confirmed the copy")
+        transfer.folder = f"{order.home}/{time.strftime('%Y%m%d-%H%M%S')}-{found.mark}"
+        return ()
+
+    try:
+        transfer.run(bring)
+    except (Fault, OSError, msgspec.MsgspecError) as error:
+        raise ProviderError(f"{node.link.name}: {error}") from error
+    if not order.cancelled.is_set():  # The next life may have made a copy by now.
+        order.prune(transfer.folder)
+    node.copied = transfer.as_base(links=True)
+    return Saved(order.life, transfer.folder, timedelta(seconds=max(0.0, time.time() - written)))

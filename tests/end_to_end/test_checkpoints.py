@@ -1,0 +1,127 @@
+"""Jobs that lose their machines go on from their checkpoints, through the real command line."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.kits.clouds.vast_kit import project_at_vast
+
+pytestmark = pytest.mark.slow
+
+TRAIN = """import os, time
+os.makedirs("ckpt", exist_ok=True)
+first = int(open("ckpt/step").read()) if os.path.exists("ckpt/step") else 0
+print("from step", first)
+for step in range(first + 1, 61):
+    time.sleep(0.1)
+    with open("ckpt/step", "w") as file:
+        file.write(str(step))
+    while step >= first + STEPS and step < 60:
+        with open("ckpt/step", "w") as file:
+            file.write(str(step))
+        time.sleep(0.3)
+open("model", "w").write("trained")
+"""
+SPOT_JOB = """image = "pytorch/pytorch"
+gpu = "RTX 4090:1"
+spot = true
+copy = "."
+command = "python train.py"
+restart = "on-failure"
+retries = 0
+outputs = ["model"]
+checkpoints = ["ckpt"]
+checkpoint_every = "1s"
+"""
+RANK = """set -e; mkdir -p out
+if [ -d out/checkpoint-1 ]; then cat out/checkpoint-1/* >result; exit; fi
+mkdir out/checkpoint-1; echo rng$RANK >out/checkpoint-1/rng$RANK
+if [ $RANK = 0 ]; then echo weights >out/checkpoint-1/weights; touch $SAVED; exec sleep 300; fi
+until [ -e $SAVED ]; do sleep 0.05; done; exit 1
+"""
+
+
+def saved_step(project):
+    """Of the copy that was reported last."""
+    folders = re.findall(r"copied its checkpoints to (\S+)", project.said())
+    try:
+        return int(Path(project.folder, folders[-1], "ckpt/step").read_text())
+    except (IndexError, FileNotFoundError):
+        return 0
+
+
+@pytest.mark.parametrize("outbids", [1, pytest.param(4, marks=pytest.mark.proof)])
+def test_a_spot_job_that_is_outbid_keeps_its_steps_and_its_only_try(tmp_path, outbids):
+    steps = 12 if outbids > 1 else 30
+    with project_at_vast(tmp_path, speed=20) as project:
+        (project.folder / "train.py").write_text(TRAIN.replace("STEPS", str(steps)))
+        project.write(SPOT_JOB, provider='lost_after = "3s"')
+        project.up()
+
+        for number in range(1, outbids + 1):
+            project.until(lambda n=number: saved_step(project) == n * steps, "it is saved")
+            project.fake.outbid(project.fake.running()[0].id)
+
+        assert project.process.wait(90) == 0
+        starts = re.findall(r"\| from step (\d+)", project.said())
+        assert starts == [str(number * steps) for number in range(outbids + 1)]
+        assert (project.folder / "outputs/worker-0/model").read_text() == "trained"
+        assert [path.name for path in project.folder.glob("outputs/*")] == ["worker-0"]
+        assert not project.fake.existing()
+
+
+@pytest.mark.proof
+def test_copies_survive_a_takeover_send_only_changes_and_serve_up_failed(tmp_path):
+    # given a job with a large file that stays, which later hangs in the middle of a save
+    script = """mkdir -p ckpt; if [ -e ckpt/step ]; then cat ckpt/step >model; exit; fi
+    head -c 3000000 /dev/urandom >ckpt/base
+    for step in 1 2 3; do echo $step >ckpt/step; until rm next 2>&-; do sleep 0.1; done; done
+    exec sleep 300 >ckpt/step"""
+    with project_at_vast(tmp_path, speed=20) as project:
+        (project.folder / "train.sh").write_text(script)
+        project.write(SPOT_JOB.replace("python train.py", "sh train.sh"), "unattended = '5m'")
+
+        def copies():
+            return sorted(project.folder.glob("outputs/checkpoints/worker-0/2*"))
+
+        def go_on_after(step):
+            project.until(lambda: saved_step(project) == step, "it is saved")
+            assert project.run("exec", "worker-0", "--", "touch", "next")[0] == 0
+
+        project.up()
+        go_on_after(1)
+        inode = (copies()[0] / "ckpt/base").stat().st_ino
+
+        # when its reconciler is killed
+        project.kill()
+        project.up()
+        go_on_after(2)
+        go_on_after(3)
+        project.until(lambda: "'ckpt/step' is open for writing" in project.said(), "it warns")
+
+        # then two copies stay, and share that file
+        assert [(one / "ckpt/base").stat().st_ino for one in copies()] == [inode] * 2
+        [node] = json.loads(project.run("status", "--json")[1])["nodes"]
+        assert node["checkpoint"] == str(copies()[-1]) and node["checkpoint_at"]
+        assert re.search(r"CHECKPOINT.*\n.* ago", project.run("status")[1])
+
+        # and the torn file of the last fetch is not put back
+        assert "may be incomplete" in project.run("down")[1] + project.said()
+        assert (project.folder / "outputs/worker-0/ckpt/step").read_text() == ""
+        code, said = project.run("up", "--failed")
+        assert code == 0, said
+        assert (project.folder / "outputs/worker-0/model").read_text() == "3\n"
+        assert not copies()
+
+
+def test_all_ranks_start_from_the_weights_that_one_has_saved(user):
+    (user.folder / "code").mkdir()
+    (user.folder / "code/rank.sh").write_text(RANK)
+    given = f"--copy code --checkpoints out --outputs result --env SAVED={user.folder}/saved"
+
+    user(f"run -n 2 --together --retries 1 {given} -- sh rank.sh")
+
+    results = [path.read_text() for path in user.folder.glob("outputs/*/result")]
+    assert results == ["rng0\nrng1\nweights\n"] * 2

@@ -1,0 +1,15 @@
+"""A short form of the proof."""
+
+import pytest
+
+from tests.kits.seeds import SEED
+from tests.proofs.checkpoints import WAYS, prove
+
+
+@pytest.mark.slow
+def test_no_copy_is_torn(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+    found = prove(tmp_path, 2, SEED)
+
+    assert [(one["copies"], one["torn"]) for one in found.values()] == [(2, 0)] * len(WAYS)
