@@ -128,7 +128,8 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     """The id in the folder's record, which the reconciler fills in.  Unset, it is left out of the
     checksums of traces."""
     is_cut: bool | UnsetType = UNSET
-    """Its `checkpoints` are not known to be whole: the command may have ended during a save."""
+    """True: its `checkpoints` are not known to be whole, as after a kill during a save.  False:
+    they are, and the latest life has written them.  Unset: its provider does not tell."""
 
 
 @final

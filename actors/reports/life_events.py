@@ -53,7 +53,7 @@ def life_events(
             yield News(
                 EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
             )
-    if now.saved_to not in {"", was.saved_to}:
+    if now.saved_at and now.saved_to != was.saved_to:
         yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
     if now.fetch != was.fetch:
         yield from _fetch(node, now)

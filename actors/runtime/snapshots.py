@@ -7,11 +7,12 @@ A snapshot is no part of the spec.  Otherwise a takeover after any edit in the f
 jobs that have finished.
 """
 
+import glob
 import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -37,6 +38,7 @@ from cluster_reconciler.messages import (
     ShapeError,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
 from cluster_reconciler.messages.spec_changes import COPY
 
 
@@ -125,9 +127,17 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
     return [
         *group.boot.lifecycle.outputs,
         *no_code(group.boot),
+        *_copies_in(group.shape.options.get(COPY), shape),
         *(file for other in shape.groups for file in other.boot.env_file),
         *(one.outputs_to for one in lifecycles if one and one.outputs_to),
     ]
+
+
+def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
+    """Of checkpoints, if `outputs_to` is this very folder.  The user may have others there."""
+    for group in shape.groups:
+        if (one := group.boot.lifecycle) and one.checkpoints and one.outputs_to == folder:
+            yield f"{CHECKPOINTS}/{glob.escape(folder_name(group.group_id))}-[0-9]*"
 
 
 def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:

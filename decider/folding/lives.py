@@ -208,9 +208,7 @@ def fold_fetch(
             life = replace(life, fetched_to=outputs_folder(node), origin=answer.origin or "")
         if type(answer) is NotFetched and lifecycle_of(node).together:
             return preempted(replace(node, life=life))
-        if type(answer) is Fetched and _outdates_copy(node, life, answer):
-            life = replace(life, saved_to="", saved_at=None)
-        return replace(node, life=life)
+        return replace(node, life=_choose(node, life, answer) if type(answer) is Fetched else life)
     if type(life.fetch) is NotFetched:
         return node  # They were abandoned while the question was out.
     if answer.done > life.fetched_most:
@@ -221,13 +219,17 @@ def fold_fetch(
     return _unless_stuck(waiting, replace(life, fetch=answer), "nothing arrives", now)
 
 
-def _outdates_copy(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
-    """A fetch is never older than a copy, but it may be torn, or lack the checkpoints."""
-    if life.result is JobResult.SUCCEEDED:
-        return True
+def _choose(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
+    """Between the copy and a fetch, which is never older, but may be torn or lack checkpoints."""
     wanted = {*lifecycle_of(node).checkpoints}
     is_unfit = wanted and (fetched.is_cut is True or wanted <= {*fetched.missing})
-    return bool(fetched.files) and not is_unfit
+    if life.result is JobResult.SUCCEEDED or (fetched.files and not is_unfit):
+        has_progress = life.has_progress or fetched.is_cut is False
+        return replace(life, saved_to="", saved_at=None, has_progress=has_progress)
+    was_killed = life.exit_code is None or life.exit_code > 128
+    if was_killed and life.resumes and not life.saved_to:  # What it began with is still whole.
+        return replace(life, saved_to=fetched.earlier)
+    return life
 
 
 def fold_failed_fetch(

@@ -131,18 +131,19 @@ def at_rest(
         time.sleep(max(POLL_S, 2 * (time.monotonic() - now)))
 
 
-def is_cut(folder: str, work: str, stop_time: float) -> bool:
-    """After the end of a command: whether its checkpoints may be those of an unfinished save."""
+def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
+    """After the end of a command: whether its checkpoints may be those of an unfinished save, or
+    older than that command.  None: it has none."""
     if not (record := read_record(folder, RECORD_FILE)):
-        return False
+        return None
     life = read_life(folder)
     if life is None or (end := life["end"]) is None:
         return True
-    if end["code"] == 0:
-        return False
     look, ended = Look(work, record["paths"]), _time_of(folder, LIFE_FILE)
-    if look.written < life["begun"] or look.mark == record["open"]:
-        return True  # An earlier life may have torn them, or a save has stalled.
+    if look.written < life["begun"]:
+        return True  # An earlier life may have torn them.
+    if end["code"] == 0 or look.mark == record["open"]:
+        return end["code"] != 0
     if end["cause"] != "exit" and look.written > ended + HANDLER_S:
         is_over = read_record(folder, STATE_FILE).get("stage") == "ended"
         return not is_over or _time_of(folder, STATE_FILE) > ended + stop_time - HANDLER_S

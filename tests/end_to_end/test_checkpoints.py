@@ -66,6 +66,7 @@ def test_a_spot_job_that_is_outbid_keeps_its_steps_and_its_only_try(tmp_path, ou
 
         assert project.process.wait(90) == 0
         starts = re.findall(r"\| from step (\d+)", project.said())
+        assert "can be taken away" not in project.said()
         assert starts == [str(number * steps) for number in range(outbids + 1)]
         assert (project.folder / "outputs/worker-0/model").read_text() == "trained"
         assert [path.name for path in project.folder.glob("outputs/*")] == ["worker-0"]

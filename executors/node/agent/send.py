@@ -46,7 +46,7 @@ COARSE_NS = 2 * 10**9
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) -> None:
     """Raises OSError and BadStream."""
     listed_at, outputs = time.time(), outputs_to_fetch(folder, work, request["paths"])
-    about = {
+    about: dict[str, Any] = {
         "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
         "unreadable": _some(outputs.unreadable),
         "large_links": _some(outputs.large_links),

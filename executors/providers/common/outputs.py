@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
@@ -93,7 +93,7 @@ class Transfer:
         self._receiver: Receiver | None = None
         self.failed: dict[str, OSError] = {}
         """By path: why the sender could not read a listed file."""
-        self.is_cut = False
+        self.is_cut: bool | UnsetType = UNSET
         """See `Fetched`."""
         self._refused: list[str] = []
         self._large_links: set[str] = set()
@@ -350,7 +350,7 @@ class Transfer:
         if files and self._stamp:
             with suppress(OSError):  # The result is safe, which matters more.
                 _clear_incomplete(self._stamp, folder)
-        return Fetched(files, size, missing, earlier, is_cut=self.is_cut or UNSET)
+        return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
 
     def _incomplete(self, folder: str) -> NotFetched:
         """The rest stays out of the node's own folder, which stands for a whole result."""

@@ -182,3 +182,17 @@ def test_members_that_stay_on_their_machines_keep_their_own_checkpoints():
     lose(world, "g-1")
 
     assert not any(session.life.has_inputs for session in world.running.values())
+
+
+def test_a_save_at_the_notice_of_a_preemption_is_progress_and_outlasts_a_torn_one():
+    world = World(job(retries=1, **KEYS))
+
+    for _ in range(3):
+        fetches(world, Fetched(1, is_cut=False))
+        world.lose("g-0")
+        world.run(120)
+    fetches(world, Fetched(1, earlier="/results/earlier/g-0", is_cut=True))
+    world.lose("g-0")
+    world.run(120)
+
+    assert world.running["g-0"].life.resumes == "/results/earlier/g-0"

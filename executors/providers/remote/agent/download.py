@@ -8,7 +8,7 @@ from contextlib import suppress
 from time import monotonic
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
@@ -50,7 +50,7 @@ class About(Struct, frozen=True):
     """Indexes of the paths that were asked for."""
     unreadable: dict[str, str] = {}
     large_links: dict[str, int] = {}
-    is_cut: bool = False
+    is_cut: bool | None = None
     """See `Fetched`."""
 
 
@@ -115,7 +115,7 @@ class Download:
             transfer.trouble, reader = None, Reader(bulk.pieces())
             lines = [*itertools.islice(reader.section(), 2)]
             about = msgspec.json.decode(b"".join(lines), type=About)
-            transfer.is_cut = about.is_cut
+            transfer.is_cut = UNSET if about.is_cut is None else about.is_cut
             receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
         return [path for index, path in enumerate(self._paths) if index in about.missing]
 

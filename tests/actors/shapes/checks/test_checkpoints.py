@@ -1,0 +1,68 @@
+"""What `checkpoints` and `checkpoint_every` become, and what is refused."""
+
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import ClusterShape, Group
+from cluster_reconciler.actors.runtime.snapshots import left_out_of
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.executors.copied_files import files_in
+from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_they_are_outputs_and_need_the_latest_store(tmp_path):
+    group = Group("w", command="go", outputs="model", checkpoints="ckpt", checkpoint_every=90)
+
+    lifecycle = group.boot.lifecycle
+    assert (lifecycle.outputs, lifecycle.outputs_to) == (("model", "ckpt"), f"{tmp_path}/outputs")
+    assert lifecycle.checkpoint_every == timedelta(seconds=90)
+    assert version_of(Stored(ClusterShape(0, 1, (group,)))) == 5
+    assert "not in outputs" in next(faults_of_lifecycle(Lifecycle(checkpoints=("ckpt",))))
+
+
+@pytest.mark.parametrize(
+    ("keys", "shares"),
+    [({}, True), ({"restart_on": "same-machine"}, False), ({"workdir": "."}, False)],
+)
+def test_a_gang_shares_them_unless_its_files_stay(keys, shares):
+    group = Group("w", command="go", count=2, together=True, checkpoints="ckpt", **keys)
+
+    assert group.boot.lifecycle.shares_checkpoints == shares
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ('checkpoints = ["../ckpt"]', "leads out"),
+        ('checkpoints = [""]', "empty"),
+        ("checkpoints = 5", "checkpoints"),
+        ('checkpoint_every = "5m"', "has no checkpoints"),
+        ('checkpoints = "ckpt"\ncheckpoint_every = 0', "above 0"),
+    ],
+)
+def test_a_mistake_is_named(keys, cause):
+    Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{keys}\n')
+
+    [fault] = load("shape.toml").faults
+
+    assert cause in str(fault)
+
+
+@pytest.mark.parametrize("outputs_to", ["outputs", "."])
+def test_their_copies_are_no_code(outputs_to):
+    group = Group("w", command="go", copy=".", checkpoints="ckpt", outputs_to=outputs_to)
+    for name in f"{outputs_to}/checkpoints/w-0/1/ckpt/step", "checkpoints/base.pt":
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch()
+
+    assert files_in(".", left_out_of(group, ClusterShape(0, 1, (group,)))) == [
+        "checkpoints/base.pt"
+    ]

@@ -1,0 +1,123 @@
+"""Which checkpoints count as whole, and what the members of a gang get of each other's."""
+
+import json
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.executors import code
+from cluster_reconciler.executors.node import checkpoints
+from cluster_reconciler.executors.node.agent.send_checkpoints import _Held
+from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
+from cluster_reconciler.executors.node.trees.listing import content_of
+from cluster_reconciler.messages import LifeSpec
+
+PATHS = ["ckpt"]
+
+
+def write(path, text="", at=None):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    if at is not None:
+        os.utime(path, (at, at))
+
+
+def record_life(folder, begun, end=None, at=None):
+    life = {"number": 1, "digest": "", "boot": "", "begun": begun, "end": end}
+    write(folder / "life.json", json.dumps(life), at or begun)
+
+
+def probe(folder):
+    return checkpoints.probe(str(folder), f"{folder}/work", PATHS, 1)
+
+
+def test_only_what_the_running_life_has_saved_is_news(tmp_path):
+    record_life(tmp_path, time.time() - 60)
+    write(tmp_path / "work/ckpt/runs/events.out.tfevents.1", "loss")
+    assert not probe(tmp_path)
+
+    write(tmp_path / "work/ckpt/model", "1")
+    mark = probe(tmp_path)
+    write(tmp_path / "work/ckpt/train.log", "step 2")
+    assert mark and probe(tmp_path) == mark
+
+    record_life(tmp_path, time.time() + 60)
+    assert not probe(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("cause", "code", "ended", "gone", "is_open", "is_cut"),
+    [
+        ("exit", 0, 0.1, 0.1, False, False),
+        ("exit", 1, 60, 60, False, False),
+        ("exit", 137, 1, 1, False, True),
+        ("stopped", None, 1, 1, False, True),
+        ("stopped", None, 60, 60, True, True),
+        ("stopped", None, -5, 1, False, False),
+        ("stopped", None, -5, 25, False, True),
+    ],
+)
+def test_a_command_may_have_ended_during_a_save(
+    tmp_path, *, cause, code, ended, gone, is_open, is_cut
+):
+    """`ended`: its exit or its signal, and `gone`: its last process; in seconds after the save."""
+    now, model = time.time(), tmp_path / "work/ckpt/model"
+    record_life(tmp_path, now - 100)
+    write(model, "half")
+    with model.open("a" if is_open else "r"):
+        probe(tmp_path)
+
+    record_life(tmp_path, now - 100, {"cause": cause, "code": code}, now + ended)
+    write(tmp_path / STATE_FILE, '{"stage": "ended"}', now + gone)
+
+    assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
+
+
+def test_a_file_that_stays_open_is_named(tmp_path):
+    write(tmp_path / "ckpt/db")
+
+    with (tmp_path / "ckpt/db").open("a"), pytest.raises(OSError, match="'ckpt/db' is open"):
+        checkpoints.at_rest(str(tmp_path), PATHS, 0, 0.05, lambda: None)
+
+
+def test_files_may_be_removed_and_overwritten_during_their_transfer(tmp_path, monkeypatch):
+    monkeypatch.setattr("resource.setrlimit", lambda *_: None)
+    write(removed := tmp_path / "ckpt/a", "first")
+    write(overwritten := tmp_path / "ckpt/b", "second")
+    held = _Held(str(tmp_path), checkpoints.Look(str(tmp_path), PATHS).outputs)
+
+    removed.unlink()
+    held.freeze([1, 2])
+    overwritten.write_text("later")
+
+    files = held.tree.entries[1:]
+    read = [next(content_of(one, held.tree.sources[one.key]))[1] for one in files]
+    held.freeze([])
+    assert read == [b"first", b"second"] and os.listdir(tmp_path) == ["ckpt"]
+
+
+@pytest.mark.parametrize(
+    ("other", "own", "expected"),
+    [
+        ("ckpt/last result", "ckpt/last log", "1:ckpt/last 1:log"),
+        ("ckpt/step-1/w", "ckpt/step-1/r1", "0:ckpt/step-1/w 1:ckpt/step-1/r1"),
+        ("ckpt/step-9/w", "ckpt/step-9/r1 ckpt/step-10/r1", "0:ckpt/step-9/w 1:ckpt/step-9/r1"),
+        ("ckpt/step-2/w", "ckpt/step-1/r1", "0:ckpt/step-2/w 1:ckpt/step-1/r1"),
+        (
+            "ckpt/rank0/a ckpt/rank0/b",
+            "ckpt/rank1/a",
+            "0:ckpt/rank0/a 0:ckpt/rank0/b 1:ckpt/rank1/a",
+        ),
+    ],
+)
+def test_a_member_gets_the_newest_whole_checkpoints_of_all(tmp_path, other, own, expected):
+    for rank, paths in enumerate([other, own]):
+        for path in paths.split():
+            write(tmp_path / str(rank) / path, f"{rank}:{path}", 1000 + rank)
+    folders = f"{tmp_path}/0", f"{tmp_path}/1"
+
+    tree = code.inputs_tree(LifeSpec(2, resumes=folders[1], shared=folders, checkpoints=("ckpt",)))
+
+    assert sorted(Path(one.path).read_text() for one in tree.sources.values()) == expected.split()
