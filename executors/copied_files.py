@@ -22,6 +22,8 @@ from cluster_reconciler.executors.node.files import covers, is_generated, parts_
 from cluster_reconciler.executors.provider import ProviderError
 
 GIT_S = 60.0
+MIRRORED, MIRRORED_COMMIT = ".git/mirrored-files", ".git/mirrored-commit"
+"""In a folder that was mirrored to a controller, these stand for its repository."""
 
 Folder = str | os.PathLike[str]
 
@@ -216,6 +218,8 @@ def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedPro
 
 def _listed_by_git(folder: str, *options: str) -> list[str] | None:
     """The tracked files, and what the options add.  None: git is not installed.  Raises OSError."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return os.fsdecode(Path(folder, MIRRORED).read_bytes()).split("\0")[:-1]
     try:
         done = run_git(folder, "ls-files", "-z", "--cached", *options, seconds=GIT_S)
     except (FileNotFoundError, PermissionError):

@@ -52,6 +52,8 @@ class Options(argparse.Namespace):
     checkpoint_every: timedelta | None
     outputs_to: str | None
     name: str | None
+    controller: str | None
+    """Also of `ps`."""
 
     job: bool  # init
 
@@ -73,6 +75,8 @@ class Options(argparse.Namespace):
     unattended: Unattended | None
     report_to: int | None
     """The pipe on which the reconciler of `up -d` reports its start."""
+    handed_over: bool
+    """That reconciler gets the secrets of a laptop on standard input."""
     finish: Path | None
     """The folder of a run that `down` has found without a reconciler."""
 
@@ -213,6 +217,7 @@ def _add_up(parser: Parser) -> None:
     add("--unattended", type=unattended, metavar="TIME", help=alone)
     add("-r", "--run", help="take over this run of another project")
     add("--report-to", type=int, help=argparse.SUPPRESS)
+    add("--handed-over", action="store_true", help=argparse.SUPPRESS)
     add("--finish", type=Path, help=argparse.SUPPRESS)
     add("--trace", type=Path, metavar="LOG", help="write every step to this file, for `trace`")
     add("--log", dest="log_file", metavar="FILE", help="write the log to this file, too")
@@ -281,8 +286,8 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
             add("--no-wait", action="store_true", help="return when the change is accepted")
         return made
 
-    nodes = "NODE", "nodes or groups"
-    verb("ps", "list the runs on this machine", "--json", data)
+    nodes, file = ("NODE", "nodes or groups"), ("FILE", "default: the run's file")
+    _add_controller(verb("ps", "list the runs of this machine", "--json", data), "list its runs")
     new = of_run("status", "show groups and nodes, or one node", "worker-1", "NODE", "one node")
     new.add_argument("-w", "--watch", action="store_true", help="show changes, until Ctrl-C")
     about = "also show the machine id and provider details"
@@ -298,7 +303,6 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     for new in logs, events:
         new.add_argument("-f", "--follow", action="store_true", help="keep printing until Ctrl-C")
         new.add_argument("-n", "--tail", type=count, metavar="N", help="only the last N lines")
-    file = "FILE", "default: the run's file"
     add = waits(of_run("apply", "change a run to match a file", "new.toml", *file)).add_argument
     add("-y", "--yes", action="store_true", help="do not ask")
     add("--dry-run", action="store_true", help="only show the plan")
@@ -311,6 +315,9 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     waits(of_run("start", "start stopped nodes again", "worker-1", *nodes))
     new = of_run("wait", "wait until nodes run, or jobs have ended", "--timeout 5m")
     waits(new, "10m; none for jobs", changes=False)
+    of_run("fetch", "bring the outputs home from the controller", "training").add_argument(
+        "-q", "--quiet", action="store_true", help="show only errors"
+    )
     new = of_run("down", "end all nodes and the run", "training")
     add = waits(new, "depends on stop_time", changes=False).add_argument
     about = "remove machines even if their outputs are not fetched"
@@ -329,7 +336,7 @@ def _add_gc(parser: Parser) -> None:
     add("-y", "--yes", action="store_true", help="remove them")
     about = "remove these, which have the file's run name and another owner"
     add("--machine", dest="machines", nargs="+", default=[], metavar="ID", help=about)
-    about = "stop looking for old nodes on these SSH hosts"
+    about = "stop looking for old nodes on these SSH hosts, and for the runs of these controllers"
     add("--forget", nargs="+", default=[], metavar="HOST", help=about)
 
 
@@ -359,6 +366,7 @@ def _add_run(parser: Parser) -> None:
     add("--checkpoint-every", type=duration, metavar="TIME", help="how often; default: 10m")
     add("--outputs-to", metavar="FOLDER", help="fetch to FOLDER/NODE/ instead")
     many("--notify", metavar="TARGET", help="tell a webhook (env:NAME) or a command of the end")
+    _add_controller(parser, "keep the reconciler there; needs --hosts")
     add("--name", help="the name of the run; default: a new one")
     add("--failed", action="store_true", help="with --name: only what did not succeed last time")
     add("--metrics", metavar="ADDRESS", help="serve Prometheus metrics, as at 127.0.0.1:9464")
@@ -369,7 +377,7 @@ def _add_run(parser: Parser) -> None:
         once=True,
         logs=True,
         drain_timeout=DRAIN_TIMEOUT,
-        **dict.fromkeys(("watch", "detach", "service", "keep"), False),
+        **dict.fromkeys(("watch", "detach", "service", "keep", "handed_over"), False),
         **dict.fromkeys(("timeout", "unattended", "run", "report_to", "finish")),
         **dict.fromkeys(("trace", "log_file")),
     )
@@ -427,6 +435,11 @@ def _add_bench(parser: Parser) -> None:
     add("--profile", action="store_true", help="also profile one event in the largest cluster")
 
 
+def _add_controller(parser: Parser, does: str) -> None:
+    about = f"an SSH host: {does}"
+    parser.add_argument("-H", "--controller", type=host, metavar="HOST", help=about)
+
+
 def _add_file(parser: Parser, name: str, **rest: Any) -> None:  # noqa: ANN401  # argparse's
     """Add an optional argument for a shape file."""
     about = f"a shape in TOML, YAML or JSON; default: {PROJECT_FILE}"
@@ -457,6 +470,14 @@ def operation(text: str) -> str:
     if found is None:
         raise ValueError
     return f"op({int(found[1])},{int(found[2])})"
+
+
+def host(text: str) -> str:
+    """Check an SSH host.  Raises ValueError."""
+    from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
+
+    host_names.parse_host(text)
+    return text
 
 
 def count(text: str) -> int:

@@ -8,10 +8,11 @@ import socket
 import sys
 import threading
 import webbrowser
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -25,8 +26,15 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.extras import require
 
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.web.server import Dashboard
+
+class _Server(Protocol):
+    address: str
+    port: int
+
+    async def serve(self, stop: asyncio.Event) -> None: ...
+
+
+_Listen = Callable[[int, str | None], _Server]
 
 
 class DashboardReport(Struct, frozen=True, tag_field="type", tag="dashboard"):
@@ -40,23 +48,32 @@ class DashboardReport(Struct, frozen=True, tag_field="type", tag="dashboard"):
 @reported
 def dashboard(options: Options, output: Output) -> int:
     """It is only a client of the runs, so its end leaves them as they are."""
-    asyncio.run(_serve(_listening(options), options, output))
+    return serve_with(_of_this_machine, options, output)
+
+
+def serve_with(listen: _Listen, options: Options, output: Output) -> int:
+    """`listen` gets the port and the run.  Raises ControlError."""
+    asyncio.run(_serve(_listening(listen, options), options, output))
     return DONE
 
 
-def _listening(options: Options) -> "Dashboard":
+def _of_this_machine(port: int, run: str | None) -> _Server:
+    from cluster_reconciler.actors.web.server import Dashboard  # noqa: PLC0415  # needs the extra
+
+    if run is not None:
+        find_run(run, ended=True)
+    return Dashboard(port, run)
+
+
+def _listening(listen: _Listen, options: Options) -> _Server:
     if options.port > 65535:
         raise RequestRefused(f"--port: expected a number up to 65535, found {options.port}")
     try:
         require("dashboard", "aiohttp")
     except ProviderError as missing:
         raise RequestRefused(str(missing)) from None
-    from cluster_reconciler.actors.web.server import Dashboard  # noqa: PLC0415  # needs the extra
-
-    if options.run is not None:
-        find_run(options.run, ended=True)
     try:
-        return Dashboard(options.port, options.run)
+        return listen(options.port, options.run)
     except OSError as error:
         why = os.strerror(error.errno or errno.EIO).lower()
         raise RequestRefused(
@@ -65,7 +82,7 @@ def _listening(options: Options) -> "Dashboard":
         ) from None
 
 
-async def _serve(server: "Dashboard", options: Options, output: Output) -> None:
+async def _serve(server: _Server, options: Options, output: Output) -> None:
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
     with told_of_signals(lambda *_: loop.call_soon_threadsafe(stop.set)), ExitStack() as stack:
         report = DashboardReport(server.address, server.port)

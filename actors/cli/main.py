@@ -3,15 +3,17 @@
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 
 from cluster_reconciler.actors.cli import exit_codes
-from cluster_reconciler.actors.cli.arguments import Options, make_parser
+from cluster_reconciler.actors.cli.arguments import Options, Verb, make_parser
+from cluster_reconciler.actors.cli.controller.route import verb_for
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
 
 _MODULES = {
-    **dict.fromkeys(("ps", "status", "logs", "events", "wait", "down"), "running.command"),
+    **dict.fromkeys(("ps", "status", "logs", "events", "wait", "down", "fetch"), "running.command"),
     **dict.fromkeys(("apply", "scale", "restart", "stop", "start"), "running.command"),
     **dict.fromkeys(("trace", "replay"), "trace.command"),
     **dict.fromkeys(("doctor", "offers"), "preflight"),
@@ -31,14 +33,18 @@ def main(
     *,
     exit_now: Callable[[int], object] | None = None,
     imported: Callable[[], object] = bool,
+    output: Output | None = None,
+    choose: Callable[[Options], Verb | None] | None = None,
 ) -> int:
     """Run the command line and return the exit code.  `exit_now` is called with that code if a kill
-    during Python's slow shutdown would do harm, and `imported` when the verb's module is loaded."""
+    during Python's slow shutdown would do harm, and `imported` when the verb's module is loaded.
+    `choose` may give what runs in place of the verb; by default, what forwards it to a controller.
+    """
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
-    output = Output(colour="--no-color" not in words)
+    output = output or Output(colour="--no-color" not in words)
     try:
-        code = _run(words, output, imported)
+        code = _run(words, output, imported, choose or partial(verb_for, words))
     except SystemExit:  # argparse has printed the help.
         return exit_codes.DONE
     except WrongUsage as wrong:
@@ -65,7 +71,12 @@ def main(
     return code
 
 
-def _run(words: list[str], output: Output, imported: Callable[[], object]) -> int:
+def _run(
+    words: list[str],
+    output: Output,
+    imported: Callable[[], object],
+    choose: Callable[[Options], Verb | None],
+) -> int:
     parser = make_parser()
     for each in (parser, *parser.verbs.values()):
         each.color = "--no-color" not in words
@@ -79,12 +90,16 @@ def _run(words: list[str], output: Output, imported: Callable[[], object]) -> in
     elif options.verb is None:
         parser.error(f"expected a verb: {', '.join(parser.verbs)}")
     else:
-        module = _MODULES.get(options.verb, options.verb)
-        if options.verb == "up" and options.detach:
-            module = "up.detached"
-        found = import_module(f"cluster_reconciler.actors.cli.{module}")
+        verb = choose(options) or _own_verb(options.verb, options)
         imported()
         if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:  # See `program`.
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        return int(getattr(found, options.verb.replace("-", "_"))(options, output))
+        return verb(options, output)
     return exit_codes.DONE
+
+
+def _own_verb(name: str, options: Options) -> Verb:
+    module = "up.detached" if name == "up" and options.detach else _MODULES.get(name, name)
+    found = import_module(f"cluster_reconciler.actors.cli.{module}")
+    verb: Verb = getattr(found, name.replace("-", "_"))
+    return verb

@@ -6,6 +6,8 @@ Each run has a name and a file of its own, so it meets neither another `run` nor
 import json
 import os
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 
@@ -19,7 +21,7 @@ from cluster_reconciler.actors.service.command_file import command_file
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.actors.shapes.schema.notify_targets import is_webhook
-from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.executors.kinds.paths import full_reference
 
 GROUP = "job"
@@ -28,6 +30,20 @@ GROUP = "job"
 @reported
 def run(options: Options, output: Output) -> int:
     """Returns what `up` does."""
+    with declared(options, output) as (loading, name):
+        options.file = loading.file
+        return up(options, output, rerun=rerun_text(options, name))
+
+
+def rerun_text(options: Options, name: str) -> str:
+    """How to run the failed jobs again."""
+    flags = shlex.join([*(() if options.name else ("--name", name)), "--failed"])
+    return "the same command" if options.failed else f"the same command with `{flags}`"
+
+
+@contextmanager
+def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
+    """The file for these options, without faults, and the run's name.  Raises RequestRefused."""
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to another one")
     if options.failed and not options.name:
@@ -41,10 +57,12 @@ def run(options: Options, output: Output) -> int:
         for caution in loading.cautions:
             if ".args" not in caution.path:  # The user's shell has expanded what was meant to be.
                 output.say(_of_option(caution))
-        options.file = str(file)
-        flags = shlex.join([*(() if options.name else ("--name", name)), "--failed"])
-        again = "the same command" if options.failed else f"the same command with `{flags}`"
-        return up(options, output, rerun=again)
+        yield loading, name
+
+
+def in_folder(here: Path) -> str:
+    """Begins a command of `--notify`, which would else run beside the file."""
+    return f"cd {shlex.quote(str(here))} || exit\n"
 
 
 def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
@@ -87,12 +105,10 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
     }
     group = {key: value for key, value in keys.items() if value is not None}
     providers = {"hosts": {"kind": "ssh", "hosts": hosts}} if hosts else {}
-    # A command would run beside the file, and not where the user is.
-    in_place = f"cd {shlex.quote(str(here))} || exit\n"
     notify = [
         full_reference(str(here / GROUP), one)
         if is_webhook(one)
-        else one.strip() and in_place + one
+        else one.strip() and in_folder(here) + one
         for one in options.notify
     ]
     return {"name": name, "notify": notify, "providers": providers, "groups": {GROUP: group}}

@@ -15,7 +15,7 @@ PROGRAM = "cluster-reconciler"
 SHELLS = ("bash", "zsh", "fish", "tcsh", "powershell")
 
 VERBS_BY_TASK = {
-    "start and end a run": ("init", "up", "run", "wait", "down"),
+    "start and end a run": ("init", "up", "run", "wait", "fetch", "down"),
     "watch it": ("ps", "status", "logs", "events", "dashboard"),
     "change it": ("apply", "scale", "restart", "stop", "start", "hosts"),
     "look inside a node": ("exec", "cp", "port-forward"),
@@ -61,7 +61,7 @@ _cluster_reconciler_names() {
     status|logs|events|restart|stop|start|exec|port-forward) kinds="run group node" ;;
     scale) kinds="run group" ;;
     cp) kinds="group node" ;;
-    wait|down) kinds="run" ;;
+    wait|fetch|down) kinds="run" ;;
   esac
   case "${COMP_WORDS[COMP_CWORD-1]}" in
     -r|--run) kinds="run" ;;

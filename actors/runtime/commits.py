@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.executors.code import fingerprint_in
-from cluster_reconciler.executors.copied_files import run_git
+from cluster_reconciler.executors.copied_files import MIRRORED_COMMIT, run_git
 from cluster_reconciler.executors.origins import Commit
 
 PREFIX = "commit."
@@ -18,15 +18,25 @@ _STATUS = ("status", "--porcelain=v2", "--branch", "-uno", "--ignore-submodules=
 
 def note_commit(folder: str, snapshot: str) -> None:
     """Notes nothing without git or a repository, or if git is slow."""
+    if commit := commit_in(folder):
+        with suppress(OSError):
+            _file_of(snapshot).write_bytes(msgspec.json.encode(commit))
+
+
+def commit_in(folder: str) -> Commit | None:
+    """See `note_commit`."""
     path = Path(folder).expanduser().absolute()
+    with suppress(OSError, ValueError):
+        return msgspec.json.decode((path / MIRRORED_COMMIT).read_bytes(), type=Commit)
     if not any(os.path.exists(above / ".git") for above in (path, *path.parents)):
-        return
+        return None
     with suppress(OSError, subprocess.SubprocessError):
         lines = _status(str(path)).splitlines()
         ids = [line.split()[-1].decode() for line in lines if line.startswith(b"# branch.oid ")]
         if ids and ids[0] != "(initial)":
             is_dirty = any(not line.startswith(b"#") for line in lines)
-            _file_of(snapshot).write_bytes(msgspec.json.encode(Commit(ids[0], is_dirty)))
+            return Commit(ids[0], is_dirty)
+    return None
 
 
 def _status(folder: str) -> bytes:

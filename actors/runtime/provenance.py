@@ -27,6 +27,7 @@ from cluster_reconciler.executors.origins import Origin, Stamp
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
 from cluster_reconciler.executors.redaction import secret_references as references
+from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.secret_words import (
     without_secrets,
     words_without_secrets,
@@ -260,7 +261,7 @@ class Provenance:
     def _value(self, written: str, life: Life) -> str:
         """A reference stays as it is written, unless this process has passed its variable on."""
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
-            return os.environ.get(written.removeprefix(references.PLAIN_ENV), written)
+            return environment().get(written.removeprefix(references.PLAIN_ENV), written)
         return written.removeprefix(references.LITERAL)
 
 

@@ -32,6 +32,7 @@ from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.service.run_results import RunResults
 from cluster_reconciler.actors.service.status_view import run_status
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import AttemptIdentity, Step
 from cluster_reconciler.messages.addresses import group_of
@@ -283,6 +284,9 @@ class ControlHandler:
                 self._give_way()
             self._abandons |= request.abandon_outputs
             self._end()
+            return protocol.Done()
+        if isinstance(request, protocol.HandOver):
+            handed_over.take(request.secrets)
             return protocol.Done()
         if isinstance(request, protocol.Status):
             return self._fresh_status(details=request.details)

@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.client.selection import current_directory, hint, id_taken
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.archive import archive
+from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
+from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.runtime.arguments import FileOptions
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
@@ -25,6 +27,7 @@ from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, una
 from cluster_reconciler.actors.service.resume.run_identity import folder_of, is_of_another_project
 from cluster_reconciler.actors.service.resume.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
+from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.log import logger
@@ -55,6 +58,10 @@ def from_file(
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
     loaded = load_shape(path)
+    if loaded.controller:
+        raise StartFailed(f"{loaded.file}: {ONLY_BY_UP}; use `up`, or remove `controller`")
+    if why := why_not_at("", full_name(loaded.file), loaded.name):
+        raise RunLocked(why)
     for warning in loaded.warnings:
         logger.warning("{}", warning)
     if not serve:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import GcReport, Orphan
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.controlled import is_kept_elsewhere
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id, run_folders
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
@@ -83,6 +84,8 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
 
 def _is_known(run_id: RunId, place: str) -> bool:
     """A run whose record cannot be read may have machines anywhere, and so may a program's."""
+    if is_kept_elsewhere(run_id):
+        return True
     records = (folder.record() for folder in folders_with_id(run_id))
     return any(not record or not record.file or place in record.places for record in records)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP, judge_on_laptop
 from cluster_reconciler.actors.shapes.checks.inputs import judge_inputs
 from cluster_reconciler.actors.shapes.checks.jobs import (
     judge_copies,
@@ -27,6 +28,7 @@ from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget,
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages import (
     NEXT_GENERATION,
     ClusterShape,
@@ -65,6 +67,10 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         Raises:
             ProviderError: one cannot be made.  The others are closed again.
         """
+        if self.controller and not is_controller():
+            from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
+
+            raise ProviderError(f"{self.file}: {ONLY_BY_UP}; use `up`, or remove `controller`")
         with ExitStack() as opened:
             made = [opened.enter_context(closing(self.make_provider(n))) for n in self.providers]
             opened.pop_all()
@@ -124,6 +130,8 @@ def load(
         judge_copies(document, checked, starts=starts)
         if starts and not document.faults:
             judge_missing_outputs(document, checked)
+        if checked.file.controller and not is_controller():
+            judge_on_laptop(document, starts=starts and not has_own_store)
         loaded = _loaded(document, checked, starts=starts) if not document.faults else None
         if starts and loaded is not None:
             from cluster_reconciler.executors.providers import started_files  # noqa: PLC0415  # slow

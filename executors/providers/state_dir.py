@@ -4,8 +4,6 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.provider import ProviderError
-
 UNFETCHED = "unfetched"
 """The folder for files of nodes that no `outputs` has brought to a safe place."""
 
@@ -24,7 +22,7 @@ def expanded(path: Path | str) -> Path:
     try:
         return Path(path).expanduser()
     except RuntimeError:
-        raise ProviderError(
+        raise _error(
             f"{path}: this user has no home directory; set HOME or XDG_STATE_HOME to a folder for "
             "the nodes"
         ) from None
@@ -40,4 +38,11 @@ def user_text(*, create: bool) -> str:
                 link.symlink_to(os.urandom(16).hex())
         return str(link.readlink())
     except OSError as error:
-        raise ProviderError(f"{error}; set XDG_STATE_HOME to another folder") from error
+        raise _error(f"{error}; set XDG_STATE_HOME to another folder") from error
+
+
+def _error(text: str) -> Exception:
+    """Every command looks at the state directory, and that import takes as long as its start."""
+    from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
+
+    return ProviderError(text)

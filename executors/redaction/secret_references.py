@@ -13,6 +13,7 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from cluster_reconciler.executors.redaction.handed_over import HELD, environment, is_controller
 from cluster_reconciler.messages.addresses import named_node
 
 FILE_BYTES_MAX = 64 * 1024
@@ -103,7 +104,9 @@ def read_env_file(path: str, earlier: Mapping[str, str], *, shown: str) -> Hidde
     from cluster_reconciler.executors.redaction import env_file  # noqa: PLC0415 - slow
 
     try:
-        return HiddenValues(env_file.variables_in(_content(path, shown), {**os.environ, **earlier}))
+        return HiddenValues(
+            env_file.variables_in(_content(path, shown), {**environment(), **earlier})
+        )
     except env_file.BadLine as bad:
         raise ReferenceUnresolved(f"{shown}, {bad}") from None
 
@@ -123,9 +126,10 @@ def mask(text: str, secrets: Iterable[str]) -> str:
 
 def _from_environment(reference: str) -> str:
     name = reference.partition(":")[2]
-    if (found := os.environ.get(name)) is None:
+    if (found := environment().get(name)) is None:
+        where = "you type the command" if is_controller() else "the reconciler runs"
         raise ReferenceUnresolved(
-            f"{reference}: the variable {name} is not set where the reconciler runs; set it there"
+            f"{reference}: the variable {name} is not set where {where}; set it there"
         )
     return found
 
@@ -140,6 +144,14 @@ def _from_file(reference: str) -> str:
 
 
 def _content(path: str, shown: str) -> bytes:
+    content = HELD.files.get(os.path.normpath(path))
+    content = _on_disk(path, shown) if content is None else content
+    if len(content) > FILE_BYTES_MAX:
+        raise ReferenceUnresolved(f"{shown}: larger than {FILE_BYTES_MAX} bytes")
+    return content
+
+
+def _on_disk(path: str, shown: str) -> bytes:
     try:
         # Not blocking: to open a pipe without a writer would wait for ever.
         descriptor = os.open(Path(path).expanduser(), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -147,16 +159,13 @@ def _content(path: str, shown: str) -> bytes:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
                 raise ReferenceUnresolved(f"{shown}: expected a regular file")
             with open(descriptor, "rb", closefd=False) as file:
-                content = file.read(FILE_BYTES_MAX + 1)
+                return file.read(FILE_BYTES_MAX + 1)
         finally:
             os.close(descriptor)
     except OSError as error:
         raise ReferenceUnresolved(f"{shown}: cannot be read: {error.strerror}") from None
     except (ValueError, RuntimeError) as error:
         raise ReferenceUnresolved(f"{shown}: is no usable path: {error}") from None
-    if len(content) > FILE_BYTES_MAX:
-        raise ReferenceUnresolved(f"{shown}: larger than {FILE_BYTES_MAX} bytes")
-    return content
 
 
 _TELLING_NAME = re.compile(

@@ -3,13 +3,13 @@
 It only guesses from the text, so it may mask too much.
 """
 
-import os
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.secret_references import (
     LITERAL,
     MASK,
@@ -87,7 +87,7 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
     if boot.env_file:
         of_files = {name: env[name] for name in env.keys() - boot.env.keys()}
         text = "\0".join(of_files.values())
-        pulled_in = [item for item in os.environ.items() if item[1] in text]  # By `${NAME}`.
+        pulled_in = [item for item in environment().items() if item[1] in text]  # By `${NAME}`.
         for name, value in (*of_files.items(), *pulled_in):
             if looks_like_secret(LITERAL + value, name):
                 named.update((value, *_PASSWORD.findall(value)))

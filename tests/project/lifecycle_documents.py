@@ -47,7 +47,7 @@ JSON = (
     ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
     reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
     DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
-    HostList, DashboardReport,
+    HostList, DashboardReport, reports.FetchReport,
 )  # fmt: skip
 """What a line or a document of `--json` can be."""
 

@@ -109,6 +109,7 @@ PROOFS = {
     "ssh-logins": Proof("our verdict on a login is that of ssh", "tests.proofs.ssh_configurations"),
     "ssh-start": Proof("100 nodes on 10 hosts, in turns with a release", "tests.proofs.ssh_start"),
     "exec-speed": Proof("exec NODE -- true, in turns with ssh", "tests.proofs.exec_speed"),
+    "controller-speed": Proof("status through a controller", "tests.proofs.controller_speed"),
     "cp-speed": Proof("cp over SSH, in turns with rsync", "tests.proofs.cp_speed"),
     "ssh-takeover": Proof("a takeover of 500 SSH nodes, and of 50", "tests.proofs.ssh_takeover"),
     "gpus": Proof("two runs compete for four GPUs, with kills", "tests.proofs.gpus --seed SEED"),

@@ -4,6 +4,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import wraps
 
@@ -14,6 +15,9 @@ from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import ExecSessions
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.system.text import counted
+
+WAY_TO_RUN: ContextVar[Callable[[str | None], Connection]] = ContextVar("way")
+"""Set for a run on a controller."""
 
 
 class _Signalled(BaseException):
@@ -52,7 +56,8 @@ def handling(number: int, handle: Callable[[int], object]) -> Iterator[None]:
 
 def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ExecSessions:
     """For the run of this name, or that of the current directory.  Raises RequestRefused."""
-    return ExecSessions(Connection(find_run(run, results=True), None), timeout)
+    way = WAY_TO_RUN.get(lambda name: Connection(find_run(name, results=True), None))
+    return ExecSessions(way(run), timeout)
 
 
 def tell_idle(idle: Mapping[str, str], options: Options, output: Output) -> None:

@@ -24,8 +24,13 @@ from cluster_reconciler.actors.cli.running.reporting import (
 )
 from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
 from cluster_reconciler.actors.control.api.costs import cost_line, is_priced, spent_text
-from cluster_reconciler.actors.control.api.jobs import is_spent
-from cluster_reconciler.actors.control.api.reports import DownReport, RunList, RunStatus
+from cluster_reconciler.actors.control.api.jobs import is_spent, short_path
+from cluster_reconciler.actors.control.api.reports import (
+    DownReport,
+    FetchReport,
+    RunList,
+    RunStatus,
+)
 from cluster_reconciler.actors.control.client import selection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.teardown import keeps_trying
@@ -226,6 +231,36 @@ def wait(options: Options, output: Output) -> int:
         take_over_to_wait(folder, options, output)
     found = run.wait(options.timeout)
     return (tell_end if found.run.jobs else tell_result)(found, options, output)
+
+
+@reported
+def fetch(options: Options, output: Output) -> int:
+    """Without a controller the reconciler fetches by itself, so this only names the folders."""
+    run, _ = _run_and_words(options, output, most=0, ended=True)
+    found = run._run.readable().last_status() if run.has_ended() else run.status(details=False)
+    is_alone = found.run.pid is None and found.run.state != "ended"
+    errors = [*found.unfetched, *([run._run.why_alone()] if is_alone else ())]
+    if not (options.quiet or is_alone):
+        output.tell(
+            f"run {run.name} has no controller, so outputs arrive here when their node ends"
+        )
+    folders = [node.outputs for node in found.nodes if node.outputs]
+    return tell_fetched(run.name, folders, errors, options, output)
+
+
+def tell_fetched(
+    name: str, folders: list[str], errors: list[str], options: Options, output: Output
+) -> int:
+    """Print the end of `fetch`, and return its exit code."""
+    code = LEFT_OR_DIED if errors else DONE
+    output.tell(*errors)
+    if options.json:
+        output.data(as_json(FetchReport(name, tuple(folders), tuple(errors), code)))
+    elif folders and not options.quiet:
+        output.data("\n".join(printable(short_path(folder)) for folder in folders))
+    elif not (errors or options.quiet):
+        output.say("there are no new outputs")
+    return code
 
 
 def _tell_rate(run: Run, output: Output) -> None:

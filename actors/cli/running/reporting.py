@@ -32,8 +32,8 @@ _CODES = {
 NAMED_MAX, QUEUED_MAX = 20, 5
 
 
-def reported(verb: Verb) -> Verb:
-    """Turn a ControlError into a message and an exit code."""
+def reported(verb: Verb, *, only: int | None = None) -> Verb:
+    """Turn a ControlError into a message and an exit code.  `only`: the code for all errors."""
 
     @wraps(verb)
     def run(options: Options, output: Output) -> int:
@@ -42,7 +42,7 @@ def reported(verb: Verb) -> Verb:
         except BrokenPipeError:
             return exit_codes.DONE  # `main` takes the code from `output.failure`.
         except errors.ControlError as error:
-            code = _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
+            code = only or _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
             status = error.status if isinstance(error, errors.NotReady) else None
             if isinstance(error, errors.RunFailed) and not options.json:
                 _tell_results(error.status, output)

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.cli.up.screen import UpScreen
 from cluster_reconciler.actors.control.api.costs import way_on, why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import jobs_of, rerun_command, why_unsuccessful
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
-from cluster_reconciler.actors.control.client.launch import STARTED, StartReport
+from cluster_reconciler.actors.control.client.launch import STARTED, StartReport, take_secrets
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.metrics.collector import MetricsCollector
@@ -43,6 +43,8 @@ _CODES = {
 def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     """Run `up` and return the exit code.  `rerun`: the command that runs the failed jobs again, if
     that is not `up --failed`."""
+    if options.handed_over:
+        take_secrets()
     session = UpSession(options, output, rerun)
     with told_of_signals(session.signal_came):
         try:

@@ -7,6 +7,7 @@ from functools import partial
 from time import monotonic
 
 from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running import reporting
 from cluster_reconciler.actors.cli.up.consent import agree
@@ -35,7 +36,7 @@ def up(options: Options, output: Output) -> int:
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
     metrics_address(options)
     loading = load(options.file, starts=True)
-    for caution in loading.cautions:
+    for caution in () if options.verb == "run" else loading.cautions:  # `run` has told them.
         output.say(str(caution))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
@@ -53,6 +54,8 @@ def up(options: Options, output: Output) -> int:
     folder = start.folder
     try:
         status = start.run(_arguments(options), timeout)
+        if not options.detach:  # On a controller, `wait` follows.
+            return DONE
         code = reporting.tell_result(status, options, output)
     except KeyboardInterrupt:
         if folder.pid() is not None:  # At the question it has ended the start.

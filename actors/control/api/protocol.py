@@ -21,6 +21,7 @@ from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan, RunStatus
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.fleet import Cordon
+from cluster_reconciler.executors.redaction import handed_over
 
 VERSION = 1
 """Goes up only for a change that the other side would misread.  New fields need none."""
@@ -131,6 +132,12 @@ class MarkHosts(_Message, frozen=True):
     force: bool = False
 
 
+class HandOver(_Message, frozen=True):
+    """On a controller: what the laptop has read for the references of the run's file."""
+
+    secrets: handed_over.Secrets
+
+
 class Members(_Message, frozen=True):
     """`idle`: the state of each further node, which is not meant to have a machine now."""
 
@@ -150,7 +157,7 @@ class Failed(_Message, frozen=True):
 
 
 _Look = Status | Plan | Price | Resolve | Open | Hosts
-Request = _Look | Apply | Scale | Restart | Rerun | Stop | Start | Down | MarkHosts
+Request = _Look | Apply | Scale | Restart | Rerun | Stop | Start | Down | MarkHosts | HandOver
 Answer = RunStatus | RunPlan | Quote | Members | HostList | Done | Failed
 
 

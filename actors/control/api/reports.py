@@ -85,7 +85,7 @@ class RunInfo(Struct, frozen=True):
     left: int = 0
     """So many machines have outlasted its drain.  A reconciler that still runs keeps trying."""
     other_host: str | None = None
-    """The host of `pid`, if that is another one with the same state directory."""
+    """The host of `pid`, if that is a controller, or has the same state directory."""
     finishes_jobs: bool = False
     """Its jobs run to their end without a reconciler.  The two times are then for its services."""
 
@@ -310,6 +310,16 @@ class DownReport(Struct, frozen=True, tag_field="type", tag="down"):
     """The hosts and services that could not be asked at the end, each with what to do."""
     kept_outputs: tuple[str, ...] = ()
     """The run's working folders whose outputs were never fetched, each as HOST:PATH."""
+
+
+class FetchReport(Struct, frozen=True, tag_field="type", tag="fetch"):
+    """What `fetch --json` prints."""
+
+    name: str
+    folders: tuple[str, ...]
+    """Those that have come from the controller.  Without one: all that the run has fetched."""
+    errors: tuple[str, ...]
+    exit_code: int
 
 
 class Orphan(Struct, frozen=True):

@@ -4,6 +4,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TypeVar
 
@@ -20,6 +21,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers import ssh_agents
+from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.messages.uncoded import is_not_understood
 
 HELLO_S, ANSWER_S = 5.0, 75.0
@@ -43,6 +45,9 @@ class Connection:
         self.progress = progress or (lambda _: None)
         if not (polls or self.has_ended()):
             ssh_agents.offer(folder.path)
+        if handed_over.HELD and folder.pid() is not None:
+            with suppress(ControlError):  # The request that follows meets the same fault.
+                self.ask(protocol.HandOver(handed_over.HELD), protocol.Done)
 
     def hint(self, verb: str, *words: str) -> str:
         """The subcommand for this run as a user would type it here."""
@@ -168,10 +173,11 @@ class Connection:
                 f"{cause}; its nodes cannot outlive that reconciler, "
                 "so let their work finish, and start the next run with this version"
             )
+        there = " on the controller" if handed_over.is_controller() else ""
         kill = "kill" if run.background else "kill -9"  # In the foreground TERM ends the nodes.
         return (
-            f"{cause}; end only its reconciler with `{kill} {self.folder.pid() or 'PID'}`, which "
-            f"leaves the nodes running, and run {self._start_again()}; `down` would end them"
+            f"{cause}; end only its reconciler with `{kill} {self.folder.pid() or 'PID'}`{there}, "
+            f"which leaves the nodes running, and run {self._start_again()}; `down` would end them"
         )
 
     def _start_again(self) -> str:

@@ -1,5 +1,6 @@
 """Starts a reconciler that has no terminal and holds no pipe of its caller."""
 
+import json
 import os
 import select
 import selectors
@@ -15,6 +16,7 @@ import msgspec
 
 from cluster_reconciler.actors.control.api.reports import ErrorReport, Quote
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.executors.redaction import handed_over
 
 PROGRAM = (sys.executable, "-P", "-m", "cluster_reconciler")
 STARTED = "started"
@@ -45,11 +47,12 @@ class Launch:
     def __init__(self, arguments: Sequence[str]) -> None:
         """`arguments` are options of `up`.  Raises OSError."""
         self._socket, theirs = socket.socketpair()
-        nowhere = subprocess.DEVNULL
+        nowhere, secrets = subprocess.DEVNULL, handed_over.HELD
+        arguments = ["--handed-over", *arguments] if secrets else arguments
         try:
             self._process = subprocess.Popen(
                 [*PROGRAM, "up", "--service", f"--report-to={theirs.fileno()}", *arguments],
-                stdin=nowhere,
+                stdin=subprocess.PIPE if secrets else nowhere,
                 stdout=nowhere,
                 stderr=nowhere,
                 pass_fds=[theirs.fileno()],
@@ -60,6 +63,9 @@ class Launch:
             raise
         finally:
             theirs.close()
+        if self._process.stdin:
+            with suppress(OSError), self._process.stdin as pipe:  # `error` tells of an early end.
+                pipe.write(json.dumps(msgspec.to_builtins(secrets)).encode())
         self.pid = self._process.pid
         threading.Thread(target=self._process.wait, name="reconciler", daemon=True).start()
 
@@ -90,6 +96,11 @@ class Launch:
         with selectors.DefaultSelector() as waiting:
             waiting.register(self._socket, selectors.EVENT_READ)
             return bool(waiting.select(min(max(0.0, seconds), 3600)))
+
+
+def take_secrets() -> None:
+    """For a new reconciler that is started with `--handed-over`."""
+    handed_over.take(msgspec.convert(json.load(sys.stdin), handed_over.Secrets))
 
 
 class StartReport:

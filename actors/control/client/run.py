@@ -39,7 +39,7 @@ from cluster_reconciler.actors.control.client.exec import (
     why_failed,
 )
 from cluster_reconciler.actors.control.client.port_forward import Forward
-from cluster_reconciler.actors.control.client.selection import find_run
+from cluster_reconciler.actors.control.client.selection import current_project, find_run
 from cluster_reconciler.actors.control.errors import (
     CommandFailed,
     ControlError,
@@ -47,6 +47,7 @@ from cluster_reconciler.actors.control.errors import (
     NodeError,
     RequestRefused,
 )
+from cluster_reconciler.actors.control.run_dir.controlled import controlled_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
@@ -75,6 +76,11 @@ def connect(
     its `logs` and `events`.  One with jobs is always accepted, for its results.  Raises
     RequestRefused.
     """
+    project = str(current_project())
+    for far in (run for run in controlled_runs() if run.is_open):
+        if name in far.names if name else far.file == project:
+            cause = f"run {far.name} is on the controller {far.host}, which `connect` cannot reach"
+            raise RequestRefused(f"{cause}; use the command line with --json")
     return Run(find_run(name, ended=ended, results=True), progress)
 
 

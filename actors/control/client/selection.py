@@ -85,7 +85,8 @@ def _was_started_elsewhere(run: Origin, project: Path) -> bool:
     return not is_own and bool(run.directory) and project_of(Path(run.directory)) != project
 
 
-def _candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder]:
+def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder]:
+    """Those that this name means, or without one, the current directory."""
     if name is not None:
         return [folder for folder in folders if is_called(folder, name)]
     own = _own_runs(folders)
@@ -173,12 +174,12 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
     latest such run that has ended.  `results`: the same, if that run had jobs.  Raises
     RequestRefused."""
     folders = run_folders()
-    found = _candidates(folders, name)
+    found = candidates(folders, name)
     if len(found) == 1:
         return found[0]
     if found:
         raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(found)}")
-    past = _candidates(ended_runs(), name)
+    past = candidates(ended_runs(), name)
     last = (local_runs(past) or past)[0] if past else None
     if last and (ended or (results and (status := last.results()) and is_of_jobs(status))):
         return last
@@ -266,9 +267,9 @@ def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
 def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> str:
     """A command for this run, in backticks, that works in the current directory.  `anywhere`: for a
     reader whose directory is not known."""
-    chosen = [] if anywhere else _candidates(run_folders(), None)
+    chosen = [] if anywhere else candidates(run_folders(), None)
     if not anywhere and not chosen and is_archived(folder):
-        chosen = _candidates(ended_runs(), None)[:1]
+        chosen = candidates(ended_runs(), None)[:1]
     is_chosen = [each.path for each in chosen] == [folder.path]
     run = [] if is_chosen else _naming(unique_name(folder))
     ends_options = ["--"] if any(word.startswith("-") for word in words) else []

@@ -121,6 +121,11 @@ class DesiredShape:
         new, running = loading.loaded, self.cluster.shape
         if new is None or succession_faults(self.file, new):
             return plan_report(Loading(self.file.file, self.file, (), ()), loading)
+        if new.controller != self.file.controller:
+            raise RequestRefused(
+                "`controller` has changed, and a run that is up cannot move; "
+                "undo that, or end the run with `down` and start it again"
+            )
         live_settings.refuse_to_move(self._providers, running, new)
         shape = self.shape_for(new, keeps_scales=keeps_scales)
         old = replace(self.started, shape=running, retry=self.retry)

@@ -30,6 +30,7 @@ from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
 from cluster_reconciler.executors.provider import LeaseState, Provider
+from cluster_reconciler.executors.redaction.handed_over import own_machine
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,
@@ -423,7 +424,7 @@ class _Bill:
 
     def alone(self, lasts: timedelta | None, spent: float) -> list[str]:
         """What becomes of the machines of a background run whose reconciler stays away."""
-        lead = "if this computer, which runs the reconciler, is off, asleep or offline"
+        lead = f"if {own_machine()}, which runs the reconciler, is off, asleep or offline"
         if lasts is None:
             return [f"{lead}, the machines never end by themselves, and bill until `down`"]
         text = f"{lead}, the machines destroy themselves within {about(lasts.total_seconds())}"

@@ -8,6 +8,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
+from cluster_reconciler.executors.redaction.handed_over import own_machine
 from cluster_reconciler.executors.text import some
 
 
@@ -28,8 +29,8 @@ def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
     if not (jobs or pods):
         return ""
     text = (
-        "if this computer, which runs the reconciler, is off, asleep or offline, the commands of "
-        f"{some([*dict.fromkeys([*jobs, *pods])])} are stopped after {format_duration(period)}"
+        f"if {own_machine()}, which runs the reconciler, is off, asleep or offline, the commands "
+        f"of {some([*dict.fromkeys([*jobs, *pods])])} are stopped after {format_duration(period)}"
     )
     if pods:
         end = format_duration(min(pods.values()))

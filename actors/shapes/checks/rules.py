@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection, Mapping
 
 from cluster_reconciler.actors.shapes.checks.addresses import judge_addresses
+from cluster_reconciler.actors.shapes.checks.controller import judge_controller
 from cluster_reconciler.actors.shapes.checks.hidden_failures import judge_hidden_failures
 from cluster_reconciler.actors.shapes.checks.imports import judge_imports
 from cluster_reconciler.actors.shapes.checks.jobs import judge_jobs
@@ -58,6 +59,7 @@ def judge(document: Document, checked: Checked) -> None:
     _judge_settings(document, file)
     judge_budget(document, checked)
     judge_notify(document, file.notify)
+    judge_controller(document, checked)
 
 
 def judge_groups(document: Document, checked: Checked) -> None:

@@ -35,6 +35,16 @@ def _expected_owner(text: str) -> str | None:
     return None if is_allowed else 'a short name, such as "ada@lab"'
 
 
+def _expected_host(text: str) -> str | None:
+    from cluster_reconciler.executors.providers.remote.transport import host_names  # noqa: PLC0415
+
+    try:
+        host_names.parse_host(text)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
 class SwarmSettings(Struct, frozen=True):
     """`[swarm]`: the listener that nodes connect to."""
 
@@ -105,6 +115,17 @@ class ShapeFile(Struct, frozen=True):
             "Webhooks and commands that are told when the run needs you.", hint=f"such as {EXAMPLE}"
         ),
     ] = ()
+    controller: Annotated[
+        str,
+        Key("An SSH host on which the reconciler runs.  Default: none.", expected=_expected_host),
+    ] = ""
+    controller_python: Annotated[
+        str,
+        Key(
+            "The Python of the controller.  Default: the first of 3.11 or later that is found.",
+            expected=lambda text: None if text.isprintable() else "the name or path of a program",
+        ),
+    ] = ""
 
 
 _IN_MESSAGES: dict[type, Keys] = {

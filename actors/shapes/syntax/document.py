@@ -96,6 +96,12 @@ class Document(Struct, dict=True):
         where = format_path(path)
         return any(f"{each.path}.".startswith((f"{where}.", f"{where}[")) for each in self.faults)
 
+    def forget(self, path: Path) -> None:
+        """Remove the faults and warnings at this very path."""
+        where = format_path(path)
+        self.faults[:] = [each for each in self.faults if each.path != where]
+        self.cautions[:] = [each for each in self.cautions if each.path != where]
+
     def was_tried(self, key: str, *tables: Path) -> bool:
         """Whether one of the tables has this key with a fault, misspelt, or in a misspelt table."""
         inside = tuple(f"{format_path(table)}." for table in tables)

@@ -14,7 +14,8 @@ from functools import cache
 from importlib.abc import InspectLoader
 from importlib.resources import files
 from importlib.util import find_spec
-from types import CodeType
+from pathlib import Path
+from types import CodeType, ModuleType
 
 PACKAGE = "cluster_reconciler.executors.node"
 MODULES = (
@@ -154,6 +155,14 @@ def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
 def relay_program() -> bytes:
     """The same for the relay on a login host."""
     return _packed(("batch.relay",), compiled=False)
+
+
+def program_with_trees(*modules: ModuleType) -> bytes:
+    """The same for other modules, which import only each other and the transfer of trees."""
+    trees = (*_UP_TO_LOGS, "trees.listing", "trees.stream", "trees.delivery", "trees.cache")
+    sources = [(f"{PACKAGE}.{name}", source_of(name)) for name in trees]
+    sources += [(one.__name__, Path(str(one.__file__)).read_text("utf-8")) for one in modules]
+    return _with_loader(marshal.dumps(sources, 4))
 
 
 def source_of(module: str) -> str:

@@ -118,7 +118,7 @@ IN_JSON = {
     "not_a_number": ('{"groups": [{"group_id": "w", "shape": {"min_up_mbps": NaN}}]}',
         "1:41: groups[0].shape.min_up_mbps: expected a number from 0 to 2^63 - 1, found NaN"),
     "terminal_escape": ('{"groups": [], "a\\u001b[31m": 1}',
-        '1:16: a\\x1b[31m: expected one of the keys name, run_id, generation, retry, limits, swarm, providers, unattended, budget, owner, notify, found "a\\u001b[31m"'),
+        '1:16: a\\x1b[31m: expected a known key, found "a\\u001b[31m"; remove it, or look up the keys with `cluster-reconciler schema`'),
     "list": ("[1]", "1:1: expected a table, found a list"),
     "table_twice": ('{"groups": [], "retry": {"seed": 1}, "retry": {"seed": 1}}',
         f"1:38: retry: {AGAIN} 1; remove one"),

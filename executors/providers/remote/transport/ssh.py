@@ -19,8 +19,8 @@ from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault, Phase
-from cluster_reconciler.executors.providers.remote.transport.ssh_program import by_ssh
-from cluster_reconciler.executors.providers.remote.transport.ssh_target import Target
+from cluster_reconciler.executors.providers.remote.transport.ssh_program import by_ssh, plain_line
+from cluster_reconciler.executors.providers.remote.transport.ssh_target import Dialog, Target
 
 LOOK_S = 0.25
 
@@ -67,6 +67,15 @@ class Dialer:
                 return channel
 
             yield await _with_any(agents or [""], log_in)
+
+    async def command_line(self) -> list[str]:
+        """After a login: the words of an `ssh` that repeats it, up to the command.  Empty: it
+        takes more than that."""
+        target = self._target
+        is_plain = not (
+            target.is_pinned or target.address.key_file or target.dialog is Dialog.PASSES
+        )
+        return await plain_line(target) if is_plain and shutil.which("ssh") else []
 
     async def pause(self, seconds: float) -> None:
         """Wait before the next try, unless an agent turns up that has not been tried."""

@@ -90,6 +90,12 @@ async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
         yield channel
 
 
+async def plain_line(target: Target) -> list[str]:
+    """The words of `ssh` up to the command, for a login that needs no file of ours and no dialog.
+    Raises ValueError or Fault."""
+    return command_line(await _way_to(target, 0), None, uses_master=True, allows_dialog=False)
+
+
 async def _without_questions(
     target: Target, log_in: Callable[[bool], Awaitable[Channel]]
 ) -> Channel:

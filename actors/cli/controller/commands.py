@@ -1,0 +1,346 @@
+"""The subcommands that `route` has found to be for a controller.  They raise ControlError."""
+
+# ruff: noqa: PLC0415  # `status` needs none of the slow modules
+
+import json
+import os
+import shlex
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.cli import exit_codes
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.controller import requests
+from cluster_reconciler.actors.cli.controller.dial import connected
+from cluster_reconciler.actors.cli.controller.link import Link
+from cluster_reconciler.actors.cli.controller.relay import forward
+from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.cli.controller.project import Project
+
+_SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
+_READS_FILE = {"apply", "restart", "start", "scale"}
+"""The reconciler looks at the project for these."""
+_INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
+
+
+def _refusal(text: str) -> Exception:
+    from cluster_reconciler.actors.control.errors import RequestRefused
+
+    return RequestRefused(text)
+
+
+@contextmanager
+def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
+    here = Path("/")
+    with suppress(OSError):
+        here = Path.cwd()
+    with connected(run, output.tell) as link:
+        requests.begin(link, requests.Begin(run.host, str(here), str(project_file(here) or "")))
+        yield link
+
+
+def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
+    """A subcommand for a run that is up or has ended."""
+    run, verb, given = runs[0], str(options.verb), dict[str, Any]()
+    names = getattr(options, "names", [])
+    is_named = bool(options.run) or (verb != "cp" and bool({*names[:1]} & {*run.names}))
+    if not (is_named or runs[1:] or run.names[1:]) and run.name and not _is_of_project(run):
+        options.run = given["run"] = run.name
+    if verb in _SESSIONS or verb == "dashboard":
+        return _with_sessions(run, options, output)
+    project, paths, files = None, dict[str, str | list[str]](), list[str]()
+    name = options.run or (names[0] if is_named else None)
+    if verb == "apply" and (files := names[is_named and not options.run :]):
+        given["run"], paths["names"] = name, [*map(full_name, files)]
+    if files or (verb in _READS_FILE and run.file):
+        project = _to_change((files or [run.file])[0], run, options)
+    with _link_to(project.run if project else run, output) as link:
+        if verb in _READS_FILE and run.file and not files:
+            chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
+            if chosen.file != run.file:  # Another file was applied since.
+                project = _to_change(chosen.file, run, options)
+        if project is not None:
+            _mirror(link, project, output)
+            runs = [project.run, *runs[1:]]
+            if run.is_open:
+                _save(project.run)
+        for one in runs if verb in {*_READS_FILE, "wait", "down"} else ():
+            _hand_over(link, one)
+        if verb == "fetch":
+            return _bring_home(link, runs, options, output)
+        code = forward(link, words, output, options=given, paths=paths)
+        if verb in {"wait", "down"} and code != _INTERRUPTED:
+            code = _bring_home(link, runs, options, output, code)
+        return code
+
+
+def _is_of_project(run: Controlled) -> bool:
+    """Then the host chooses as this machine would, and its advice needs no `-r`."""
+    with suppress(OSError):
+        return run.file == str(project_file(Path.cwd()))
+    return False
+
+
+def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
+    """Only `apply` needs a file without faults.  Otherwise the run goes on as it was applied."""
+    from cluster_reconciler.actors.control.errors import RequestRefused
+
+    with suppress(*(() if options.verb == "apply" else (RequestRefused,))):
+        return _project(file, run, starts=False)
+    return None
+
+
+def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
+    from cluster_reconciler.actors.cli.controller.sessions import HostedDashboard, HostedRun
+    from cluster_reconciler.actors.cli.exec.common import WAY_TO_RUN
+
+    verb = str(options.verb)
+    if verb == "exec" and not options.run and options.names[1:] and options.names[0] in run.names:
+        options.run = options.names.pop(0)
+    with _link_to(run, output) as link:
+        if verb == "dashboard":
+            from cluster_reconciler.actors.cli.dashboard import serve_with
+
+            return serve_with(partial(HostedDashboard, link), options, output)
+        WAY_TO_RUN.set(partial(HostedRun, link, run.host))
+        module = import_module(f"cluster_reconciler.actors.cli.exec.{_SESSIONS[verb]}")
+        return int(getattr(module, verb.replace("-", "_"))(options, output))
+
+
+def of_file(
+    words: list[str], file: str, runs: list[Controlled], options: Options, output: Output
+) -> int:
+    """`up`, `doctor`, `offers` or `gc`, for a file that names a controller."""
+    starts, verb = options.verb == "up", options.verb
+    if starts:
+        _refuse_options(options)
+    earlier = next((run for run in runs if run.file == full_name(file) and run.is_open), None)
+    project = _project(file, earlier if starts else None, starts=starts)
+    given: dict[str, Any] = {}
+    paths: dict[str, str | list[str]] = {"file": full_name(file)}
+    if verb == "gc":
+        paths = {"files": [full_name(file)]}
+    elif verb == "offers" and options.names[:1] == [file]:
+        given["names"] = [f"./{os.path.relpath(full_name(file))}", *options.names[1:]]
+    return _start(
+        project, partial(forward, words=words, options=given, paths=paths), options, output
+    )
+
+
+def _refuse_options(options: Options) -> None:
+    if options.watch:
+        raise _refusal("--watch is not possible with a controller; run `apply` after each edit")
+    if options.service:
+        raise _refusal("--service would keep the reconciler here, not on the controller; use -d")
+    if options.keep and options.once:
+        raise _refusal("--keep with --once: expected one of the two")
+    for flag, path in ("--trace", options.trace), ("--log", options.log_file):
+        if path and not os.path.isabs(path):
+            raise _refusal(f"{flag} names a file on the controller; give its absolute path there")
+
+
+def run(words: list[str], options: Options, output: Output) -> int:
+    """`run -H`."""
+    from cluster_reconciler.actors.cli.controller.project import project_of
+    from cluster_reconciler.actors.cli.run import declared
+
+    if not options.hosts:
+        cause = "-H names where the reconciler runs, and no job runs there unasked"
+        raise _refusal(f"{cause}; name the machines with --hosts")
+    with declared(options, output) as (loading, _):
+        assert loading.loaded is not None, "its faults were raised"
+        shape = json.loads(Path(loading.file).read_bytes())
+        new = Controlled(str(options.controller), directory=os.getcwd())
+        project = project_of(loading.loaded, (), new)
+    work = partial(forward, words=words, options={}, paths={}, command=shape)
+    return _start(project, work, options, output)
+
+
+def _start(project: "Project", work: "partial[int]", options: Options, output: Output) -> int:
+    starts, run = options.verb in {"up", "run"}, project.run
+    with _link_to(run, output) as link:
+        _mirror(link, project, output)
+        _hand_over(link, run)
+        if starts:
+            _save(run := replace(run, is_open=True))
+        code = work(link, output=output)
+        if starts and code != _INTERRUPTED and (code or not options.detach):
+            code = _bring_home(link, [run], options, output, code)
+        return code
+
+
+def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
+    """A file with faults is not mirrored: a misspelt `env_file` would travel with the code."""
+    import sys
+
+    from cluster_reconciler.actors.cli.controller.project import project_of
+    from cluster_reconciler.actors.control.client.selection import hint
+    from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
+    from cluster_reconciler.actors.control.run_dir.folder import run_folders
+    from cluster_reconciler.actors.shapes.faults import told
+    from cluster_reconciler.actors.shapes.shape_file import load
+
+    if (loading := load(file)).loaded is None:
+        raise _refusal("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
+    path = full_name(file)
+    loaded = (loading := loading if os.path.abspath(file) == path else load(path)).loaded
+    assert loaded is not None, "it is the same file"
+    if earlier and loaded.controller != earlier.host:
+        cause = f"{file} does not name the controller {earlier.host}, and a run cannot move"
+        raise _refusal(why_not_at(loaded.controller, earlier.file, "") or cause)
+    for folder in run_folders() if starts else ():
+        origin = folder.origin()
+        if Path(path) in origin.files or (loaded.name and loaded.name == origin.name):
+            raise _refusal(
+                f"run {folder.info().name} is up on this machine, and a run cannot move; end it "
+                f"with {hint(folder, 'down', anywhere=True)}, or remove `controller` from {file}"
+            )
+    new = earlier or Controlled(loaded.controller, file=path, directory=os.getcwd())
+    return project_of(loaded, loading.files, replace(new, python=loaded.controller_python))
+
+
+def _save(run: Controlled) -> None:
+    try:
+        run.save()
+    except OSError as error:
+        cause = f"the run cannot be recorded on this machine: {error}"
+        raise _refusal(f"{cause}; make room, or set XDG_STATE_HOME") from None
+
+
+def _hand_over(link: Link, run: Controlled) -> None:
+    if run.variables or run.secret_files or run.clouds:
+        from cluster_reconciler.actors.cli.controller.project import secrets_of
+
+        requests.begin(link, secrets_of(run))
+
+
+def _mirror(link: Link, project: "Project", output: Output) -> None:
+    from tempfile import TemporaryDirectory
+
+    from cluster_reconciler.actors.cli.controller.outputs import bring_home
+    from cluster_reconciler.actors.cli.controller.trees import send_tree
+    from cluster_reconciler.actors.control.errors import ControlError
+    from cluster_reconciler.executors.node.trees.listing import BadStream
+    from cluster_reconciler.executors.node.trees.stream import Reader
+    from cluster_reconciler.executors.provider import ProviderError
+
+    run, error = project.run, ""
+    if any(
+        f"{top}/".startswith(f"{one}/")
+        for top in project.data | project.code
+        for one in run.outputs
+    ):
+        # An input among the outputs must not replace a result that only the host has.
+        for text in bring_home(link, run, output.tell, again=False).errors:
+            raise ControlError(text)
+    try:
+        with TemporaryDirectory(prefix="cluster-reconciler-") as scratch:
+            for path, tree in project.trees(scratch):
+                with requests.begin(link, requests.Mirror(path)) as stream:
+                    if error := send_tree(tree, Reader(stream.pieces()), stream.write):
+                        error = f"{path}: {error}"
+                        break
+    except (OSError, ProviderError, BadStream) as failure:
+        error = str(failure)
+    if error:
+        raise _refusal(
+            f"the project cannot be copied to the controller {run.host}: {error}; no run was "
+            "changed, so correct that or make room in its ~/.local/state, and repeat the command"
+        )
+
+
+def _bring_home(
+    link: Link, runs: list[Controlled], options: Options, output: Output, code: int = 0
+) -> int:
+    """Closes the record of a run that has ended, once all its outputs are here.  `code`: that of
+    the verb, which goes before a failure here."""
+    from cluster_reconciler.actors.cli.controller.outputs import bring_home
+    from cluster_reconciler.actors.cli.log import logging_to
+    from cluster_reconciler.actors.cli.running.command import tell_fetched
+
+    is_asked, folders, errors = options.verb == "fetch", list[str](), list[str]()
+    say = (lambda _: None) if options.quiet else output.tell
+    for run in runs:
+        if not run.saved_at and not run.is_open and run.file:  # Another machine has started it.
+            with suppress(Exception):
+                run = _project(run.file, None, starts=False).run  # noqa: PLW2901
+        with logging_to(output):
+            brought = bring_home(link, run, say, again=is_asked)
+        folders, errors = folders + brought.folders, errors + brought.errors
+        if run.is_open and not brought.is_up and not brought.errors:
+            with suppress(OSError):
+                replace(run, is_open=False).save()
+        if brought.errors:
+            again = shlex.join(["fetch", "-r", run.name])
+            errors.append(f"the outputs are kept on {run.host}; `{again}` goes on")
+    if is_asked:
+        return tell_fetched(runs[0].name, folders, errors, options, output)
+    output.tell(*errors)
+    return code or (exit_codes.LEFT_OR_DIED if errors else exit_codes.DONE)
+
+
+def ps(runs: list[Controlled], options: Options, output: Output) -> int:
+    """This machine's runs and those that it has started elsewhere, or with -H all of that host."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    from cluster_reconciler.actors.cli.running import tables
+    from cluster_reconciler.actors.control.api.reports import RunInfo, RunList
+    from cluster_reconciler.actors.control.client.all_runs import list_runs
+    from cluster_reconciler.actors.control.errors import ControlError
+
+    notes: list[str] = []
+
+    def runs_at(host: str) -> list[RunInfo]:
+        own = [run for run in runs if run.host == host and run.is_open]
+        try:
+            known = next((run for run in (*own, *runs) if run.host == host), Controlled(host))
+            with _link_to(known, output) as link:
+                found = requests.ask(link, requests.Runs(), list[RunInfo])
+        except ControlError as error:
+            if options.controller:
+                raise
+            notes.extend(str(error).split("\n"))
+            found = [RunInfo(r.name, r.name, "", "not answering", None, file=r.file) for r in own]
+        for run in (run for run in own if not any(one.name in run.names for one in found)):
+            fetch = shlex.join(["fetch", "-r", run.name])
+            notes.append(f"run {run.name} has ended on {host}; `{fetch}` brings its outputs home")
+        names = {name for run in own for name in run.names}
+        shown = (one for one in found if options.controller or one.name in names)
+        return [replace(one, other_host=one.other_host or host) for one in shown]
+
+    hosts = [options.controller] if options.controller else {r.host for r in runs if r.is_open}
+    with ThreadPoolExecutor(8) as threads:
+        far = threads.map(runs_at, hosts)
+        local = () if options.controller else list_runs()
+        found = sorted([*local, *(one for its in far for one in its)], key=lambda run: run.name)
+    output.data(as_json(RunList(tuple(found))) if options.json else tables.runs_table(found))
+    output.tell(*notes, *(() if options.json else tables.run_notes(found)))
+    return exit_codes.DONE
+
+
+def forget(runs: list[Controlled], options: Options, output: Output) -> int:
+    """`gc --forget` for hosts among which is a controller."""
+    from cluster_reconciler.actors.cli.running.gc import gc
+    from cluster_reconciler.executors.providers.common import abandoned
+
+    for run in (run for run in runs if run.host in options.forget):
+        run.path.unlink(missing_ok=True)
+        if run.is_open:
+            output.tell(
+                f"run {run.name} on {run.host} is forgotten; if its reconciler still runs there, "
+                "its machines go on, and another `up` does its work a second time"
+            )
+    controllers = {run.host for run in runs} - {*abandoned.nodes_by_host(abandoned.given_up())}
+    options.forget = [host for host in options.forget if host not in controllers]
+    return gc(options, output)

@@ -1,0 +1,268 @@
+"""Logs in to a controller, and starts this release there.  The first time, it installs it.
+
+The ssh transport takes longer to import than a login takes.  So the command line of its last
+successful `ssh` is kept and tried first, and the transport takes over if that gives no answer.
+"""
+
+# ruff: noqa: PLC0415  # see above
+
+import json
+import os
+import select
+import shlex
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from zlib import adler32, crc32
+
+import msgspec
+
+import cluster_reconciler
+from cluster_reconciler.actors.cli.controller.link import Broken, Link, in_background
+from cluster_reconciler.actors.cli.controller.requests import MARK
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled, login_file
+
+QUICK_S, ANSWER_S = 10.0, 60.0
+_COMMAND = "exec sh -c 'read -r line; eval \"$line\"'"
+"""Every login shell reads this alike.  All that varies comes on standard input."""
+_SCRIPT = """
+exec 2>&1;
+case ${{XDG_STATE_HOME-}} in /*) d=$XDG_STATE_HOME;; *) d=$HOME/.local/state;; esac;
+d=$d/cluster-reconciler/controller/releases/{release};
+[ -x "$d/bin/ready" ] && exec "$d/bin/python" -I -m cluster_reconciler.actors.cli.controller.host;
+for p in {pythons}; do
+"$p" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' </dev/null >/dev/null 2>&1 &&
+echo {mark}install && exec "$p" -I -S -c {loader} "$d";
+done; echo {mark}no-python
+""".replace("\n", " ")
+_LOADER = "exec(eval(open(0,'rb',0,closefd=False).readline()))"
+
+
+def files_in(folder: str, name: str) -> Iterator[tuple[str, str]]:
+    """Each file with its path below `name`, and its full path."""
+    for found in os.scandir(folder):
+        if not found.is_dir():
+            yield f"{name}/{found.name}", found.path
+        elif found.name != "__pycache__" and not found.name.startswith("."):
+            yield from files_in(found.path, f"{name}/{found.name}")
+
+
+def own_files() -> Iterator[tuple[str, str]]:
+    """Those of this package.  In an editable install, its parts lie beside each other."""
+    name, top = cluster_reconciler.__name__, cluster_reconciler.__path__[0]
+    yield from files_in(top, name)
+    if not os.path.isdir(f"{top}/actors"):
+        for part in "actors", "decider", "executors", "messages":
+            yield from files_in(os.path.normpath(f"{top}/../../{part}"), f"{name}/{part}")
+
+
+def _release(run: Controlled) -> str:
+    """A name that changes with the code, with what is installed beside it, and with the needs."""
+    files = [full for _, full in own_files()]
+    if run.plug_ins:
+        from importlib.util import find_spec
+
+        for spec in filter(None, map(find_spec, run.plug_ins)):
+            folders = spec.submodule_search_locations or ()
+            files += [full for one in folders for _, full in files_in(one, "")] or [
+                str(spec.origin)
+            ]
+    versions = [((about := os.stat(file)).st_size, about.st_mtime_ns) for file in sorted(files)]
+    beside = [n for n in os.listdir(f"{msgspec.__path__[0]}/..") if n.endswith("-info")]
+    text = ascii((versions, sorted(beside), run.python, run.extras, run.plug_ins)).encode()
+    return f"{crc32(text):08x}{adler32(text):08x}"
+
+
+def _script(run: Controlled) -> bytes:
+    """This machine's version of Python comes first, because it needs no download."""
+    versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(11, 20))])
+    pythons = " ".join(f'python{one} "$HOME/.local/bin/python{one}"' for one in versions)
+    if run.python:
+        home = '"$HOME"/' * run.python.startswith("~/")
+        pythons = home + shlex.quote(run.python.removeprefix("~/"))
+    texts = {"release": _release(run), "pythons": pythons, "loader": shlex.quote(_LOADER)}
+    return os.fsencode(_SCRIPT.format(mark=MARK, **texts) + "\n")
+
+
+@contextmanager
+def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
+    """Raises ControlError, also if the connection breaks during the block."""
+    script = _script(run)  # Once: an edit of an editable install would name another release.
+    try:
+        with ExitStack() as opened:
+            peer, word = _greeted(run, script, opened)
+            if word == "install":
+                _install(run, peer, say)
+                opened.close()
+                peer, word = _greeted(run, script, opened)
+            if word != "ready":
+                raise _failure(run, _no_python(run) if word == "no-python" else word)
+            link = Link(peer.fileno(), peer.fileno(), is_host=False, broken=partial(_hang_up, peer))
+            opened.callback(link.reader.join)
+            opened.callback(_hang_up, peer)
+            yield link
+    except Broken:
+        from cluster_reconciler.actors.control.errors import NoAnswer
+
+        cause = f"the connection to the controller {run.host} has broken"
+        raise NoAnswer(f"{cause}, which stops no run there; repeat the command") from None
+
+
+def _hang_up(peer: socket.socket) -> None:
+    with suppress(OSError):
+        peer.shutdown(socket.SHUT_RDWR)
+
+
+def _failure(run: Controlled, cause: str) -> Exception:
+    from cluster_reconciler.actors.control.errors import NoAnswer
+
+    text = f"the controller {run.host} cannot be used: {cause}"
+    if run.is_open:
+        forget = shlex.join(["gc", "--forget", run.host])
+        text += f"\nits runs may go on; if that host is gone for good, `{forget}` forgets them"
+    return NoAnswer(text)
+
+
+def _no_python(run: Controlled) -> str:
+    cause = f"{run.python} is no" if run.python else "it has no"
+    return (
+        f"{cause} Python 3.11 or later; install one there, as with `uv python install 3.11` or "
+        "conda, and name it in controller_python unless it is in the PATH or in ~/.local/bin"
+    )
+
+
+def _greeted(run: Controlled, script: bytes, opened: ExitStack) -> tuple[socket.socket, str]:
+    """The connection, and the word after the mark or else why there is none."""
+    with suppress(OSError, ValueError, Broken), ExitStack() as trial:
+        peer = _spawned(json.loads(login_file(run.host).read_bytes()), trial)
+        peer.sendall(script)
+        word = _word_from(peer, QUICK_S, [])
+        opened.push(trial.pop_all())
+        return peer, word
+    with suppress(OSError):
+        login_file(run.host).unlink()
+    peer, said = _through_transport(run, opened), list[str]()
+    with suppress(OSError, Broken):
+        peer.sendall(script)
+        return peer, _word_from(peer, ANSWER_S, said)
+    cause = f"its last words are {said[-1][:300]!r}" if said else "it does not answer"
+    advice = "see whether a login script reads input, and whether this user may run `sh`"
+    return peer, f"{cause}; {advice}"
+
+
+def _word_from(peer: socket.socket, seconds: float, said: list[str]) -> str:
+    deadline = time.monotonic() + seconds
+    while MARK not in (line := _line_from(peer, deadline)):
+        said += filter(None, [line])
+    return line.partition(MARK)[2]
+
+
+def _line_from(peer: socket.socket, deadline: float) -> str:
+    line = bytearray()
+    while not line.endswith(b"\n"):
+        is_ready = select.select([peer], [], [], max(0, deadline - time.monotonic()))[0]
+        if not (is_ready and (byte := peer.recv(1))):
+            raise Broken
+        line += byte
+    return line.decode(errors="replace").strip()
+
+
+def _spawned(words: Sequence[str], opened: ExitStack) -> socket.socket:
+    """In a session of its own, so that it gets no Ctrl-C and has no terminal to ask on."""
+    ours, theirs = socket.socketpair()
+    opened.enter_context(ours)
+    streams = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), number) for number in (0, 1)]
+    quiet = os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0
+    environment = {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
+    with theirs, suppress(NotImplementedError):
+        line, actions = [*words, _COMMAND], [*streams, quiet]
+        pid = os.posix_spawnp("ssh", line, environment, file_actions=actions, setsid=True)
+        opened.callback(os.waitpid, pid, 0)
+        opened.callback(_kill, pid)
+    return ours
+
+
+def _kill(group: int) -> None:
+    with suppress(OSError):  # macOS refuses a group that has ended.
+        os.killpg(group, signal.SIGKILL)
+
+
+def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
+    import asyncio
+    from concurrent.futures import Future
+
+    from cluster_reconciler.executors.provider import ProviderError
+    from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault
+    from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
+    from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
+
+    async def download(channel: Channel) -> None:
+        with suppress(OSError):
+            while piece := await channel.stdout.read(2**18):
+                await asyncio.get_running_loop().sock_sendall(theirs, piece)
+        _hang_up(theirs)
+
+    async def upload(channel: Channel) -> None:
+        with suppress(OSError):
+            while piece := await asyncio.get_running_loop().sock_recv(theirs, 2**18):
+                channel.write(piece)
+                await channel.drain()
+
+    async def relay() -> None:
+        try:
+            dialer = Dialer(parse_host(run.host), None, lambda: None)
+            async with dialer.run(_COMMAND) as channel:
+                login.set_result(await dialer.command_line())
+                ways = [asyncio.create_task(way(channel)) for way in (download, upload)]
+                await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        except Exception as error:  # noqa: BLE001 - the caller raises it
+            if not login.done():
+                login.set_exception(error)
+        finally:
+            theirs.close()
+
+    (ours, theirs), login = socket.socketpair(), Future[list[str]]()
+    theirs.setblocking(False)
+    opened.callback(in_background(asyncio.run, relay()).join, 1.0)
+    opened.enter_context(ours)
+    try:
+        words = login.result()
+    except (Fault, ProviderError, ValueError) as error:
+        raise _failure(run, error.text if isinstance(error, Fault) else str(error)) from None
+    with suppress(OSError):
+        if words:
+            login_file(run.host).parent.mkdir(0o700, parents=True, exist_ok=True)
+            login_file(run.host).write_text(json.dumps(words))
+    return ours
+
+
+def _install(run: Controlled, peer: socket.socket, say: Callable[[str], None]) -> None:
+    from tempfile import TemporaryDirectory
+
+    from cluster_reconciler.actors.cli.controller import installer, package, trees
+    from cluster_reconciler.executors import synced
+    from cluster_reconciler.executors.node.trees.listing import BadStream
+    from cluster_reconciler.executors.node.trees.stream import Reader
+    from cluster_reconciler.executors.providers.common.keeper_program import program_with_trees
+
+    say(f"installing this release on the controller {run.host}")
+    line = ""
+    try:
+        peer.sendall(program_with_trees(synced, trees, installer))
+        facts = json.loads(line := _line_from(peer, time.monotonic() + ANSWER_S))
+        with TemporaryDirectory(prefix="cluster-reconciler-") as scratch:
+            tree = package.release_tree(run.extras, run.plug_ins, facts, scratch, say)
+            peer.settimeout(5 * ANSWER_S)
+            reader = Reader(iter(partial(peer.recv, 2**16), b""))
+            error = trees.send_tree(tree, reader, peer.sendall)
+    except (ConnectionError, TimeoutError, BadStream):
+        raise Broken from None
+    except ValueError:
+        error = f"its Python says {line[:300]!r}"
+    if error:
+        advice = "make room in its ~/.local/state, or set controller_python to another Python"
+        raise _failure(run, f"this release cannot be installed there: {error}; {advice}")

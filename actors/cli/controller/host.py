@@ -1,0 +1,195 @@
+"""The host's end of a connection.  It lasts as long as that, and keeps nothing running.
+
+STATE/controller/releases/NAME/   see `installer`
+STATE/controller/mirror/PATH      what the laptop has at PATH, so relative paths stay valid
+STATE/controller/trees/HASH/      what each mirrored folder has brought
+STATE/controller/home/KEY         this result has been home
+"""
+
+# ruff: noqa: PLC0415  # a command pays only for its own requests
+
+import gc
+import json
+import os
+import signal
+import socket
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from cluster_reconciler.actors.cli.controller import requests
+from cluster_reconciler.actors.cli.controller.hosted import Mirror, run_verb
+from cluster_reconciler.actors.cli.controller.link import Broken, Link, Stream, in_background
+from cluster_reconciler.actors.cli.controller.requests import Reply, send
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+
+class _Host:
+    def __init__(self, begin: requests.Begin) -> None:
+        self._folder = os.path.realpath(default_state_dir() / "controller")
+        self.mirror = mirror = Mirror(begin.host, f"{self._folder}/mirror", begin.directory)
+        self._chosen: dict[str | None, RunFolder] = {}
+        self._dashboard = 0
+        with suppress(OSError):  # With a full disk, `status` and `down` must still work.
+            os.makedirs(mirror.root, 0o700, exist_ok=True)
+            os.makedirs(mirror.of(begin.directory), exist_ok=True)
+            # Outside a project, a subcommand would choose the only run, whoever's it is.
+            if begin.project and not os.path.lexists(mirror.of(begin.project)):
+                Path(mirror.of(begin.project)).touch()
+        here = Path(mirror.of(begin.directory))
+        os.chdir(next(filter(os.path.isdir, (here, *here.parents))))
+
+    def take(self, secrets: requests.Secrets) -> None:
+        from cluster_reconciler.executors.kinds.paths import full_path
+        from cluster_reconciler.executors.redaction import handed_over
+
+        def here(path: str) -> str:
+            written = secrets.written[path]
+            return full_path("/", written) if written else self.mirror.of(path)
+
+        files = {here(path): content for path, content in secrets.files.items()}
+        handed_over.take(handed_over.Secrets(secrets.variables, files))
+        os.environ.update(secrets.keys)
+
+    def serve(self, request: requests.Request, stream: Stream) -> None:
+        with stream:
+            try:
+                self._serve(request, stream)
+            except ControlError as error:
+                send(stream, Reply(None, self.mirror.shown(str(error)), type(error).__name__))
+            except Exception as error:  # noqa: BLE001 - the laptop reports it
+                send(stream, Reply(None, f"on {self.mirror.host}: {str(error) or type(error)}"))
+
+    def _serve(self, request: requests.Request, stream: Stream) -> None:
+        match request:
+            case requests.Mirror(path):
+                self._receive(path, stream)
+            case requests.Runs():
+                from cluster_reconciler.actors.control.client.all_runs import list_runs
+
+                send(stream, Reply(self._shown(list_runs())))
+            case requests.Look():
+                send(stream, Reply(self._look(request)))
+            case requests.Send(folder):
+                from cluster_reconciler.actors.cli.controller.outputs import send_folder
+
+                send_folder(self.mirror.of(folder), stream)
+            case requests.AtHome(keys):
+                with suppress(OSError):  # Then it is only compared once more.
+                    os.makedirs(f"{self._folder}/home", exist_ok=True)
+                    for key in keys:
+                        Path(self._folder, "home", key).touch()
+                send(stream, Reply())
+            case requests.Ask():
+                self._ask(request, stream)
+            case requests.Serve(run):
+                self._serve_dashboard(run, stream)
+            case requests.Visit():
+                stream.join(socket.create_connection(("127.0.0.1", self._dashboard)))
+
+    def _shown(self, value: object) -> object:
+        text = json.dumps(msgspec.to_builtins(value))
+        return json.loads(text.replace(json.dumps(self.mirror.root)[1:-1], ""))
+
+    def _receive(self, path: str, stream: Stream) -> None:
+        from hashlib import sha256
+
+        from cluster_reconciler.actors.cli.controller.trees import receive_tree
+        from cluster_reconciler.executors.node.trees.stream import Reader
+
+        work = Path(self.mirror.of(path)).parent
+        for above in (*reversed(work.parents), work):
+            if above.is_relative_to(self.mirror.root) and above.is_symlink():
+                above.unlink()  # An earlier tree has brought it, and it may lead anywhere.
+        records = f"{self._folder}/trees/{sha256(os.fsencode(path)).hexdigest()[:16]}"
+        receive_tree(records, str(work), Reader(stream.pieces()), stream.write)
+
+    def _look(self, request: requests.Look) -> requests.Found:
+        from cluster_reconciler.actors.cli.controller.outputs import folders_in, key_of
+        from cluster_reconciler.executors import origins
+
+        def is_meant(folder: RunFolder) -> bool:
+            origin = folder.origin()
+            if not origin.own_file:  # It is starting, or damaged.
+                return not origin.directory
+            files = {origin.own_file, origin.first_file, origin.file}
+            return origin.name in request.names or self.mirror.of(request.file) in files
+
+        is_up, results = any(map(is_meant, run_folders())), []
+        for folder in (one for top in request.outputs for one in folders_in(self.mirror.of(top))):
+            key, origin = key_of(folder), self._shown(origins.read(folder))
+            was_home = os.path.exists(f"{self._folder}/home/{key}")
+            record = origin if isinstance(origin, dict) else None
+            results.append(requests.Result(folder[len(self.mirror.root) :], key, record, was_home))
+        return requests.Found(is_up, results)
+
+    def _ask(self, ask: requests.Ask, stream: Stream) -> None:
+        from cluster_reconciler.actors.control.api import protocol
+        from cluster_reconciler.actors.control.client.connection import Connection
+        from cluster_reconciler.actors.control.client.selection import find_run
+
+        if ask.run not in self._chosen:
+            self._chosen[ask.run] = find_run(ask.run, results=True)
+        run = Connection(self._chosen[ask.run], None)
+        if not ask.request:
+            file = run.readable().origin().file.removeprefix(self.mirror.root)
+            send(stream, Reply(requests.Chosen(run.name, file, run.has_ended())))
+            return
+        answer = run.answer_to(msgspec.json.decode(ask.request, type=protocol.Request))
+        if isinstance(answer, socket.socket):
+            send(stream, Reply())
+            stream.join(answer)
+        else:
+            send(stream, Reply(answer))
+
+    def _serve_dashboard(self, run: str | None, stream: Stream) -> None:
+        import asyncio
+
+        from cluster_reconciler.actors.control.client.selection import find_run
+
+        try:
+            from cluster_reconciler.actors.web.server import Dashboard
+        except ImportError as error:
+            raise RequestRefused(f"the dashboard cannot start there: {error}") from None
+        if run is not None:
+            find_run(run, ended=True)
+        server = Dashboard(0, run)
+        self._dashboard = server.port
+        send(stream, Reply(server.token))
+        asyncio.run(server.serve(asyncio.Event()))
+
+
+def _request_in(stream: Stream) -> requests.Request:
+    request: requests.Request = msgspec.convert(json.loads(stream.read()), requests.Request)
+    return request
+
+
+def main() -> None:
+    """A verb gets the main thread and the standard streams, so the link has copies of these."""
+    source, sink, nowhere = os.dup(0), os.dup(1), os.open(os.devnull, os.O_RDWR)
+    os.write(sink, f"\n{requests.MARK}ready\n".encode())
+    for number in range(3):
+        os.dup2(nowhere, number)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    gc.freeze()
+    link = Link(source, sink, is_host=True, broken=partial(os._exit, 0))
+    begin = _request_in(link.accepted.get())
+    assert isinstance(begin, requests.Begin), "that is the first request"
+    host = _Host(begin)
+    while True:
+        with suppress(KeyboardInterrupt, Broken):  # It was meant for a verb that has ended.
+            request = _request_in(stream := link.accepted.get())
+            if isinstance(request, requests.Secrets):
+                host.take(request)
+            elif isinstance(request, requests.Verb):
+                run_verb(request, stream, host.mirror)
+            else:
+                in_background(host.serve, request, stream)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,201 @@
+"""Runs a verb on the host as if on the laptop: with its kinds of streams, and its paths."""
+
+# ruff: noqa: PLC0415  # a command pays only for its own verb
+
+import json
+import os
+import select
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from copy import copy
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.cli import exit_codes
+from cluster_reconciler.actors.cli.arguments import Options, Verb
+from cluster_reconciler.actors.cli.controller import requests
+from cluster_reconciler.actors.cli.controller.link import PIECE_BYTES, Stream, in_background
+from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.control.run_dir.controlled import OF_THE_LAPTOP
+
+
+class Mirror(Struct, frozen=True):
+    """Where the laptop's paths are on the host."""
+
+    host: str
+    root: str
+    directory: str
+    """The laptop's current one."""
+
+    def of(self, path: str) -> str:
+        """For an absolute path of the laptop."""
+        return self.root + path.rstrip("/")
+
+    def shown(self, text: str) -> str:
+        """Text or JSON, for a reader on the laptop."""
+        for form in self.root, json.dumps(self.root)[1:-1]:
+            text = text.replace(form, "")
+        return text
+
+
+class _Output(Output):
+    def __init__(self, stream: Stream, mirror: Mirror, *, colour: bool) -> None:
+        super().__init__(colour=colour)
+        self._stream, self._mirror = stream, mirror
+
+    def data(self, text: str, end: str = "\n") -> None:
+        super().data(self._mirror.shown(text), end)
+
+    def say(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
+        super().say(self._mirror.shown(text), end, fit=fit)
+        if not end:  # Only a question leaves its line open.  Other input stays with the shell.
+            self._stream.write(requests.QUESTION)
+
+
+def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
+    """For the main thread.  Raises Broken."""
+    os.environ.update(verb.environment)
+    time.tzset()
+    OF_THE_LAPTOP.update(verb.local_runs)
+    for text_stream in sys.stdout, sys.stderr:
+        text_stream.reconfigure(encoding=verb.encoding)  # type: ignore[union-attr]
+
+    def choose(options: Options) -> Verb | None:
+        vars(options).update(verb.options)
+        for name, paths in verb.paths.items():
+            here = mirror.of(paths) if isinstance(paths, str) else [*map(mirror.of, paths)]
+            setattr(options, name, here)
+        if options.verb == "up":
+            options.file = os.path.relpath(options.file)  # Messages repeat it.
+        if verb.command is not None:
+            return partial(_run, verb.command, mirror)
+        return _attached if options.verb == "up" and not options.detach else None
+
+    with stream:
+        code = exit_codes.after_signal(signal.SIGINT)
+        with _standard_streams(verb, stream), suppress(KeyboardInterrupt):
+            output = _Output(stream, mirror, colour="--no-color" not in verb.words)
+            code = main(verb.words, output=output, choose=choose)
+        stream.write(requests.EXIT + str(code).encode())
+
+
+@contextmanager
+def _standard_streams(verb: requests.Verb, stream: Stream) -> Iterator[None]:
+    ended, nowhere = threading.Event(), os.dup(0)
+
+    def to_laptop(source: int, tag: bytes) -> None:
+        with suppress(OSError):  # So ends a terminal.
+            # A process that the verb has started may hold the stream open.
+            while (is_ready := select.select([source], [], [], 0.5)[0]) or not ended.is_set():
+                if is_ready:
+                    if not (piece := os.read(source, PIECE_BYTES)):
+                        return
+                    stream.write(tag + piece)
+
+    def from_laptop(keyboard: int | None) -> None:
+        for message in stream.pieces():
+            if message == requests.INTERRUPT and not ended.is_set():
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            elif keyboard is not None:
+                os.write(keyboard, message.removeprefix(requests.ANSWER))
+
+    in_background(from_laptop, _replace(0, verb.terminals[0]) if verb.terminals[0] else None)
+    relays = [in_background(to_laptop, _replace(1, verb.terminals[1]), requests.OUT)]
+    if verb.is_merged:
+        os.dup2(1, 2)
+    else:
+        relays.append(in_background(to_laptop, _replace(2, verb.terminals[2]), requests.ERRORS))
+    try:
+        yield
+    finally:
+        ended.set()
+        for number in 1, 2:
+            os.dup2(nowhere, number)
+        for relay in relays:
+            relay.join()
+
+
+def _replace(number: int, size: tuple[int, int] | None) -> int:
+    """Make this standard stream a pipe or a terminal, and return the other end."""
+    ours, theirs = os.openpty() if size else os.pipe()
+    if size:
+        import termios
+        import tty
+
+        tty.setraw(theirs)  # The laptop's terminal echoes, and ends the lines.
+        termios.tcsetwinsize(theirs, size)
+    os.dup2(theirs, number)
+    os.close(theirs)
+    return ours
+
+
+def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output) -> int:
+    from cluster_reconciler.actors.cli.results import rerun_hint
+    from cluster_reconciler.actors.cli.run import GROUP, in_folder, rerun_text
+    from cluster_reconciler.actors.cli.running.reporting import reported
+    from cluster_reconciler.actors.service.command_file import command_file
+
+    group, here = shape["groups"][GROUP], Path(mirror.of(mirror.directory))
+    group |= {key: mirror.of(group[key]) for key in ("copy", "outputs_to") if key in group}
+    group["env_file"] = [*map(mirror.of, group.get("env_file", ()))]
+    group["inputs"] = {name: mirror.of(path) for name, path in group.get("inputs", {}).items()}
+    before, after = in_folder(Path(mirror.directory)), in_folder(here)
+    shape["notify"] = [target.replace(before, after, 1) for target in shape["notify"]]
+
+    @reported
+    def started(options: Options, output: Output) -> int:
+        with command_file(shape["name"], here, json.dumps(shape, ensure_ascii=False)) as file:
+            options.file = str(file)
+            if (code := _attached(options, output)) == exit_codes.JOBS_FAILED:
+                output.tell(rerun_hint(rerun_text(options, shape["name"])))
+            return code
+
+    return started(options, output)
+
+
+def _attached(options: Options, output: Output) -> int:
+    """`up` in the foreground: `up -d`, and then `wait`."""
+    from cluster_reconciler.actors.cli.running import command
+    from cluster_reconciler.actors.cli.up import detached
+    from cluster_reconciler.actors.control.client.run import Run
+    from cluster_reconciler.actors.control.client.selection import find_run
+    from cluster_reconciler.actors.control.errors import ControlError
+    from cluster_reconciler.actors.service.resume.run_identity import folder_of
+    from cluster_reconciler.actors.shapes.shape_file import load
+
+    began, start, later = time.monotonic(), copy(options), copy(options)
+    start.logs = False
+    if (code := detached.up(start, output)) or output.last_step is not None:
+        return code
+    loaded = load(options.file).loaded
+    assert loaded is not None, "it has just started"
+    vars(later).update(run=folder_of(loaded).path.name, names=[], abandon_outputs=False)
+    vars(later).update(tail=None, previous=False, follow=True, timestamps=False, all=False)
+    if options.timeout is not None:
+        spent = type(options.timeout)(seconds=time.monotonic() - began)
+        later.timeout = max(options.timeout - spent, options.timeout / 1000)
+    run = Run(find_run(later.run, ended=True))
+    try:
+        if options.logs:
+            follower = in_background(command.logs, later, output)
+            with suppress(ControlError):  # `wait` tells it below, after the last lines.
+                run.wait(later.timeout)
+            if run.has_ended() or not (options.once or run.status(details=False).run.jobs):
+                follower.join()
+            later.timeout = later.timeout and later.timeout / 1000
+        code = command.wait(later, output)
+    except KeyboardInterrupt:
+        output.tell(f"Ctrl-C only detaches; {run.hint('wait')} goes on, {run.hint('down')} ends it")
+        raise
+    if options.once and not run.has_ended():
+        vars(later).update(timeout=None, json=False, quiet=options.quiet or options.json)
+        return command.down(later, output) or code
+    return code

@@ -1,0 +1,79 @@
+"""Installs a release on the host.  It arrives on standard input, with the modules that it needs.
+
+The release becomes a virtual environment, made without `venv` or pip.  `bin/ready` is made last.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import time
+from contextlib import suppress
+from functools import partial
+
+from cluster_reconciler.actors.cli.controller.trees import receive_tree
+from cluster_reconciler.executors.node.trees.listing import Tree
+from cluster_reconciler.executors.node.trees.stream import Reader
+from cluster_reconciler.executors.synced import sync_files
+
+UNUSED_S = 7 * 24 * 3600
+
+
+def facts() -> dict[str, str]:
+    """What decides which compiled libraries this Python can load."""
+    libc = ""
+    with suppress(ValueError, OSError):
+        _, libc = (os.confstr("CS_GNU_LIBC_VERSION") or "").split()
+    return {
+        "python": "{}.{}".format(*sys.version_info),
+        "abi": sysconfig.get_config_var("EXT_SUFFIX"),
+        "system": sys.platform,
+        "machine": os.uname().machine,
+        "glibc": libc,
+    }
+
+
+def main() -> None:
+    """The last argument is the folder of the release."""
+    folder = sys.argv[-1]
+    threads = "t" * bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+    site = f"{folder}/lib/python{facts()['python']}{threads}/site-packages"
+
+    def write(data: bytes) -> None:
+        sys.stdout.buffer.write(data)
+        sys.stdout.buffer.flush()
+
+    os.umask(0o077)
+    _remove_unused(folder)
+    write(json.dumps(facts()).encode() + b"\n")
+    reader = Reader(iter(partial(os.read, 0, 2**18), b""))
+    receive_tree(folder, site, reader, write, partial(_finish, folder, site))
+
+
+def _finish(folder: str, site: str, tree: Tree) -> None:
+    if os.path.exists(f"{folder}/bin/ready"):  # Another command was faster.
+        return
+    python = os.path.realpath(sys.executable)
+    shutil.rmtree(f"{folder}/bin", ignore_errors=True)
+    os.mkdir(f"{folder}/bin")
+    os.symlink(python, f"{folder}/bin/python")
+    with open(f"{folder}/pyvenv.cfg", "w") as file:
+        file.write(f"home = {os.path.dirname(python)}\ninclude-system-site-packages = false\n")
+    trial = [f"{folder}/bin/python", "-I", "-c", "import cluster_reconciler, msgspec, yaml"]
+    if (done := subprocess.run(trial, input=b"", capture_output=True, check=False)).returncode:
+        said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise OSError(f"{python} cannot run it: {said}")
+    sync_files([file.name, *(f"{site}/{one.path}" for one in tree.entries if one.size)])
+    os.symlink("python", f"{folder}/bin/ready")
+
+
+def _remove_unused(folder: str) -> None:
+    """A reconciler imports from its release at any time, so none goes while a run is stored."""
+    releases = os.path.dirname(folder)
+    with suppress(OSError):
+        if not os.listdir(f"{releases}/../../runs"):
+            for other in os.scandir(releases):
+                if other.stat().st_mtime < time.time() - UNUSED_S:
+                    shutil.rmtree(other.path, ignore_errors=True)

@@ -1,0 +1,184 @@
+"""Many streams of messages on one connection.  A stream that nobody reads holds no other up."""
+
+import os
+import select
+import socket
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import count
+from queue import SimpleQueue
+from typing import Self
+
+BEAT_S, SILENCE_S = 5.0, 30.0
+WINDOW_BYTES, PIECE_BYTES, MESSAGE_BYTES_MAX = 4 * 2**20, 2**16, 2**28
+_HEAD = struct.Struct("!BII")
+_OPEN, _DATA, _READ, _CLOSE, _BEAT = range(5)
+
+
+class Broken(Exception):
+    """The connection or the stream is gone.  It is no OSError, for which a disk would be blamed."""
+
+
+def in_background(work: Callable[..., object], *arguments: object) -> threading.Thread:
+    """The thread ends quietly with the connection, and does not keep the process alive."""
+
+    def run() -> None:
+        with suppress(Broken):
+            work(*arguments)
+
+    (thread := threading.Thread(target=run, name="controller", daemon=True)).start()
+    return thread
+
+
+def write_all(descriptor: int, data: bytes) -> None:
+    """Raises OSError."""
+    left = memoryview(data)
+    while left:
+        try:
+            left = left[os.write(descriptor, left) :]
+        except BlockingIOError:
+            select.select([], [descriptor], [])
+
+
+class Stream:
+    """For one reader, and any number of writers.  Methods raise Broken."""
+
+    def __init__(self, link: "Link", number: int) -> None:
+        self._link, self._number = link, number
+        self._arrived = SimpleQueue[bytes | None]()
+        self._room, self._unconfirmed, self._is_closed = WINDOW_BYTES, 0, False
+        self._changed = threading.Condition()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        """The other side still reads what was written."""
+        self._link.streams.pop(self._number, None)
+        self.take(_CLOSE)
+        with suppress(Broken):
+            self._link.send(_CLOSE, self._number)
+
+    def write(self, data: bytes) -> None:
+        """One message.  It waits while the other side has much to read."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._room > 0 or self._is_closed)
+            if self._is_closed:
+                raise Broken
+            self._room -= len(data)
+        if data:
+            self._link.send(_DATA, self._number, data)
+
+    def read(self, seconds: float | None = None) -> bytes:
+        """The next message.  Also raises queue.Empty."""
+        if (data := self._arrived.get(timeout=seconds)) is None:
+            self._arrived.put(None)
+            raise Broken
+        self._unconfirmed += len(data)
+        if self._unconfirmed > WINDOW_BYTES // 8:
+            self._link.send(_READ, self._number, self._unconfirmed.to_bytes(4))
+            self._unconfirmed = 0
+        return data
+
+    def pieces(self) -> Iterator[bytes]:
+        """All further messages."""
+        return iter(self.read, b"")
+
+    def take(self, kind: int, data: bytes = b"") -> None:
+        """For the link."""
+        if kind != _READ:
+            self._arrived.put(None if kind == _CLOSE else data)
+        if kind in {_READ, _CLOSE}:
+            with self._changed:
+                self._room += int.from_bytes(data)
+                self._is_closed |= kind == _CLOSE
+                self._changed.notify_all()
+
+    def join(self, peer: socket.socket) -> None:
+        """Pass all on in both directions.  Closes both when `peer` has no more to say."""
+
+        def to_peer() -> None:
+            with suppress(OSError):
+                with suppress(Broken):
+                    for piece in self.pieces():
+                        peer.sendall(piece)
+                peer.shutdown(socket.SHUT_RDWR)
+
+        with peer, self, suppress(OSError):
+            writer = in_background(to_peer)
+            try:
+                while piece := peer.recv(PIECE_BYTES):
+                    self.write(piece)
+            except Broken:
+                writer.join()  # The other side's last words are still to be passed on.
+
+
+class Link:
+    """The laptop opens the streams, and the host shows that it is still there."""
+
+    def __init__(
+        self, source: int, sink: int, *, is_host: bool, broken: Callable[[], object]
+    ) -> None:
+        """`broken` is called once, and must end a write to `sink` that hangs."""
+        self.streams: dict[int, Stream] = {}
+        self.accepted = SimpleQueue[Stream]()
+        self.is_broken = threading.Event()
+        self._source, self._sink, self._is_host, self._broken = source, sink, is_host, broken
+        self._numbers, self._writing = count(1), threading.Lock()
+        self.reader = in_background(self._read)
+        if is_host:
+            in_background(self._beat)
+
+    def open(self) -> Stream:
+        """Raises Broken."""
+        number = next(self._numbers)
+        stream = self.streams[number] = Stream(self, number)
+        self.send(_OPEN, number)
+        return stream
+
+    def close_streams(self) -> None:
+        """End all waits on this side."""
+        for stream in self.streams.copy().values():
+            stream.take(_CLOSE)
+
+    def send(self, kind: int, number: int, data: bytes = b"") -> None:
+        """For streams.  Raises Broken."""
+        with self._writing, suppress(OSError):
+            if not self.is_broken.is_set():
+                return write_all(self._sink, _HEAD.pack(kind, number, len(data)) + data)
+        raise Broken
+
+    def _beat(self) -> None:
+        while not self.is_broken.wait(BEAT_S):
+            self.send(_BEAT, 0)
+
+    def _read(self) -> None:
+        try:
+            while True:
+                kind, number, size = _HEAD.unpack(self._exactly(_HEAD.size))
+                if kind > _BEAT or size > MESSAGE_BYTES_MAX:
+                    return
+                data = self._exactly(size)
+                if kind == _OPEN and self._is_host:
+                    self.streams[number] = Stream(self, number)
+                    self.accepted.put(self.streams[number])
+                elif stream := self.streams.get(number):
+                    stream.take(kind, data)
+        finally:
+            self.is_broken.set()
+            self.close_streams()
+            self._broken()
+
+    def _exactly(self, size: int) -> bytes:
+        data = bytearray()
+        while len(data) < size:
+            piece = b""
+            with suppress(OSError):
+                if select.select([self._source], [], [], None if self._is_host else SILENCE_S)[0]:
+                    piece = os.read(self._source, size - len(data))
+            if not piece:
+                raise Broken
+            data += piece
+        return bytes(data)

@@ -1,0 +1,170 @@
+"""Brings the folders that the host has fetched to the same places on the laptop.
+
+The host keeps its copies, which `after` and `up --failed` need, and a list of those that were home.
+"""
+
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.actors.cli.controller import requests
+from cluster_reconciler.actors.cli.controller.link import Link, Stream
+from cluster_reconciler.actors.cli.controller.requests import Found, Result
+from cluster_reconciler.actors.control.errors import ControlError
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.executors import copied_files, origins
+from cluster_reconciler.executors.node.trees.listing import Lister, packed, unpacked
+from cluster_reconciler.executors.node.trees.stream import (
+    Progress,
+    Reader,
+    content,
+    digests,
+    naming,
+    section,
+    wanted_in,
+)
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.base_folder import Base
+from cluster_reconciler.executors.providers.common.outputs import INCOMPLETE, Transfer
+
+AT_ONCE = 8
+CHECKPOINTS = "checkpoints"
+_HOLDERS = {origins.EARLIER, INCOMPLETE, "rescued"}
+
+
+def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
+    """On the host: the folders of nodes, and the newest checkpoint of each.  Raises OSError."""
+    for name in _names_in(outputs):
+        path = f"{outputs}/{name}"
+        if name == CHECKPOINTS and is_top:
+            for node in _names_in(path):
+                yield from (f"{path}/{node}/{at}" for at in _names_in(f"{path}/{node}")[-1:])
+        elif name in _HOLDERS:
+            yield from folders_in(path, is_top=False)
+        elif not is_top or re.search(r"-\d+$", name) or origins.read(path):
+            yield path
+
+
+def _names_in(folder: str) -> list[str]:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        found = (one for one in os.scandir(folder) if one.is_dir(follow_symlinks=False))
+        return sorted(one.name for one in found if not _is_hidden(one.name))
+    return []
+
+
+def _is_hidden(name: str) -> bool:
+    """A group's name may begin with a dot too."""
+    return name.startswith(".fetching-") or (name[0] == "." and not re.search(r"-\d+$", name))
+
+
+def send_folder(folder: str, stream: Stream) -> None:
+    """On the host.  Raises OSError, BadStream and Broken."""
+    lister, reader = Lister(checks_ctime=False), Reader(stream.pieces())
+    for path in copied_files.all_in(folder):
+        lister.add(path, f"{folder}/{path}", os.lstat(f"{folder}/{path}"))
+    entries = lister.tree.entries
+    requests.send(stream, requests.Reply(key_of(folder)))
+    _write(section(packed(entries)), stream)
+    _write(digests(lister.tree, wanted_in(reader.section(), entries)), stream)
+    _write(content(lister.tree, wanted_in(reader.section(), entries), Progress()), stream)
+
+
+def key_of(folder: str) -> str:
+    """It stays when the folder is moved to `earlier`.  Raises OSError."""
+    origin, about = origins.read(folder), os.stat(folder)
+    return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
+
+
+def _write(blocks: Iterable[bytes], stream: Stream) -> None:
+    for block in blocks:
+        stream.write(block)
+
+
+class Brought(Struct, frozen=True):
+    """The outcome for one record."""
+
+    is_up: bool
+    folders: list[str]
+    errors: list[str]
+
+
+def bring_home(link: Link, run: Controlled, say: Callable[[str], None], *, again: bool) -> Brought:
+    """`again`: also what was home before, and is gone.  Raises ControlError and Broken."""
+    found: Found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
+    wanted = [one for one in found.results if not one.was_home or (again and _is_gone(one))]
+    for result in wanted:
+        is_inside = any(result.folder.startswith(f"{one}/") for one in run.outputs)
+        if not is_inside or os.path.normpath(result.folder) != result.folder:
+            raise ControlError(f"{run.host} names {result.folder!r}, which is no folder of outputs")
+    if wanted:
+        say(f"fetching the outputs from the controller {run.host}")
+    transfers: list[Transfer] = []
+    with ThreadPoolExecutor(AT_ONCE) as threads:
+        try:
+            errors = [*threads.map(lambda one: _bring(link, one, transfers), wanted)]
+        except BaseException:
+            threads.shutdown(wait=False, cancel_futures=True)
+            link.close_streams()
+            for transfer in transfers:
+                transfer.cancelled.set()
+            raise
+    folders = [one.folder for one, error in zip(wanted, errors, strict=True) if not error]
+    return Brought(found.is_up, folders, [*dict.fromkeys(filter(None, errors))])
+
+
+def _is_gone(result: Result) -> bool:
+    if os.path.basename(os.path.dirname(result.folder)) == origins.EARLIER:
+        return False  # It has another name here, or the user has tidied up.
+    return origins.find(result.folder, result.key) is None
+
+
+class _Sender(Struct):
+    """See `base_folder.Sender`."""
+
+    stream: Stream
+    reader: Reader
+
+    def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
+        _write(naming(indexes), self.stream)
+        return self.reader.section()
+
+    def keep_waiting(self) -> None:
+        """The host waits without a limit."""
+
+
+def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
+    """Returns why it has failed."""
+    stamp = None
+    if result.origin:
+        origin = msgspec.convert(result.origin, origins.Origin)
+        stamp = origins.Stamp(lambda _: origin)
+        stamp.id = result.key
+    origins.STAMP.set(stamp)
+    transfers.append(transfer := Transfer(result.folder))
+    transfer.base = Base(result.folder)
+
+    def receive(transfer: Transfer) -> Sequence[str]:
+        with requests.begin(link, requests.Send(result.folder)) as stream:
+            if requests.reply_in(stream, str) != result.key:
+                raise ControlError(f"{result.folder} was replaced meanwhile")
+            reader = Reader(stream.pieces())
+            entries, sender = unpacked(reader.section()), _Sender(stream, reader)
+            with transfer.listed(entries, {}, {}, sender=sender) as receiver:
+                if receiver is not None:
+                    _write(receiver.request(), stream)
+                    receiver.receive(reader.section())
+                    for index, why in receiver.failed.items():
+                        raise ControlError(f"{result.folder}/{entries[index].path}: {why}")
+        return ()
+
+    try:
+        transfer.run(receive)
+        requests.ask(link, requests.AtHome([result.key]))
+    except (ProviderError, ControlError) as error:
+        return str(error)
+    return ""

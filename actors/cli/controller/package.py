@@ -1,0 +1,170 @@
+"""The files of this release and its libraries, for the host's Python.
+
+They are taken from this installation.  Only a compiled library that the host cannot load is
+downloaded, by this machine and in the version that it has.
+"""
+
+import os
+import re
+import shutil
+import stat
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from glob import escape, glob
+from importlib import metadata
+from importlib.util import find_spec
+
+from cluster_reconciler.actors.cli.controller.dial import files_in, own_files
+from cluster_reconciler.actors.cli.controller.installer import facts
+from cluster_reconciler.actors.cli.usage import PROGRAM
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
+
+_REQUIREMENT = re.compile(r"([\w.-]+)\s*(?:\[(.*?)\])?([^;]*);?(.*)")
+_EXTRA = re.compile(r"""extra\s*==\s*['"](.*?)['"]""")
+_BEFORE = re.compile(r"""python_(?:full_)?version\s*<\s*['"]3\.(\d+)""")
+_OLD_NAMES = {"manylinux1": "2.5", "manylinux2010": "2.12", "manylinux2014": "2.17"}
+
+Facts = Mapping[str, str]
+
+
+def release_tree(
+    extras: Sequence[str],
+    plug_ins: Sequence[str],
+    host: Facts,
+    scratch: str,
+    say: Callable[[str], None],
+) -> Tree:
+    """`plug_ins`: top-level modules.  `scratch` takes downloads.  Raises RequestRefused."""
+    files, lacking = dict(own_files()), list[str]()
+    owners = metadata.packages_distributions() if plug_ins else {}
+    roots = [f"{PROGRAM}[{','.join(extras)}]", *(n for m in plug_ins for n in owners.get(m, ()))]
+    roots += _offering(plug_ins)
+    for name, found in _closure(roots, host).items():
+        if found is None:
+            lacking.append(name)
+        elif name == PROGRAM or (found.files and _can_load(found, host)):
+            files = dict(_files_of(found, is_own=name == PROGRAM)) | files
+        else:
+            lacking.append(f"{name}=={found.version}")
+    for module in plug_ins:  # Those of an editable install are in no list.
+        if (spec := find_spec(module)) and spec.submodule_search_locations:
+            for folder in spec.submodule_search_locations:
+                files |= files_in(folder, module)
+        elif spec and spec.origin:
+            files[os.path.basename(spec.origin)] = spec.origin
+    if lacking:
+        say(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
+        _download(lacking, host, scratch)
+        files |= {path[2:]: full for path, full in files_in(scratch, ".")}
+    lister, folders = Lister(checks_ctime=False), {""}
+    for path, full in sorted(files.items()):
+        for end in (slash.start() for slash in re.finditer("/", path)):
+            if path[:end] not in folders:
+                folders.add(path[:end])
+                lister.tree.entries.append(Entry(path[:end], stat.S_IFDIR | 0o700))
+        with suppress(FileNotFoundError):  # Distributions of Linux remove some.
+            lister.add(path, full, os.stat(full))
+    return lister.tree
+
+
+def _offering(modules: Sequence[str]) -> Iterator[str]:
+    for point in metadata.entry_points(group="cluster_reconciler.providers") if modules else ():
+        if point.dist and point.module.partition(".")[0] in modules:
+            yield point.dist.name
+
+
+def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distribution | None]:
+    """What is installed of their requirements.  None: only the host's older Python needs it."""
+    found: dict[str, metadata.Distribution | None] = {}
+    waiting, seen = [*roots], {*roots}
+    while waiting:
+        if (parts := _REQUIREMENT.match(waiting.pop())) is None:
+            continue
+        name, extras = (
+            re.sub(r"[-_.]+", "-", parts[1]).lower(),
+            re.split(r"\W*,\W*", parts[2] or ""),
+        )
+        try:
+            found[name] = distribution = metadata.distribution(name)
+        except metadata.PackageNotFoundError:
+            if (before := _BEFORE.search(parts[4])) and _numbers(host["python"])[1] < int(
+                before[1]
+            ):
+                found[name] = None
+            continue
+        for text in {*(distribution.requires or ())} - seen:
+            if not (of := _EXTRA.findall(text)) or {*of} & {*extras}:
+                seen.add(text)
+                waiting.append(text)
+    return found
+
+
+def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[tuple[str, str]]:
+    for file in distribution.files or ():
+        top, is_editable = file.parts[0], file.suffix == ".pth" or "__editable__" in file.name
+        is_code = not (is_own or is_editable or top in {"..", "/"} or file.suffix == ".pyc")
+        if is_code or top.endswith(".dist-info"):
+            yield str(file), str(distribution.locate_file(file))
+
+
+def _can_load(distribution: metadata.Distribution, host: Facts) -> bool:
+    tags = re.findall(r"(?m)^Tag: \S+-(\S+)", distribution.read_text("WHEEL") or "")
+    if "any" in tags:
+        return True
+    if host["abi"] != facts()["abi"] or host["machine"] != facts()["machine"]:
+        return False
+    for tag in ".".join(tags).split("."):
+        needs = _OLD_NAMES.get(tag.partition("_")[0]) or re.sub(r"_[a-z].*", "", tag)
+        if not tag.startswith(("linux", "manylinux")):
+            return True
+        # Any other was built on this machine, and may need its libraries.
+        if tag.startswith("many") and _numbers(needs) <= _numbers(host["glibc"]):
+            return True
+    return False
+
+
+def _numbers(text: str) -> list[int]:
+    return [*map(int, re.findall(r"\d+", text))]
+
+
+def _download(wanted: Sequence[str], host: Facts, folder: str) -> None:
+    machine, common = host["machine"], ["--no-deps", "--only-binary=:all:", f"--target={folder}"]
+    common += [f"--python-version={host['python']}", *wanted]
+    if host["system"] == "darwin":
+        of_pip, of_uv = (
+            [f"macosx_13_0_{machine}"],
+            f"{machine.replace('arm', 'aarch')}-apple-darwin",
+        )
+    elif host["glibc"]:
+        minor = _numbers(host["glibc"])[1]
+        of_pip = [f"manylinux_2_{n}_{machine}" for n in range(minor, 16, -1)]
+        of_pip.append(f"manylinux2014_{machine}")
+        of_uv = f"{machine}-manylinux_2_{28 if minor >= 28 else 17}"
+    else:
+        of_pip, of_uv = [f"musllinux_1_2_{machine}"], f"{machine}-unknown-linux-musl"
+    pip = ["install", "--no-compile", "--no-user", *(f"--platform={one}" for one in of_pip)]
+    # `uv tool` and pipx make environments without pip.  Python itself may have one in a wheel.
+    bundled = glob(f"{escape(sysconfig.get_path('stdlib'))}/ensurepip/_bundled/pip-*.whl")
+    ways = [[sys.executable, "-P", "-m", "pip", *pip]] if find_spec("pip") else []
+    if uv := shutil.which("uv"):
+        ways.append(
+            [uv, "pip", "install", f"--python={sys.executable}", f"--python-platform={of_uv}"]
+        )
+    ways += [[sys.executable, f"{wheel}/pip", *pip] for wheel in bundled]
+    ways += [[found, *pip] for found in map(shutil.which, ["pip3"]) if found]
+    said = "neither pip nor uv is installed"
+    for words in ways[:1]:
+        done = subprocess.run([*words, *common], input=b"", capture_output=True, check=False)
+        if not done.returncode:
+            return
+        lines = done.stderr.decode(errors="replace").strip().splitlines() or ["it has failed"]
+        said = next((line for line in reversed(lines) if "error" in line.lower()), lines[-1])
+    raise RequestRefused(
+        f"the controller's Python {host['python']} on {machine} needs its own build of "
+        f"{', '.join(wanted)}, which cannot be downloaded: {said.strip()}; let pip or uv reach a "
+        "package index from this machine, or set controller_python to a Python like this one"
+    )

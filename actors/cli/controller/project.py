@@ -1,0 +1,181 @@
+"""What a shape file needs on its controller: files for the mirror, secrets, and libraries.
+
+A relative path is the laptop's, and is mirrored.  Any other is the host's.  Secrets are read on the
+laptop whatever their path, and are left out of the mirror, as are the files of accounts.
+"""
+
+import os
+import re
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from glob import escape
+from importlib.machinery import PathFinder
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.actors.cli.controller.requests import Secrets
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.runtime.commits import commit_in
+from cluster_reconciler.actors.shapes.checks.controller import is_rooted, texts_in
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.shapes.syntax.reading import read_document
+from cluster_reconciler.executors import copied_files, kinds, named_inputs
+from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.kinds.plug_in import installed
+from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.redaction.secret_references import FILE_BYTES_MAX, is_read
+
+_ACCOUNT_KEYS = ("ssh_key", "kubeconfig")
+_ACCOUNTS = (".ssh", ".aws", ".kube", ".docker", ".config/vastai", ".vast_api_key", ".netrc")
+_AWS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_TAKEN_IN = re.compile(rb"(?m)\$\{(\w+)|^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*(?:#.*|\r)?$")
+"""The variables that a `.env` file takes from the environment."""
+
+
+class Project(Struct, frozen=True):
+    """Paths are absolute."""
+
+    run: Controlled
+    code: frozenset[str]
+    """Folders that travel by the rules of `copy`."""
+    data: frozenset[str]
+    """Files and folders that travel whole."""
+    accounts: frozenset[str]
+
+    def trees(self, scratch: str) -> Iterator[tuple[str, Tree]]:
+        """Each with its path, the outer ones first.  Raises OSError and ProviderError."""
+        barred = set()
+        for path in (*self.accounts, *self.run.secret_files):
+            with suppress(OSError):
+                barred.add(os.stat(path)[1:3])
+        for top in sorted(self.code | self.data):
+            lister, name, folders = Lister(checks_ctime=False), os.path.basename(top), {""}
+            is_code = top not in self.data and os.path.isdir(top)
+            paths = self._code_in(top) if is_code else [p for p, _ in named_inputs.content_of(top)]
+            for path in ["", *(f"/{one}" for one in paths)] if os.path.exists(top) else ():
+                about = os.lstat(top + path) if path else os.stat(top)
+                if about[1:3] not in barred and os.path.dirname(name + path) in folders:
+                    folders.add(name + path)
+                    lister.add(name + path, top + path, about)
+            if is_code and name in folders:
+                _add_what_git_knows(lister, top, paths, scratch)
+            yield top, lister.tree
+
+    def _code_in(self, top: str) -> list[str]:
+        """Without the links on the way to other parts, through which those would be written."""
+        others = {*self.data, *self.run.outputs, *self.run.secret_files}
+        below = [os.path.relpath(one, top) for one in others if one.startswith(f"{top}/")]
+        inner = [os.path.relpath(one, top) for one in self.code if one.startswith(f"{top}/")]
+        above = (path for one in below + inner for path in (*named_inputs.above(one), one))
+        links = [path for path in above if os.path.islink(f"{top}/{path}")]
+        return copied_files.paths_in(top, [*map(escape, below + links)])
+
+
+def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str) -> None:
+    """The mirror has no repository, and would take a tracked file that is ignored for ignored."""
+    name = os.path.basename(top)
+    lister.tree.entries.append(Entry(f"{name}/.git", stat.S_IFDIR | 0o700))
+    files = (path for path in paths if not stat.S_ISDIR(os.lstat(f"{top}/{path}").st_mode))
+    notes = {copied_files.MIRRORED: os.fsencode("".join(f"{path}\0" for path in files))}
+    if commit := commit_in(top):
+        notes[copied_files.MIRRORED_COMMIT] = msgspec.json.encode(commit)
+    for path, content in notes.items():
+        with open(full := f"{scratch}/{os.urandom(8).hex()}", "wb") as file:
+            file.write(content)
+        lister.add(f"{name}/{path}", full, os.stat(full))
+
+
+def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
+    """`files`: see `Loading`.  Without `run.file`, all paths are the laptop's.  Raises
+    RequestRefused."""
+    file = full_name(loaded.file)
+    texts = [text for _, text in texts_in(read_document(file).tree)]
+
+    def full(path: str) -> str:
+        return os.path.normpath(full_path(file, path))
+
+    referred = [text[5:] for text in texts if text[:5] == "file:" and is_read(text)]
+    written = {full(one): one for one in referred + texts * bool(run.file) if is_rooted(one)}
+    sources = (text.partition(":")[0] for text in texts)  # As in a mount.
+    of_host = {full(one) for one in (*texts, *sources) if is_rooted(one)} if run.file else set()
+    code, data = {run.directory} if _runs_a_command(loaded) and not run.file else set(), {*files}
+    secret_files = {*map(full, referred)}
+    outputs, extras, plug_ins = set[str](), {*run.extras}, set[str]()
+    for group in loaded.shape.groups:
+        code |= {group.shape.options.get(key, "") for key in ("copy", "workdir")}
+        data |= {mount.host_path for mount in group.boot.mounts if mount.host_path[:1] == "/"}
+        secret_files |= {*group.boot.env_file}
+        if lifecycle := group.boot.lifecycle:
+            data |= {*lifecycle.inputs.values()}
+            outputs.add(lifecycle.outputs_to)
+    for name, entry in loaded.providers.items():
+        data.add(entry.settings.get("ssh_config", ""))
+        extras |= kinds.kind_of(entry.kind).extras.keys() - {"ssh"}
+        for key in entry.settings.keys() & _ACCOUNT_KEYS:
+            if full(entry.settings[key]) not in of_host:
+                raise RequestRefused(
+                    f"providers.{name}.{key} names an account's file on this machine, and none is "
+                    f"copied; put one on {run.host}, and write its path there, beginning with ~/"
+                )
+        if entry.kind not in kinds.BUILT_IN:
+            kind = entry.kind.removeprefix(kinds.PLUG_IN)
+            module = re.split("[.:]", kind if ":" in kind else installed().get(kind, kind))[0]
+            extras |= {"docker", "vast", "ec2"}  # It may use their libraries without saying so.
+            if PathFinder.find_spec(module, [os.path.dirname(file)]):
+                code.add(os.path.dirname(file))
+            else:
+                plug_ins.add(module)
+    if run.file:
+        data.add(file)
+        code |= {os.path.dirname(file)} if _runs_a_command(loaded) else set()
+    accounts = {os.path.expanduser(f"~/{one}") for one in _ACCOUNTS} | {str(default_state_dir())}
+    variables = {text.partition(":")[2] for text in texts if is_read(text) and text[:5] != "file:"}
+    used = {entry.kind for entry in loaded.providers.values()}
+
+    def ours(paths: set[str]) -> frozenset[str]:
+        return frozenset({full(path) for path in paths if path} - of_host)
+
+    needs = msgspec.structs.replace(
+        run,
+        names=_joined([loaded.name or str(loaded.shape.run_id)], run.names),
+        run_ids=tuple({loaded.shape.run_id, *run.run_ids}),
+        outputs=_joined(sorted(ours(outputs)), run.outputs),
+        variables=_joined(sorted(variables), run.variables),
+        secret_files=run.secret_files | {path: written.get(path, "") for path in secret_files},
+        extras=tuple(sorted(extras)),
+        plug_ins=tuple(sorted({*plug_ins, *run.plug_ins})),
+        clouds=_joined(sorted(used & {"vast", "ec2"}), run.clouds),
+    )
+    return Project(needs, ours(code), ours(data), frozenset(accounts))
+
+
+def _runs_a_command(loaded: LoadedShape) -> bool:
+    return any(target.command for target in loaded.notify)
+
+
+def _joined(new: list[str], old: tuple[str, ...]) -> tuple[str, ...]:
+    """Nodes of an earlier version of the file may still run."""
+    return tuple(dict.fromkeys([*new, *old]))
+
+
+def secrets_of(run: Controlled) -> Secrets:
+    """What cannot be read is left out.  The host reports that if it needs it."""
+    files, names = {}, {*run.variables}
+    for path in filter(os.path.isfile, run.secret_files):
+        with suppress(OSError), open(path, "rb") as file:
+            files[path] = file.read(FILE_BYTES_MAX + 1)
+            names |= {(braced or bare).decode() for braced, bare in _TAKEN_IN.findall(files[path])}
+    keys = {name: os.environ[name] for name in _AWS if name in os.environ and "ec2" in run.clouds}
+    if "vast" in run.clouds:
+        with suppress(ProviderError, ImportError):
+            from cluster_reconciler.executors.providers.vast import api  # noqa: PLC0415 - an extra
+
+            keys[api.KEY_VARIABLE] = api.account_key(None)
+    variables = {name: os.environ[name] for name in names if name in os.environ}
+    return Secrets(variables, files, run.secret_files, keys)

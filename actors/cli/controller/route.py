@@ -1,0 +1,223 @@
+"""Decides whether a subcommand is for a controller.  Every command asks, so this imports little."""
+
+# ruff: noqa: PLC0415  # see above
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from cluster_reconciler.actors.cli.arguments import Options, Verb
+from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.control.run_dir.controlled import (
+    Controlled,
+    controlled_runs,
+    why_not_at,
+)
+from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.redaction.handed_over import is_controller
+
+_OF_A_RUN = {
+    "status", "logs", "events", "wait", "down", "fetch", "apply", "scale", "restart", "stop",
+    "start", "hosts", "exec", "cp", "port-forward", "dashboard",
+}  # fmt: skip
+_SUFFIXES = (".toml", ".yaml", ".yml", ".json")
+
+
+def verb_for(words: list[str], options: Options) -> Verb | None:
+    """None: it is this machine's own business."""
+    if is_controller() or options.verb not in {
+        *_OF_A_RUN,
+        "up",
+        "run",
+        "ps",
+        "gc",
+        "doctor",
+        "offers",
+    }:
+        return None
+    try:
+        work = _work(words, options, controlled_runs())
+    except _Refused as refused:
+        return partial(_reported, partial(_refuse, str(refused)))
+    return work and partial(_reported, work)
+
+
+class _Refused(Exception):
+    pass
+
+
+def _refuse(text: str, *_: object) -> int:
+    from cluster_reconciler.actors.control.errors import RequestRefused
+
+    raise RequestRefused(text)
+
+
+def _reported(work: Verb, options: Options, output: Output) -> int:
+    try:
+        return work(options, output)
+    except Exception as error:  # noqa: BLE001 - it is raised again
+        from cluster_reconciler.actors.cli.exit_codes import NOT_RUN
+        from cluster_reconciler.actors.cli.running.reporting import reported
+
+        def fail(_options: Options, _output: Output, error: Exception = error) -> int:
+            raise error
+
+        failed = NOT_RUN if options.verb == "exec" else None
+        return reported(fail, only=failed)(options, output)
+
+
+def _later(name: str, *arguments: object) -> Verb:
+    def run(options: Options, output: Output) -> int:
+        from cluster_reconciler.actors.cli.controller import commands
+
+        verb: Callable[..., int] = getattr(commands, name)
+        return verb(*arguments, options, output)
+
+    return run
+
+
+def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
+    if options.verb == "ps":
+        is_far = options.controller or any(run.is_open for run in runs)
+        return _later("ps", runs) if is_far else None
+    if options.verb == "run":
+        if options.name and (why := why_not_at(options.controller or "", "", options.name)):
+            raise _Refused(why)
+        return _later("run", words) if options.controller else None
+    if options.verb == "gc" and {*options.forget} & {run.host for run in runs}:
+        return _later("forget", runs)
+    if options.verb in _OF_A_RUN:
+        chosen = _chosen(options, runs)
+        files = (
+            [word for word in options.names if word.lower().endswith(_SUFFIXES)]
+            if options.verb == "apply"
+            else []
+        )
+        if files and not options.run and len(options.names) == 1:
+            own = [run for run in runs if run.file == full_name(files[0]) and run.is_open]
+            chosen = own or chosen
+        if not chosen and files and _keys_in(files[0])[0]:
+            raise _Refused(
+                f"{files[0]} names a controller, where this machine has started no such run; "
+                "a run cannot move, so end it with `down` if it is up here, and use `up -d`"
+            )
+        return _later("of_runs", words, chosen) if chosen else None
+    if options.verb == "up" and options.finish:
+        return None
+    return _of_files(words, options, runs)
+
+
+def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:
+    files = options.files if options.verb == "gc" else [getattr(options, "file", PROJECT_FILE)]
+    if options.verb == "offers" and options.names:
+        first = options.names[0]
+        files = [first] if first.lower().endswith(_SUFFIXES) or os.sep in first else files
+    for file in files:
+        host, _, name = _keys_in(file, reads_all=bool(runs))
+        if options.verb == "up" and (why := why_not_at(host, full_name(file), name)):
+            raise _Refused(why)
+        if host and files[1:]:
+            raise _Refused(f"{file} names a controller, which is asked alone; name only that file")
+        if host:
+            return _later("of_file", words, file, runs)
+    return None
+
+
+def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
+    """`controller`, `controller_python` and `name`.  The loader refuses what is wrong with them."""
+    with suppress(OSError, ValueError):
+        if os.path.isfile(file) and (reads_all or b"controller" in Path(file).read_bytes()):
+            from cluster_reconciler.actors.shapes.syntax.reading import read_document
+
+            if isinstance(tree := read_document(file).tree, dict):
+                keys = map(tree.get, ("controller", "controller_python", "name"))
+                host, python, name = (one if isinstance(one, str) else "" for one in keys)
+                return host, python, name
+    return "", "", ""
+
+
+def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
+    """The records that a subcommand may mean, all of one host.  The host chooses the run."""
+    words = options.names if options.verb not in {"cp", "dashboard"} else []
+    name = options.run or next((w for w in words[:1] if any(w in r.names for r in runs)), None)
+    if name and not options.run and _is_of_local_group(name, options):
+        name = None
+    here = project = None
+    with suppress(OSError):
+        project = project_file(here := Path.cwd())
+    found = [run for run in runs if name in run.names] if name else _of_folder(runs, here, project)
+    found = [run for run in found if run.is_open] or found[:1]
+    if project and not (found and found[0].is_open) and not (name and found):
+        host, python, own = _keys_in(str(project))
+        if host and name in {None, own} and not (found and found[0].host == host):
+            found = [Controlled(host, python, str(project), names=(own,) * bool(own))]
+    if len({run.host for run in found}) > 1:
+        raise _Refused(_several([run.name for run in found]))
+    first = name or "".join(words[:1])
+    return found if found and not _is_local(first, name, found, project) else []
+
+
+def _is_of_local_group(word: str, options: Options) -> bool:
+    """Whether the first word means a node or group, although a run has this name."""
+    if options.verb in {"exec", "port-forward"} and not options.names[1:]:
+        return True
+    if options.verb in {"wait", "down", "fetch"} or not _has_local("runs"):
+        return False
+    from cluster_reconciler.actors.control.client.selection import candidates
+    from cluster_reconciler.actors.control.run_dir.folder import run_folders
+
+    nodes = (node for one in candidates(run_folders(), None) for node in one.last_status().nodes)
+    return any(word in {node.node, node.group} for node in nodes)
+
+
+def _has_local(*kinds: str) -> bool:
+    return any(any((default_state_dir() / kind).glob("[0-9]*")) for kind in kinds)
+
+
+def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) -> list[Controlled]:
+    """As `selection` chooses among the runs of one machine."""
+    folders = {here, project and project.parent}
+    rules: list[Callable[[Controlled], bool]] = [
+        lambda run: run.file == str(project) and run.is_open,
+        lambda run: bool(run.file) and bool({Path(run.file).parent, Path(run.directory)} & folders),
+        lambda run: not project and Path(run.directory) == here,
+        lambda run: bool(here and not project and run.file) and run.is_open,
+    ]
+    return next(filter(None, ([*filter(rule, runs)] for rule in rules)), [])
+
+
+def _is_local(first: str, name: str | None, found: list[Controlled], project: Path | None) -> bool:
+    """Whether a run of this machine goes before these."""
+    run = found[0]
+    is_stray = not (name or project) and os.getcwd() not in {
+        run.directory,
+        os.path.dirname(run.file),
+    }
+    if not _has_local("runs", *(() if run.is_open and not is_stray else ("ended-runs",))):
+        return False
+    from cluster_reconciler.actors.control.client import selection
+    from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
+    from cluster_reconciler.actors.control.run_dir.folder import run_folders
+
+    live = run_folders()
+    if first and any(selection.is_called(folder, first) for folder in live):
+        return True
+    local = [] if name else selection.candidates(live, None)
+    if is_stray:  # Only a directory that has never had a run gets the only one.
+        return bool(local or selection.candidates(ended_runs(), None))
+    if not run.is_open:
+        ended = selection.candidates(ended_runs(), name) if run.saved_at else []
+        return bool(local) or any(ended_at(folder) > run.saved_at for folder in ended)
+    if not local or run.file == str(project):
+        return False
+    if project and any(project in folder.origin().files for folder in local):
+        return True
+    raise _Refused(_several([*(one.name for one in found), *map(selection.unique_name, local)]))
+
+
+def _several(names: list[str]) -> str:
+    return f"there are several runs; name one with `-r`: {', '.join(names)}"

@@ -1,0 +1,79 @@
+"""`exec`, `cp`, `port-forward` and `dashboard` run on the laptop, with its terminal, files and
+ports.  Only their connections go through the host."""
+
+import asyncio
+import shlex
+import socket
+from contextlib import suppress
+
+import msgspec
+
+from cluster_reconciler.actors.cli.controller import requests
+from cluster_reconciler.actors.cli.controller.link import Broken, Link, in_background
+from cluster_reconciler.actors.control.api import protocol
+from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.errors import NoAnswer
+
+
+class HostedRun(Connection):
+    """What `ExecSessions` needs of a run."""
+
+    def __init__(self, link: Link, host: str, name: str | None) -> None:
+        """Raises ControlError."""
+        self._link, self._host, self._given = link, host, name
+        self.name = self._chosen().name
+
+    def _chosen(self) -> requests.Chosen:
+        chosen: requests.Chosen = requests.ask(
+            self._link, requests.Ask(self._given), requests.Chosen
+        )
+        return chosen
+
+    def hint(self, verb: str, *words: str) -> str:
+        """See `Connection`."""
+        return f"`{shlex.join([verb, *([f'--run={self._given}'] if self._given else ()), *words])}`"
+
+    def has_ended(self) -> bool:
+        """Raises Broken."""
+        return self._chosen().has_ended
+
+    def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
+        """Raises ControlError."""
+        ask = requests.Ask(self._given, msgspec.json.encode(request))
+        try:
+            if not isinstance(request, protocol.Open):
+                answer: protocol.Answer = requests.ask(self._link, ask, protocol.Answer)
+                return answer
+            requests.reply_in(stream := requests.begin(self._link, ask), None)
+        except Broken:
+            cause = f"the connection to the controller {self._host} has broken"
+            raise NoAnswer(f"{cause}; repeat the command") from None
+        ours, theirs = socket.socketpair()
+        in_background(stream.join, theirs)
+        return ours
+
+
+class HostedDashboard:
+    """A port of the laptop that leads to the dashboard on the host.  See `web.server.Dashboard`."""
+
+    def __init__(self, link: Link, port: int, run: str | None) -> None:
+        """Raises OSError, ControlError and Broken."""
+        self._link, self._listener = link, socket.create_server(("127.0.0.1", port))
+        self.port: int = self._listener.getsockname()[1]
+        token = requests.reply_in(requests.begin(link, requests.Serve(run)), str)
+        self.address = f"http://127.0.0.1:{self.port}/#token={token}"
+
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Raises Broken."""
+        in_background(self._accept)
+        while not stop.is_set():
+            if self._link.is_broken.is_set():
+                raise Broken
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), 0.5)
+
+    def _accept(self) -> None:
+        while True:
+            with suppress(ConnectionError):
+                client = self._listener.accept()[0]
+                in_background(requests.begin(self._link, requests.Visit()).join, client)

@@ -1,0 +1,68 @@
+"""A tree on its way to the host.  The installer runs this too, so it imports only `node`."""
+
+import os
+from collections.abc import Callable, Iterable
+
+from cluster_reconciler.executors.node.trees.cache import Cache, locked
+from cluster_reconciler.executors.node.trees.delivery import CODE, deliver, in_place
+from cluster_reconciler.executors.node.trees.listing import Tree, packed, unpacked
+from cluster_reconciler.executors.node.trees.stream import (
+    END,
+    Progress,
+    Reader,
+    content,
+    section,
+    wanted_in,
+)
+
+Write = Callable[[bytes], object]
+
+
+def send_tree(tree: Tree, reader: Reader, write: Write) -> str:
+    """Returns why the host could not take it, or nothing.  Raises BadStream and OSError."""
+    _write(section(packed(tree.entries)), write)
+    if error := _text_in(reader):
+        return error
+    wanted = wanted_in(reader.section(), tree.entries)
+    _write(content(tree, wanted, Progress()), write)
+    return _text_in(reader)
+
+
+def receive_tree(
+    records: str,
+    work: str,
+    reader: Reader,
+    write: Write,
+    finish: Callable[[Tree], object] = bool,
+) -> None:
+    """Make `work` match the tree.  Nothing in it changes until all files have arrived.
+
+    `records`: a folder for this tree alone.  `finish` may raise OSError.  Raises BadStream.
+    """
+    entries, error, files = unpacked(reader.section()), "", f"{records}/cache"
+    blocks: Iterable[bytes] = ()
+    try:
+        with locked(files):
+            present = in_place(records, work, CODE)
+            arrived = Cache(files, entries, present, is_shared=False)
+            receiver = arrived.receiver(Progress())
+            _write([END, *receiver.request()], write)
+            receiver.receive(blocks := reader.section())
+            for index, why in receiver.failed.items():
+                raise OSError(f"{entries[index].path} could not be read: {why}")
+            deliver(arrived.tree, records, work, "whole", make=arrived.make)
+            finish(arrived.tree)
+    except OSError as failure:
+        error = failure.strerror or str(failure)
+        for _ in blocks:  # The sender reads only when it has written all.
+            pass
+    _write(section([os.fsencode(error)]), write)
+
+
+def _write(blocks: Iterable[bytes], write: Write) -> None:
+    for block in blocks:
+        write(block)
+
+
+def _text_in(reader: Reader) -> str:
+    return os.fsdecode(b"".join(reader.section()))

@@ -1,0 +1,111 @@
+"""This machine's records of the runs that it has started on a controller.
+
+Locks do not span machines, so these records keep a second reconciler from starting.  One is written
+before the start, and is open until its run has ended and the outputs are home.  A closed one only
+leads `logs` and `status` to that host, for as long as ended runs are kept.
+"""
+
+import json
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from zlib import adler32, crc32
+
+import msgspec
+from msgspec import Struct
+
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+
+CLOSED_S = 7 * 24 * 3600
+OF_THE_LAPTOP: set[int] = set()
+"""On a controller: the ids of the runs that the caller's own machine keeps."""
+
+
+class Controlled(Struct, frozen=True):
+    """A shape file or a `run`, and what its later subcommands need without reading it."""
+
+    host: str
+    python: str = ""
+    file: str = ""
+    """Empty for `run`."""
+    directory: str = ""
+    names: tuple[str, ...] = ()
+    """The latest first.  A file starts another run when its name is changed."""
+    run_ids: tuple[int, ...] = ()
+    """As this machine computes them.  They are the host's too if the file has `owner`."""
+    outputs: tuple[str, ...] = ()
+    variables: tuple[str, ...] = ()
+    secret_files: dict[str, str] = {}
+    """Each with the path that is written in the shape file, unless that is relative."""
+    extras: tuple[str, ...] = ("dashboard", "metrics")
+    plug_ins: tuple[str, ...] = ()
+    clouds: tuple[str, ...] = ()
+    is_open: bool = False
+    saved_at: float = 0.0
+
+    @property
+    def path(self) -> Path:
+        """Where it is stored."""
+        return _path_for(self.file or (self.names, self.directory), ".json")
+
+    @property
+    def name(self) -> str:
+        """For `--run`."""
+        return self.names[0] if self.names else ""
+
+    def save(self) -> None:
+        """It outlasts a power cut when this returns.  Raises OSError."""
+        from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
+
+        self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        text = json.dumps(msgspec.to_builtins(self) | {"saved_at": time.time()})
+        new = self.path.with_suffix(f".{os.getpid()}")
+        write_synced(new, os.O_CREAT | os.O_TRUNC, text.encode())
+        new.replace(self.path)
+        sync_folder(self.path.parent, is_optional=True)
+
+
+def _path_for(key: object, suffix: str) -> Path:
+    text = ascii(key).encode()
+    return default_state_dir() / "controllers" / f"{crc32(text):08x}{adler32(text):08x}{suffix}"
+
+
+def login_file(host: str) -> Path:
+    """It has the command line with which `ssh` has last reached this host."""
+    return _path_for(host, ".ssh")
+
+
+def controlled_runs() -> list[Controlled]:
+    """The latest first."""
+    found = []
+    with suppress(Exception):  # There is no state directory, and so there are no records.
+        for path in (default_state_dir() / "controllers").glob("*.json"):
+            with suppress(OSError, ValueError):
+                run = msgspec.convert(json.loads(path.read_bytes()), Controlled)
+                if run.is_open or time.time() < run.saved_at + CLOSED_S:
+                    found.append(run)
+                else:
+                    path.unlink()
+    return sorted(found, key=lambda run: -run.saved_at)
+
+
+def is_kept_elsewhere(run_id: int) -> bool:
+    """Whether the other machine of the two may have a run of this id."""
+    return run_id in OF_THE_LAPTOP or any(
+        run_id in r.run_ids for r in controlled_runs() if r.is_open
+    )
+
+
+def why_not_at(host: str, file: str, name: str) -> str | None:
+    """Why this file, by its `full_name`, must not start at this host, or without one here."""
+    from shlex import quote  # noqa: PLC0415
+
+    for run in controlled_runs():
+        if run.is_open and run.host != host and (name in run.names or (file and file == run.file)):
+            return (
+                f"run {run.name} was started on the controller {run.host}, and a run cannot move; "
+                f"end it with `down -r {quote(run.name)}`, which brings its outputs home, or if "
+                f"that host is gone for good, forget it with `gc --forget {quote(run.host)}`"
+            )
+    return None

@@ -1,0 +1,147 @@
+"""What is decided about a controller before any connection."""
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from cluster_reconciler import Cluster, RequestRefused, RunLocked, StartFailed, connect
+from cluster_reconciler.actors.cli.controller import commands, link
+from cluster_reconciler.actors.cli.controller.project import project_of
+from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.control.run_dir.controlled import (
+    Controlled,
+    controlled_runs,
+    is_kept_elsewhere,
+)
+from cluster_reconciler.actors.shapes.shape_file import load
+
+GROUP = '[groups.w]\nprovider = "process"\ncommand = "true"\n'
+FAR = f'name = "train"\ncontroller = "lab1"\n{GROUP}'
+
+
+@pytest.fixture(autouse=True)
+def file(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(commands, "connected", lambda *_: pytest.fail("it has connected"))
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "cluster.toml"
+
+
+def started(file):
+    Controlled("lab1", file=str(file), names=("train",), run_ids=(7,), is_open=True).save()
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "said"),
+    [
+        (FAR, "up --watch", "--watch is not possible with a controller"),
+        (FAR, "up --service", "use -d"),
+        (FAR, "up --trace t.jsonl", "absolute path"),
+        (FAR, "run -H lab1 -- true", "--hosts"),
+        (FAR, "ps -H=-oBad", "invalid host"),
+        (FAR + "env_fiel = '.env'", "up", "env_file"),
+        (FAR.replace("lab1", "-o x"), "up", "expected a host"),
+        (FAR.replace('provider = "process"', ""), "up", "would run on the controller"),
+        (FAR.replace("controller", '"\\u0063ontroller"'), "up", "controller"),
+    ],
+)
+def test_what_cannot_be_forwarded_is_refused(file, capfd, text, words, said):
+    file.write_text(text)
+
+    assert main(words.split()) == 2
+    assert said in capfd.readouterr().err
+    assert controlled_runs() == []
+
+
+@pytest.mark.parametrize("words", ["up", "up -d", "apply -y", "up copy/cluster.toml"])
+@pytest.mark.parametrize("key", ["", 'controller = "lab2"'])
+def test_a_run_does_not_move_with_its_key(file, capfd, words, key):
+    started(file)
+    (file.parent / "copy").mkdir()
+    for one in file, file.parent / "copy/cluster.toml":
+        one.write_text(FAR.replace('controller = "lab1"', key))
+
+    assert main(words.split()) == 2
+    assert "`gc --forget lab1`" in capfd.readouterr().err
+
+
+def test_gc_leaves_a_controllers_machines_alone_until_it_is_forgotten(file, capfd):
+    started(file)
+    assert is_kept_elsewhere(7)
+
+    assert main(["gc", "--forget", "lab1"]) == 0
+
+    assert "run train on lab1 is forgotten" in capfd.readouterr().err
+    assert controlled_runs() == [] and not is_kept_elsewhere(7)
+
+
+def test_python_neither_starts_nor_reaches_such_a_run(file):
+    file.write_text(FAR)
+    with pytest.raises(StartFailed, match="only the command line"):
+        Cluster.from_file(file)
+    started(file)
+    file.write_text(GROUP)
+    with pytest.raises(RunLocked, match="cannot move"):
+        Cluster.from_file(file)
+    with pytest.raises(RequestRefused, match="on the controller lab1"):
+        connect()
+
+
+def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the_host(
+    file, tmp_path
+):
+    for name in "a.py", ".env", "key", ".aws/credentials", "outputs/w-0/a", "sets/a", "sets/.env":
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("A=1")
+    os.link(tmp_path / "key", tmp_path / "sets/same-key")
+    (tmp_path / ".gitignore").write_text("sets")
+    file.write_text(
+        f"{FAR}copy = '.'\nenv_file = ['.env', 'sets/.env']\nenv.K = 'file:~/key'\n"
+        "inputs = { near = 'sets', far = '~/only-there' }\noutputs = ['a']\nrestart = 'never'"
+    )
+    loading = load(str(file))
+    project = project_of(loading.loaded, loading.files, Controlled("lab1", file=str(file)))
+
+    (scratch := tmp_path / "state/cluster-reconciler").mkdir(parents=True)
+    files = {
+        os.path.relpath(f"{os.path.dirname(top)}/{entry.path}")
+        for top, tree in project.trees(scratch)
+        for entry in tree.entries
+        if entry.size
+    }
+
+    assert files == {"cluster.toml", "a.py", ".gitignore", ".git/mirrored-files", "sets/a"}
+
+
+def test_a_stream_that_is_not_read_holds_no_other_up_and_a_break_ends_both():
+    with ExitStack() as opened:
+        ends = [opened.enter_context(end) for end in socket.socketpair()]
+        near, far = (
+            link.Link(end.fileno(), end.fileno(), is_host=end is ends[1], broken=bool)
+            for end in ends
+        )
+        full, other = near.open(), near.open()
+        full.write(bytes(link.WINDOW_BYTES))
+        writer = link.in_background(full.write, b"waits")
+        other.write(b"passes")
+
+        unread, read = far.accepted.get(), far.accepted.get()
+        assert read.read() == b"passes" and writer.is_alive()
+        assert len(unread.read()) == link.WINDOW_BYTES and unread.read() == b"waits"
+        ends[0].shutdown(socket.SHUT_RDWR)
+        for one in near, far:
+            one.reader.join()
+        with pytest.raises(link.Broken):
+            read.read()
+
+
+def test_the_way_of_status_imports_nothing_slow():
+    program = "import sys, cluster_reconciler.actors.cli.controller.commands; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+
+    assert {"asyncio", "cluster_reconciler.messages", "importlib.metadata"}.isdisjoint(modules)

@@ -1,0 +1,179 @@
+"""What goes wrong with a controller loses nothing, and has a way out."""
+
+import json
+import os
+import shutil
+import signal
+
+import pytest
+
+from tests.kits.cli.process_kit import until
+from tests.kits.ssh.controller import laptop_in
+
+pytestmark = pytest.mark.proof
+
+JOB = """
+name = "train"
+controller = "h0"
+
+[groups.job]
+provider = "process"
+copy = "."
+env.TOKEN = "env:TOKEN"
+command = "until [ -e {go} ]; do sleep 0.1; done; echo $TOKEN > result"
+restart = "on-failure"
+outputs = ["result"]
+"""
+PLUG_IN = """
+from cluster_reconciler import ProcessProvider
+
+def make():
+    return ProcessProvider()
+"""
+
+
+@pytest.fixture
+def go(laptop, tmp_path):
+    """The job ends when this file exists."""
+    laptop.write("cluster.toml", JOB.format(go=tmp_path / "go"))
+    laptop.env["TOKEN"] = "s3cret"
+    return tmp_path / "go"
+
+
+def edit(laptop, old, new):
+    laptop.write("cluster.toml", (laptop.project / "cluster.toml").read_text().replace(old, new))
+
+
+def test_a_host_that_is_off_starts_nothing_here_and_after_its_reboot_up_takes_over(laptop, go):
+    laptop("up", "-d")
+    waiting = laptop.start("events", "-f")
+    waiting.wait_for("has started")
+
+    laptop.host.power_off()
+    assert waiting.wait() == 1
+    assert "has broken" in waiting.errors
+    for verb in "up", "status", "down":
+        said = laptop(verb, code=1).stderr
+        assert "the controller h0 cannot be used" in said and "Connection refused" in said
+    assert "not answering" in laptop("ps").stdout
+    assert list(laptop.state.glob("*/runs/*")) == []
+
+    laptop.host.power_on()
+    assert f"`up -d {laptop.project}/cluster.toml` takes over" in laptop("status", code=1).said
+    go.touch()
+    laptop("up")
+    assert laptop.outputs("result") == {"job-0": "s3cret"}
+
+
+def test_the_record_stays_until_the_outputs_are_home(laptop, go):
+    laptop("up", "-d")
+    go.touch()
+    until(lambda: any(laptop.there.glob("ended-runs/*")))
+    edit(laptop, 'controller = "h0"', "")
+    laptop.write("outputs", "in the way")
+
+    assert "`fetch -r train` goes on" in laptop("down", code=1).stderr
+    assert "a run cannot move" in laptop("up", code=2).stderr
+
+    (laptop.project / "outputs").unlink()
+    laptop("down")
+    assert laptop.outputs("result") == {"job-0": "s3cret"}
+    laptop("up")
+    fetched = json.loads(laptop("fetch", "--json").stdout)
+    assert fetched["folders"] == [f"{laptop.project}/outputs/job-0"]
+    assert str(laptop.state) in json.loads(laptop("status", "--json").stdout)["run"]["folder"]
+
+
+def test_a_run_that_is_up_here_does_not_start_there_too(laptop, go):
+    edit(laptop, "controller", "# controller")
+    laptop("up", "-d")
+    edit(laptop, "# controller", "controller")
+    try:
+        assert "is up on this machine" in laptop("up", "-d", code=2).stderr
+        assert "cannot move" in laptop("apply", "-y", code=2).stderr
+    finally:
+        assert "has ended" in laptop("down").stdout
+    assert list(laptop.there.glob("runs/*")) == []
+
+
+def test_a_subcommand_in_another_project_leaves_the_only_run_alone(laptop, go):
+    laptop("up", "-d")
+    laptop.write("../other/cluster.toml", JOB.format(go=go).replace("train", "other"))
+
+    assert "nothing was changed" in laptop("down", cwd=laptop.project / "../other").stderr
+
+    assert "1 running" in laptop("status", XDG_STATE_HOME=f"{laptop.state}-lost").stdout
+
+
+def test_a_host_without_a_suitable_python_says_how_to_get_one(laptop, go):
+    edit(laptop, "[groups", 'controller_python = "~/no such; python"\n[groups')
+
+    said = laptop("up", code=1).stderr
+
+    assert "~/no such; python is no Python 3.11 or later" in said and "uv python install" in said
+    assert list(laptop.state.glob("*/controllers/*.json")) == []
+
+
+@pytest.mark.parametrize("megabytes", [2, 60])
+def test_a_full_disk_refuses_the_release_or_the_project(shared_lab, tmp_path, megabytes):
+    host = shared_lab.small_host(megabytes)
+    with laptop_in(tmp_path, shared_lab, host) as laptop:
+        laptop.write("cluster.toml", JOB.format(go="/").replace("h0", host.name))
+        (laptop.project / "large").write_bytes(os.urandom(70_000_000))
+
+        said = laptop("up", code=1 if megabytes == 2 else 2, TOKEN="t").stderr
+
+        assert "No space left on device" in said and "make room" in said
+        if megabytes > 2:
+            (laptop.project / "large").unlink()
+            laptop("up", TOKEN="t")
+
+
+def test_another_release_with_a_plug_in_is_installed_beside_the_one_that_runs(laptop, go, tmp_path):
+    # given a run, and then a plug-in that is installed on the laptop alone
+    pid = json.loads(laptop("up", "-d", "--json").stdout)["run"]["pid"]
+    laptop.write("../site/mine.py", PLUG_IN)
+    laptop.write("../site/mine-1.dist-info/METADATA", "Name: mine\nVersion: 1\n")
+    laptop.write("../site/mine-1.dist-info/WHEEL", "Tag: py3-none-any\n")
+    points = "mine-1.dist-info/entry_points.txt"
+    laptop.write(f"../site/{points}", "[cluster_reconciler.providers]\nmine = mine:make\n")
+    laptop.write("../site/mine-1.dist-info/RECORD", f"{points},,\nmine-1.dist-info/METADATA,,\n")
+    laptop.env["PYTHONPATH"] = str(tmp_path / "site")
+    laptop.write(
+        "other.toml",
+        'name = "b"\ncontroller = "h0"\n[groups.w]\nprovider = "mine"\ncommand = "sleep 600"',
+    )
+
+    assert "installing this release" in laptop("up", "-d", "other.toml").stderr
+    assert json.loads(laptop("status", "--json").stdout)["run"]["pid"] == pid
+
+    # when the host has what a later release has stored
+    os.kill(pid, signal.SIGKILL)
+    (record,) = (one for one in laptop.there.glob("runs/*/run.json") if "train" in one.read_text())
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"version": 99}))
+
+    assert "newer" in laptop("down", code=2).stderr
+    assert record.exists()
+
+
+@pytest.mark.parametrize("shell", ["tcsh", "fish", "zsh", "dash"])
+def test_any_login_shell_will_do(shared_lab, tmp_path, shell):
+    if not (program := shutil.which(shell)):
+        pytest.skip(f"needs {shell}")
+    host = shared_lab.host(f'ForceCommand echo Welcome; exec {program} -c "$SSH_ORIGINAL_COMMAND"')
+    (folder := tmp_path / "it's a $(folder) !").mkdir()
+    with laptop_in(folder, shared_lab, host) as laptop:
+        laptop.write("cluster.toml", JOB.format(go="/").replace("h0", host.name))
+        laptop("up", TOKEN="s3cret")
+        assert laptop.outputs("result") == {"job-0": "s3cret"}
+
+
+def test_a_host_with_another_python_gets_its_own_libraries(laptop, go):
+    """Needs a package index, and CONTROLLER_PYTHON with the path of such a Python."""
+    if not (python := os.environ.get("CONTROLLER_PYTHON")):
+        pytest.skip("needs CONTROLLER_PYTHON")
+    edit(laptop, "[groups", f'controller_python = "{python}"\n[groups')
+    go.touch()
+
+    assert "downloading" in laptop("up").stderr
+    assert laptop.outputs("result") == {"job-0": "s3cret"}
