@@ -16,6 +16,7 @@ from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("VAST_API_KEY", "not-a-real-key")
 
 
 def test_they_are_outputs_and_need_the_latest_store(tmp_path):
@@ -66,3 +67,14 @@ def test_their_copies_are_no_code(outputs_to):
     assert files_in(".", left_out_of(group, ClusterShape(0, 1, (group,)))) == [
         "checkpoints/base.pt"
     ]
+
+
+@pytest.mark.parametrize(("keys", "is_told"), [("", True), ("checkpoints = []", False)])
+def test_a_spot_job_without_them_gets_a_notice(keys, is_told):
+    job = 'provider = "vast"\nimage = "a"\ngpu = "RTX 4090:1"\nspot = true\nrestart = "never"'
+    Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{job}\n{keys}\n')
+
+    found = load("shape.toml", starts=True)
+
+    assert not found.faults
+    assert any("can be taken away" in one.text for one in found.cautions) == is_told
