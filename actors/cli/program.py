@@ -28,14 +28,15 @@ def run() -> int:
     from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 
-    code = main(exit_now=os._exit, imported=_resume_collecting)
+    code = main(exit_now=os._exit, imported=resume_collecting)
     if code == after_signal(signal.SIGINT):
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.raise_signal(signal.SIGINT)
     return code
 
 
-def _resume_collecting() -> None:
+def resume_collecting() -> None:
+    """Call it when the imports are done."""
     gc.freeze()  # Modules live until the end, so collections need not visit them again.
     gc.enable()
 

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from zlib import adler32, crc32
 
 import msgspec
@@ -33,12 +33,13 @@ _SCRIPT = """
 exec 2>&1;
 case ${{XDG_STATE_HOME-}} in /*) d=$XDG_STATE_HOME;; *) d=$HOME/.local/state;; esac;
 d=$d/cluster-reconciler/controller/releases/{release};
-[ -x "$d/bin/ready" ] && exec "$d/bin/python" -I -m cluster_reconciler.actors.cli.controller.host;
+[ -x "$d/bin/ready" ] && exec "$d/bin/python" -I -c {start};
 for p in {pythons}; do
 "$p" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' </dev/null >/dev/null 2>&1 &&
 echo {mark}install && exec "$p" -I -S -c {loader} "$d";
 done; echo {mark}no-python
 """.replace("\n", " ")
+_START = f"import gc; gc.disable(); from {__package__}.host import main; main()"
 _LOADER = "exec(eval(open(0,'rb',0,closefd=False).readline()))"
 
 
@@ -85,13 +86,14 @@ def _script(run: Controlled) -> bytes:
         home = '"$HOME"/' * run.python.startswith("~/")
         pythons = home + shlex.quote(run.python.removeprefix("~/"))
     texts = {"release": _release(run), "pythons": pythons, "loader": shlex.quote(_LOADER)}
-    return os.fsencode(_SCRIPT.format(mark=MARK, **texts) + "\n")
+    return os.fsencode(_SCRIPT.format(mark=MARK, start=shlex.quote(_START), **texts) + "\n")
 
 
 @contextmanager
 def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
     """Raises ControlError, also if the connection breaks during the block."""
-    script = _script(run)  # Once: an edit of an editable install would name another release.
+    # During the login, and once: an edit of an editable install would name another release.
+    script = cache(partial(_script, run))
     try:
         with ExitStack() as opened:
             peer, word = _greeted(run, script, opened)
@@ -135,11 +137,13 @@ def _no_python(run: Controlled) -> str:
     )
 
 
-def _greeted(run: Controlled, script: bytes, opened: ExitStack) -> tuple[socket.socket, str]:
+def _greeted(
+    run: Controlled, script: Callable[[], bytes], opened: ExitStack
+) -> tuple[socket.socket, str]:
     """The connection, and the word after the mark or else why there is none."""
     with suppress(OSError, ValueError, Broken), ExitStack() as trial:
         peer = _spawned(json.loads(login_file(run.host).read_bytes()), trial)
-        peer.sendall(script)
+        peer.sendall(script())
         word = _word_from(peer, QUICK_S, [])
         opened.push(trial.pop_all())
         return peer, word
@@ -147,7 +151,7 @@ def _greeted(run: Controlled, script: bytes, opened: ExitStack) -> tuple[socket.
         login_file(run.host).unlink()
     peer, said = _through_transport(run, opened), list[str]()
     with suppress(OSError, Broken):
-        peer.sendall(script)
+        peer.sendall(script())
         return peer, _word_from(peer, ANSWER_S, said)
     cause = f"its last words are {said[-1][:300]!r}" if said else "it does not answer"
     advice = "see whether a login script reads input, and whether this user may run `sh`"

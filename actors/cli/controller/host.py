@@ -175,7 +175,6 @@ def main() -> None:
     for number in range(3):
         os.dup2(nowhere, number)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    gc.freeze()
     link = Link(source, sink, is_host=True, broken=partial(os._exit, 0))
     begin = _request_in(link.accepted.get())
     assert isinstance(begin, requests.Begin), "that is the first request"
@@ -188,8 +187,5 @@ def main() -> None:
             elif isinstance(request, requests.Verb):
                 run_verb(request, stream, host.mirror)
             else:
+                gc.enable()  # It is off during imports, which make little garbage.
                 in_background(host.serve, request, stream)
-
-
-if __name__ == "__main__":
-    main()

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.cli.controller import requests
 from cluster_reconciler.actors.cli.controller.link import PIECE_BYTES, Stream, in_background
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.cli.program import resume_collecting
 from cluster_reconciler.actors.control.run_dir.controlled import OF_THE_LAPTOP
 
 
@@ -83,7 +84,7 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
         code = exit_codes.after_signal(signal.SIGINT)
         with _standard_streams(verb, stream), suppress(KeyboardInterrupt):
             output = _Output(stream, mirror, colour="--no-color" not in verb.words)
-            code = main(verb.words, output=output, choose=choose)
+            code = main(verb.words, output=output, choose=choose, imported=resume_collecting)
         stream.write(requests.EXIT + str(code).encode())
 
 

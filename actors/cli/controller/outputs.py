@@ -31,9 +31,9 @@ from cluster_reconciler.executors.node.trees.stream import (
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import INCOMPLETE, Transfer
+from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
 AT_ONCE = 8
-CHECKPOINTS = "checkpoints"
 _HOLDERS = {origins.EARLIER, INCOMPLETE, "rescued"}
 
 
