@@ -45,6 +45,8 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     """What it had cost at `since`."""
     is_certain: bool = False
     """False while its create is in flight or in doubt.  If that made nothing, it costs nothing."""
+    fetch_s: int = 0
+    """See `RateObserved`."""
 
     def cost(self, now: datetime) -> float:
         """So far."""
@@ -56,13 +58,16 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
         return replace(self, price=max(self.price, rate), rate=rate, since=now, before=before)
 
     def after_absence(
-        self, now: datetime, lasts: timedelta | None, *, keeps_rate: bool = False
+        self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
-        """Nobody has watched the machine since `since`.  `lasts`: it has ended within this time."""
-        hours = hours_between(self.since, now)
-        hours = hours if lasts is None else min(hours, lasts / HOUR)
+        """Nobody has watched the machine since `since`.  `lasts`: it has ended within this time, or
+        has stopped, and costs `then` per hour."""
+        away = hours_between(self.since, now)
+        hours = away if lasts is None else min(away, lasts / HOUR)
         rate = self.rate if keeps_rate else self.price
-        return replace(self, rate=rate, since=now, before=self.before + rate * hours)
+        return replace(
+            self, rate=rate, since=now, before=self.before + rate * hours + then * (away - hours)
+        )
 
 
 class Share(Struct, frozen=True, gc=False):
@@ -97,6 +102,8 @@ class Account(Struct, frozen=True, gc=False):
     used_up: float = 0.0
     """The `total` that has ended the run, also under an earlier process.  Only a higher one lets it
     go on."""
+    fetch_s: int = 0
+    """Of all bills, because their fetches share this computer's link."""
 
     def spent(self, now: datetime) -> float:
         """The estimate."""
@@ -117,6 +124,14 @@ class Account(Struct, frozen=True, gc=False):
             closed += old.cost(now)
         groups = {name: one for name, one in (self.groups | {group: share}).items() if one.machines}
         running = running if groups else 0.0
+        fetch_s = self.fetch_s - (old.fetch_s if old else 0) + (new.fetch_s if new else 0)
         return replace(
-            self, closed=closed, open=running, at=now, rate=rate, prices=prices, groups=groups
+            self,
+            fetch_s=fetch_s,
+            closed=closed,
+            open=running,
+            at=now,
+            rate=rate,
+            prices=prices,
+            groups=groups,
         )

@@ -18,6 +18,8 @@ from cluster_reconciler.messages.money import MARGIN
 
 MARGIN_SHARE = 1 / 5
 """The default margin takes at most so much of `total`."""
+FETCHES_SHARE = 1 / 4
+"""And at most so much more for the size of the outputs."""
 FETCH_SHARE = 9 / 10
 """So much of the margin is for stopping and fetching.  The rest is for the destroys."""
 _HOURS_MAX = 1_000_000.0
@@ -85,7 +87,7 @@ def budget_step(
         return BudgetStep.GO_ON, None
     prices = account.prices / MICRO
     if (stop := account.stop) is None:
-        limit = total - prices * (margin_of(shape, prices) / HOUR)
+        limit = total - prices * (margin_of(shape, prices, account.fetch_s) / HOUR)
         due = now if total <= account.used_up else _moment_of(limit, account, now)
     else:
         # A run that is found beyond its total still gets its margin: its outputs are paid for.
@@ -108,20 +110,25 @@ def stopped_in_time(
     return with_wait_limit(replace(observed, account=account), wait, now)
 
 
-def margin_of(shape: ClusterShape, prices: float) -> timedelta:
-    """How long before `total` a run stops whose machines cost so much per hour."""
+def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta:
+    """How long before `total` a run stops whose machines cost so much per hour, and whose outputs
+    take so many seconds."""
     budget = shape.budget
     assert budget is not None and budget.total is not None, "only a total has one"  # noqa: PT018
     if budget.margin is not None:
         return budget.margin
     margin = MARGIN + max((group.boot.stop_time for group in shape.groups), default=timedelta(0))
-    return min(margin, _time_for(budget.total * MARGIN_SHARE, prices)) if prices else margin
+    fetches = timedelta(seconds=fetch_s)
+    if not prices:
+        return margin + fetches
+    lasts = _time_for(budget.total, prices)
+    return min(margin, lasts * MARGIN_SHARE) + min(fetches, lasts * FETCHES_SHARE)
 
 
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
     """A total that was lowered below the spend cannot be kept, so it does not cut the margin."""
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
-    return margin_of(shape, 0.0 if is_beyond else prices)
+    return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)
 
 
 def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:

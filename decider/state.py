@@ -25,6 +25,7 @@ from cluster_reconciler.messages import (
     NodeIntent,
     NodeRecord,
     NodeStage,
+    NotFetched,
     OperationId,
     OperationKind,
     SessionObservation,
@@ -270,6 +271,19 @@ def owes_outputs(node: ManagedNode) -> bool:
     if life is None or not life.has_run or life.is_misplaced or not lifecycle_of(node).outputs:
         return False
     return life.fetch is None or type(life.fetch) is Fetching
+
+
+def keeps_disk(node: ManagedNode) -> bool:
+    """Whether its machine can wait at the price of its disk.  Then only the user gives it up."""
+    return (lease := node.record.lease) is not None and lease.metadata.stopped_price is not None
+
+
+def owes_result(node: ManagedNode) -> bool:
+    """Whether such a machine may know how its job has ended, and is still to be asked."""
+    life = node.life
+    if life is None or not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
+        return False
+    return keeps_disk(node)
 
 
 def outputs_folder(node: ManagedNode) -> str:

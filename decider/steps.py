@@ -20,7 +20,13 @@ from cluster_reconciler.decider.plan import (
     Reap,
     Restart,
 )
-from cluster_reconciler.decider.state import DELETING, FAILED, ManagedNode, needs_repair
+from cluster_reconciler.decider.state import (
+    DELETING,
+    FAILED,
+    ManagedNode,
+    needs_repair,
+    owes_result,
+)
 from cluster_reconciler.messages import (
     BootSpec,
     BootstrapConvergenceObserved,
@@ -78,12 +84,13 @@ def is_deleting(node: ManagedNode) -> bool:
 
 def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
     """Whether cancels have failed for `cancel_timeout`.  Then the lease is destroyed all the same:
-    a machine that does not answer must not be paid for ever."""
+    a machine that does not answer must not be paid for ever.  See also `owes_result`."""
     return (
         node.record.lease is not None
         and node.cancel_failures > 0
         and node.cancel_deadline is not None
         and node.cancel_deadline <= now
+        and not owes_result(node)
     )
 
 

@@ -30,6 +30,7 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.renting import (
     Diagnoses,
     FindsNamesakes,
+    HasTimers,
     Prices,
     RefusesGroups,
     Rents,
@@ -69,6 +70,7 @@ class Capabilities(Struct, frozen=True):
     stop_time: LimitsStopTime | None = None
     syncs: SyncsNodes | None = None
     takeover: KeepsNodes | None = None
+    timers: HasTimers | None = None
     usage: MeasuresNodes | None = None
 
     boot_options: Collection[str] = ()

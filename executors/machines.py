@@ -112,6 +112,8 @@ class Machine(Struct, frozen=True):
     wait_kind: WaitKind | None = None
     """With `is_queued`, at a scheduler: QUEUE, or SCHEDULER once only its start is left.  None: see
     `Wait.kind`."""
+    price_stopped: float | None = None
+    """See `Offer.price_stopped`.  None: that of its offer."""
 
 
 class Pace(Struct, frozen=True):
@@ -147,6 +149,9 @@ class Traits(Struct, frozen=True):
     node of a cluster with a shared home.  Outputs and results are read there, then removed."""
     noun: str = "its machine"
     """What messages put before a machine's id, such as "pod"."""
+    self_stop: str = ""
+    """As `self_destruct`, but the machine stops and keeps its disk.  It needs the methods of
+    `Resumes` and `Stops`, and is used where an order has `keeps_disk`."""
 
 
 class Order(Struct, frozen=True):
@@ -159,6 +164,8 @@ class Order(Struct, frozen=True):
     script: str = ""
     """A script for /bin/sh that the machine must run as root at every boot.  It starts the timer
     for `Traits.self_destruct` in the background, has no secret, and is at most 2500 bytes long."""
+    keeps_disk: bool = False
+    """Its script may run `Traits.self_stop`.  Never set for a spot offer."""
 
 
 class OfferGone(ProviderError):
@@ -212,6 +219,13 @@ class Resumes(Protocol):
     def resume(self, machine: str) -> None:
         """Ask for the start of a machine that `can_resume`, and do not wait.  It is repeated while
         the machine is stopped.  The text of a `ProviderError` is shown."""
+
+
+class Stops(Protocol):
+    """For a `Machines` with `Traits.self_stop`."""
+
+    def stop(self, machine: str) -> None:
+        """Ask for its stop with its disk, and do not wait.  It is repeated while it is alive."""
 
 
 @runtime_checkable

@@ -16,10 +16,16 @@ from cluster_reconciler.messages import (
     CreateDeferred,
     DesiredNodeShape,
     LogicalNodeSpec,
+    RateObserved,
     RunNodeGroupSpec,
 )
 
 Prices = Literal["free", "known", "unknown"]
+
+BY_ITS_TIMER = (
+    "its timer has probably destroyed it, with its files, because the reconciler was away for "
+    'longer than `unattended`; with unattended = "finish", an on-demand machine stops instead'
+)
 
 
 class Offer(Struct, frozen=True):
@@ -40,6 +46,8 @@ class Offer(Struct, frozen=True):
     """False: the offer can be rented many times, as an instance type can."""
     details: Mapping[str, str] = {}
     """Further columns for people, such as the price of traffic."""
+    price_stopped: float | None = None
+    """US dollars per hour for its disk while it is stopped."""
 
 
 class Finding(Struct, frozen=True):
@@ -61,6 +69,14 @@ def failed_check(
     return Finding(topic, "warning" if is_passing else "error", said.cause, said.advice or advice)
 
 
+def without_limit(group: str) -> str:
+    """Why a job cannot be left alone on a rented machine."""
+    return (
+        f'with unattended = "finish", nothing would end the bill of a hanging job of {group}; '
+        "set budget.total, or give the group a time_limit"
+    )
+
+
 @runtime_checkable
 class Diagnoses(Protocol):
     """Optional: a provider, or a `Machines`, that `doctor` can check."""
@@ -76,6 +92,25 @@ class RefusesGroups(Protocol):
 
     def refuses(self, group: RunNodeGroupSpec) -> str | None:
         """The cause and what to do, or None.  Asked for groups with a lifecycle; return at once."""
+
+
+class Alone(Struct, frozen=True):
+    """What the timer of a job's machine does without a reconciler."""
+
+    lets_finish: bool
+    """The job runs to its end first."""
+    keeps_disk: bool
+    """The machine then stops, and does not destroy itself."""
+    after: timedelta
+    """From the end of that job, or else from the reconciler's."""
+
+
+@runtime_checkable
+class HasTimers(Protocol):
+    """Optional: a provider that `Rents`, and tells more than `ends_after`."""
+
+    def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
+        """None: it is no job, or its machine has no timer."""
 
 
 class Namesake(Struct, frozen=True):
@@ -118,6 +153,12 @@ class Spending(Protocol):
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
         """The machine is billed at this rate from now on, as when it has booted or was stopped."""
 
+    def has_total(self) -> bool:
+        """Whether the run's budget has a `total`."""
+
+    def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
+        """As `costs`, with what else the machine has told."""
+
 
 class NoSpending:
     """The `Spending` of a provider that no cluster uses yet."""
@@ -130,6 +171,13 @@ class NoSpending:
         """None."""
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
+        """Does nothing."""
+
+    def has_total(self) -> bool:
+        """False."""
+        return False
+
+    def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
         """Does nothing."""
 
 
@@ -156,7 +204,7 @@ class Rents(Protocol):
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
         """How long such a machine lasts at most without a reconciler, if the budget does not end it
-        sooner.  None: it stays until somebody destroys it."""
+        sooner.  None: it stays until somebody destroys it.  `UNTIL_SPENT`: only the budget does."""
 
     def watch_spending(self, spending: Spending) -> None:
         """Called once, before the first create."""

@@ -16,7 +16,7 @@ from cluster_reconciler.messages.ids import (
     RunId,
     SwactorId,
 )
-from cluster_reconciler.messages.money import IS_FREE, PRICE, RENTED_AT, as_price
+from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED_AT, as_price
 from cluster_reconciler.messages.shape import LogicalNodeSpec
 
 
@@ -97,6 +97,11 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
     def price(self) -> float | None:
         """The full price per hour.  None: it is not told.  0: it is unusable."""
         return as_price(self.texts[PRICE]) if PRICE in self.texts else None
+
+    @property
+    def stopped_price(self) -> float | None:
+        """Per hour; see `KEEPS_DISK`.  None: it keeps no disk.  0: the price is unknown."""
+        return as_price(self.texts[KEEPS_DISK]) if KEEPS_DISK in self.texts else None
 
     @property
     def is_rented(self) -> bool:

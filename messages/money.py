@@ -16,10 +16,15 @@ RENTED_AT = "rented_at"
 """The key that has the time of its create, in ISO 8601 with an offset.  It marks a rented lease."""
 IS_FREE = "is_free"
 """The key that a rented lease has if it costs nothing, as on a shared cluster."""
+KEEPS_DISK = "keeps_disk"
+"""The key that a lease has if its machine stops, and is never given up, while it holds a job's
+result.  Its value is the hourly price of the stopped machine, or empty if that is unknown."""
 MAX_PRICE = "max_price"
 """The key of `DesiredNodeShape.options` that has the highest price of one machine."""
 
 MARGIN = timedelta(minutes=5)
+UNTIL_SPENT = timedelta(days=3650)
+"""How long a machine lasts without a reconciler if only `total` limits its job."""
 RENTALS_MAX = 3
 """After so many machines in a row without a login, a job fails and a service pauses."""
 
@@ -33,7 +38,7 @@ class Budget(Struct, frozen=True, gc=False, omit_defaults=True):
     """Before the estimated spend reaches this, the run fetches its outputs and ends."""
     margin: timedelta | None = None
     """How long before `total` is reached the run stops.  Default: 5 minutes and the longest
-    `stop_time`, but at most a fifth of the time that `total` pays for."""
+    `stop_time`, but at most a fifth of the time that `total` pays for.  Large outputs add to it."""
 
 
 class Spend(Struct, frozen=True, gc=False):
@@ -51,6 +56,10 @@ class Spend(Struct, frozen=True, gc=False):
     """When the budget stops the run, if the rate stays as it is."""
     is_spent: bool = False
     """The budget has stopped the run."""
+    keep_disks: int = 0
+    """How many machines stop with their disks when no reconciler is there; see `KEEPS_DISK`."""
+    disks_per_day: float = 0.0
+    """What they cost then, as far as that is known."""
 
 
 def dollars(amount: float) -> str:

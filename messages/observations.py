@@ -114,6 +114,10 @@ class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     per_hour: float
     unseen: timedelta = timedelta(0)
     """It has also been billed for this time, during which the driver's clock stood still."""
+    so_far: float | None = None
+    """What it has cost until now, if its own record of its stops corrects the estimate."""
+    fetch_s: int | None = None
+    """The seconds that a fetch of its outputs would take now, if they have been measured."""
 
 
 @final

@@ -66,7 +66,7 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.plan import ALLOCATED, Amend
-from cluster_reconciler.decider.state import DELETING, owes_outputs
+from cluster_reconciler.decider.state import DELETING, keeps_disk, owes_outputs
 from cluster_reconciler.decider.stop_order import NO_ORDER, awaited_until, with_wait_limit
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -405,7 +405,8 @@ class Driver:
                 self.drain(status=self.status(now))
         elif step is BudgetStep.GIVE_UP:
             for node_id, node in self.state.nodes.items():
-                if node.bill and node.intent is DELETING and owes_outputs(node):
+                is_owed = node.intent is DELETING and owes_outputs(node)
+                if is_owed and node.bill and not keeps_disk(node):
                     self._outputs.append(Tell(NodeObserved(node_id, node.attempt, NO_MONEY)))
 
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:

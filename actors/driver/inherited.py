@@ -56,6 +56,8 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     """It is not listed as live, and was past its boot then, so its rate has not risen."""
     costs_nothing: bool = False
     """From now on, because it is gone.  To confirm that can take minutes."""
+    stopped_price: float = 0.0
+    """Per hour, for the time after `lasts`."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -78,7 +80,9 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
         spec = wanted if wanted is not None and wanted == one.spec else one.spec
         node = _first_node(one, spec, now, retry)
         if one.bill is not None:
-            bill = one.bill.after_absence(now, one.lasts, keeps_rate=one.keeps_rate)
+            bill = one.bill.after_absence(
+                now, one.lasts, one.stopped_price, keeps_rate=one.keeps_rate
+            )
             node = replace(node, bill=replace(bill, rate=0.0) if one.costs_nothing else bill)
             account = account.changed(spec.group_id, None, node.bill, now)
         driver.state.nodes[node_id] = node

@@ -22,6 +22,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     is_live,
     is_released,
+    keeps_disk,
     lifecycle_of,
     owes_outputs,
 )
@@ -171,7 +172,8 @@ class Lives:
     def _fetch(self, node: ManagedNode, life: Life) -> Wait | None:
         if node.record.lease is None or life.may_run or not owes_outputs(node):
             return None
-        until = later(life.stuck_since or self._now, lifecycle_of(node).fetch_timeout)
+        timeout = lifecycle_of(node).fetch_timeout
+        until = None if keeps_disk(node) else later(life.stuck_since or self._now, timeout)
         what = "the fetch of its outputs"
         if type(life.fetch) is Fetching:
             return Wait(f"{what}: {progress_text(life.fetch)}", until, WaitKind.FETCH)

@@ -31,6 +31,8 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
     due = None if account.stop else budget_step(account, shape, now)[1]
     machines = sum(share.machines for share in account.groups.values())
     stops_in = timedelta(seconds=round((due - now).total_seconds())) if due else None
+    prices = (n.record.lease.metadata.stopped_price for n in state.nodes.values() if n.record.lease)
+    disks = [price for price in prices if price is not None]
     return Spend(
         round(account.spent(now), 6),
         account.prices / MICRO,
@@ -39,6 +41,8 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
         shape.budget,
         stops_in,
         is_spent=account.used_up > 0,
+        keep_disks=len(disks),
+        disks_per_day=round(24 * sum(disks), 6),
     )
 
 

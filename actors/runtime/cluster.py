@@ -59,7 +59,7 @@ from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import FoundMachines
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.decider.state import owes_outputs
+from cluster_reconciler.decider.state import owes_outputs, owes_result
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.outages import Unchecked
@@ -361,7 +361,7 @@ class Cluster:
         if self.is_draining:
             self._drain.limit_rescues(timedelta(0))
         for node_id, node in self._assembly.state().nodes.items():
-            if node.intent is NodeIntent.DELETING and owes_outputs(node):
+            if node.intent is NodeIntent.DELETING and (owes_outputs(node) or owes_result(node)):
                 self._actor.tell(NodeObserved(node_id, node.attempt, OutputsAbandoned()))
 
     def _order_with_code(self, order: OrderNodes) -> None:

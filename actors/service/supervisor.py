@@ -577,6 +577,8 @@ class Supervisor:
             return
         if self._settings.drain_timeout is DRAIN_TIMEOUT:
             most += ", or longer while outputs arrive"
+            if (budget := self._cluster.shape.budget) and budget.total is not None:
+                most += " and budget.total lasts"
         self._listener.say(f"stopping all nodes and fetching their outputs, {most}")
 
     def _tell_drain_waits(self, drained: threading.Event, limit: timedelta) -> None:

@@ -41,6 +41,7 @@ from cluster_reconciler.messages import (
     Spend,
 )
 from cluster_reconciler.messages.addresses import Addresses
+from cluster_reconciler.messages.money import MARGIN, UNTIL_SPENT
 
 VERSION = 5
 """The latest.  A file gets the lowest version that can express it: see `version_of`."""
@@ -83,6 +84,18 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     bill: Bill | None = None
     """Its `since` is the latest time at which the writer is known to have run."""
 
+    @property
+    def stopped_price(self) -> float | None:
+        """See `LeaseMetadata`."""
+        return self.lease.metadata.stopped_price if self.lease else None
+
+    def cost_alone(self, now: datetime, lasts: timedelta | None) -> float:
+        """See `Stored.spend`.  A machine that was being ended has kept its rate."""
+        if self.bill is None:
+            return 0.0
+        keeps_rate, disk = self.ending and not self.bill.rate, self.stopped_price or 0.0
+        return self.bill.after_absence(now, lasts, disk, keeps_rate=keeps_rate).before
+
 
 class Stored(Struct, frozen=True):
     """What the file says."""
@@ -118,7 +131,7 @@ class Stored(Struct, frozen=True):
         total = self.shape.budget.total if self.shape.budget else None
         left = (total or 0.0) - self.spent - sum(bill.before for bill in bills)
         if lasts is None or not bills or left <= 0:
-            return lasts
+            return MARGIN if bills and lasts == UNTIL_SPENT else lasts
         return HOUR * min(lasts / HOUR, left / sum(bill.price for bill in bills))
 
     def spend(self, now: datetime, lasts: timedelta | None = None) -> Spend | None:
@@ -127,7 +140,8 @@ class Stored(Struct, frozen=True):
         bills, lasts = [one.bill for one in self.attempts if one.bill], self.lasts(lasts)
         if not (bills or self.spent or self.shape.budget):
             return None
-        total = self.spent + sum(bill.after_absence(now, lasts).before for bill in bills)
+        total = self.spent + sum(one.cost_alone(now, lasts) for one in self.attempts)
+        disks = [one.stopped_price for one in self.attempts if one.stopped_price is not None]
         running = [bill.price for bill in bills if lasts is None or now - bill.since < lasts]
         return Spend(
             round(total, 6),
@@ -135,6 +149,8 @@ class Stored(Struct, frozen=True):
             len(running),
             budget=self.shape.budget,
             is_spent=self.used_up > 0,
+            keep_disks=len(disks),
+            disks_per_day=round(24 * sum(disks), 6),
         )
 
     def nodes_with_lives(self, now: datetime) -> dict[LogicalNodeId, ManagedNode]:

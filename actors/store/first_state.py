@@ -247,7 +247,8 @@ def _with_end(
         was_used = entry.ready or (entry.life is not None and entry.life.has_run)
         has_ended = is_old and was_used and bool(listing.leases) and not machines
         lasts = stored.lasts(listing.ends_after(node.spec))
-        node = replace(node, lasts=lasts, costs_nothing=has_ended)
+        disk = (entry.stopped_price or 0.0) if machines else 0.0
+        node = replace(node, lasts=lasts, costs_nothing=has_ended, stopped_price=disk)
     return replace(one, node=node, has_stopped=bool(machines))
 
 

@@ -23,9 +23,11 @@ from cluster_reconciler.decider.state import (
     ENDPOINT_KNOWN,
     ManagedNode,
     is_live,
+    keeps_disk,
     lifecycle_of,
     outputs_folder,
     owes_outputs,
+    owes_result,
     without_session,
 )
 from cluster_reconciler.messages import (
@@ -144,7 +146,7 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
     if not _may_have_succeeded(node, life):
         return fold_stopped(node, life, None, now)
     since = life.stuck_since or now
-    if now >= later(since, lifecycle_of(node).resume_timeout):
+    if now >= later(since, lifecycle_of(node).resume_timeout) and not keeps_disk(node):
         stopped = replace(life, may_run=False, stuck_since=None)
         if owes_outputs(node):  # The fetch would wait for the same start once more.
             return _unless_stuck(node, replace(stopped, stuck_since=since), _STAYS_OFF, now)
@@ -166,7 +168,7 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
     if life.is_setup or not lifecycle_of(node).is_job or type(life.fetch) is NotFetched:
         return False
     if life.end.cause is EndCause.STOPPED:
-        return owes_outputs(node)
+        return owes_outputs(node) or owes_result(node)
     return life.end.cause in _UNHEARD
 
 
@@ -184,7 +186,9 @@ def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
         return False
     if known.cause is EndCause.STOPPED:
         return end.cause in _OWN_ENDS
-    return end.is_success and known.cause in _UNHEARD
+    # A machine that has stopped after its job was not lost, whatever the job's result is.
+    is_told = end.is_success or (keeps_disk(node) and end.cause not in _UNHEARD)
+    return is_told and known.cause in _UNHEARD
 
 
 def fold_failed_stop(
@@ -276,7 +280,7 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
 
 def _unless_stuck(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
-    if now < later(since, timeout):
+    if now < later(since, timeout) or keeps_disk(node):
         return replace(node, life=replace(life, stuck_since=since))
     reason = f"no progress within fetch_timeout ({timeout.total_seconds():g} s): {why}"
     return abandon_outputs(node, life, reason)

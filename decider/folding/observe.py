@@ -24,6 +24,7 @@ from cluster_reconciler.decider.state import (
     Missing,
     has_ambiguous_start,
     owes_outputs,
+    owes_result,
 )
 from cluster_reconciler.messages import (
     BootstrapFacts,
@@ -78,7 +79,12 @@ def fold(
         return abandon_outputs(node, node.life, observation.reason)
     if type(observation) is RateObserved:
         assert node.bill is not None, "refusal lets it through only with a bill"
-        return replace(node, bill=node.bill.at_rate(observation.per_hour, now, observation.unseen))
+        bill = node.bill.at_rate(observation.per_hour, now, observation.unseen)
+        if observation.so_far is not None:
+            bill = replace(bill, before=observation.so_far)
+        if observation.fetch_s is not None:
+            bill = replace(bill, fetch_s=observation.fetch_s)
+        return replace(node, bill=bill)
     if type(observation) is Saved:
         assert node.life is not None, "refusal lets it through only for a life"
         return fold_saved(node, node.life, observation, now)
@@ -100,7 +106,7 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
     if type(observation) is NodeMissing:
         return _loss_refusal(node) or _missing_refusal(node)
     if type(observation) is OutputsAbandoned:
-        is_owed = node.intent is DELETING and owes_outputs(node)
+        is_owed = node.intent is DELETING and (owes_outputs(node) or owes_result(node))
         return None if is_owed else "the node waits for no fetch"
     if type(observation) is CleanupUnblocked:
         waits = node.intent is DELETING and node.retry.next_effect_at is not None

@@ -25,9 +25,10 @@ from cluster_reconciler.decider.state import (
     is_evicted,
     is_live,
     lifecycle_of,
+    owes_result,
 )
 from cluster_reconciler.decider.steps import due, holds_nothing
-from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
+from cluster_reconciler.messages import EndCause, LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
@@ -52,7 +53,7 @@ class Condition(Enum):
     BUSY = auto()
     """A command or a setup may run."""
     IN_STEP = auto()
-    """Its command runs, or has succeeded."""
+    """Its command runs, has succeeded, or has a result that waits on a stopped machine."""
     DONE = auto()
     """Its command has succeeded, and nothing of it runs."""
     MAY_BE_DONE = auto()
@@ -329,7 +330,9 @@ def _conditions(
     outdated = wanted is None or is_outdated(node, wanted, desired)
     concluded = life.result is not None and not outdated
     rests, has_machine = concluded and is_gone, node.pending is not None or not holds_nothing(node)
-    in_step = not outdated and not life.is_setup and (life.runs or life.has_succeeded)
+    # A member whose machine has stopped by itself may just have finished before the others.
+    is_unread = life.end is not None and life.end.cause is EndCause.LOST and owes_result(node)
+    in_step = not outdated and not life.is_setup and (life.runs or life.has_succeeded or is_unread)
     done = life.has_succeeded and not life.may_run
     if spec is None:
         is_settled = is_gone and is_kept(node, desired)

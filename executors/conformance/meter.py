@@ -74,6 +74,13 @@ class Meter:
         """See `Spending`."""
         return True
 
+    def has_total(self) -> bool:
+        """See `Spending`."""
+        return True
+
+    def corrects(self, identity: AttemptIdentity, observed: object) -> None:
+        """See `Spending`.  The estimate stays on the high side."""
+
     def seconds_left(self) -> float:
         """See `Spending`.  Many laws never log in, so a timer cannot be shortened when the next
         machine comes.  Each is therefore set as if the most machines ran at the highest price."""

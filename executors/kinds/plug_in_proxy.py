@@ -16,6 +16,7 @@ from cluster_reconciler.executors.machines import (
     Prepaid,
     Resumes,
     Sells,
+    Stops,
     Throttled,
     traits_of,
 )
@@ -66,6 +67,8 @@ class PlugInProxy:
             protocols += [HasAccountKeys, Prepaid, Resumes]
             if self.traits.sells:
                 protocols.append(Sells)
+            if self.traits.self_stop:
+                protocols.append(Stops)
         for name in {name for protocol in protocols for name in vars(protocol)}:
             if not name.startswith("_") and hasattr(inner, name):
                 value = getattr(inner, name)

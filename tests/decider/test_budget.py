@@ -13,7 +13,7 @@ from cluster_reconciler.decider.folding.results import after_operation
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Budget
-from cluster_reconciler.messages.money import PRICE, RENTED_AT, as_price, dollars
+from cluster_reconciler.messages.money import KEEPS_DISK, PRICE, RENTED_AT, as_price, dollars
 from tests.kits.decider.broken.budget import BROKEN_BUDGET, HOUR, MINUTE, Rented, new_node
 from tests.kits.decider.lives_kit import World, gang, job, service
 
@@ -244,6 +244,44 @@ def test_a_fetch_that_would_pass_the_total_is_given_up(is_down):
     assert world.provider.cost < 1
     assert "set a longer budget.margin" in world.told("warning")[-1]
     assert world.status().spend.is_spent != is_down
+
+
+def test_the_total_gives_up_no_outputs_of_a_machine_that_keeps_its_disk():
+    budget = Budget(total=1, margin=MINUTE)
+    world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
+    world.node("g-0").record.lease.provider_metadata[KEEPS_DISK] = "0.01"
+
+    world.run(61 * MINUTE)
+
+    spend = world.status().spend
+    assert (len(world.live), world.seconds_left(), spend.disks_per_day) == (1, timedelta(0), 0.24)
+
+
+@pytest.mark.parametrize(("fetch_s", "more_s"), [(1200, 1200), (10**6, 2.5 * 3600)])
+def test_the_default_margin_follows_the_size_of_the_outputs(fetch_s, more_s):
+    world = Rented(job(outputs=("model.pt",)), budget=Budget(total=10))
+    before = world.status().spend.stops_in
+
+    world.cluster.observe("g-0", 1, msg.RateObserved(1.0, fetch_s=fetch_s))
+    world.settle()
+
+    assert (before - world.status().spend.stops_in).total_seconds() == pytest.approx(more_s, abs=1)
+
+
+def test_a_machine_that_tells_of_its_stop_corrects_the_estimate():
+    world = Rented(group("g", 1), prices=(2.0,))
+    world.run(10 * HOUR)
+
+    world.cluster.observe("g-0", 1, msg.RateObserved(2.0, so_far=6.5))
+    world.run(HOUR)
+
+    assert world.status().spend.total == pytest.approx(8.5, abs=0.001)
+
+
+def test_after_its_timer_an_unwatched_machine_costs_only_its_disk():
+    bill = Bill(2.0, 2.0, T0).after_absence(T0 + 10 * HOUR, 3 * HOUR, 0.1)
+
+    assert bill.before == pytest.approx(6.7)
 
 
 def test_a_total_that_is_lowered_below_the_spend_still_leaves_time_for_the_fetch():

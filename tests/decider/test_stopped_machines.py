@@ -12,6 +12,7 @@ from cluster_reconciler.messages import (
     NodeObserved,
     OutputsAbandoned,
 )
+from cluster_reconciler.messages.money import KEEPS_DISK
 from tests.kits.decider.lives_kit import World, gang, job, service
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -136,3 +137,81 @@ def test_an_exit_that_was_heard_is_not_asked_for_again():
     world.exit("g-0")
 
     assert (machine.stops, world.states) == (1, {"g-0": "succeeded"})
+
+
+# -- machines that keep their disks ---------------------------------------------------------------
+
+
+def keeping(*groups):
+    world = World(*groups)
+    world.node("g-0").record.lease.provider_metadata[KEEPS_DISK] = "0.01"
+    return world
+
+
+@pytest.mark.parametrize("fault", [MachineOff("it is off"), ProviderError("it is silent")])
+@pytest.mark.parametrize("outputs", [(), MODEL])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_kept_result_outlasts_every_timeout(fault, outputs, is_down):
+    world = keeping(job(outputs=outputs, fetch_timeout=10))
+    machine = Machine(world)
+    machine.fault = fault
+
+    if is_down:
+        world.cluster.tell(Drain())
+    else:
+        machine.is_lost()
+    world.run(100)
+    assert world.live
+    machine.starts_after(0)
+
+    assert (world.commands(), bool(world.live)) == ([(1, "run")], False)
+    assert is_down or world.states == {"g-0": "succeeded"}
+
+
+def test_kept_outputs_outlast_fetch_timeout():
+    world = keeping(job(outputs=MODEL, fetch_timeout=5))
+    world.provider.script.fetch("g-0").play(lambda *_: Fetching(), None)
+
+    world.exit("g-0")
+    world.run(30)
+
+    assert (bool(world.live), world.status("g-0").until) == (True, None)
+
+
+def test_a_kept_failure_has_its_own_cause():
+    world = keeping(job(restart="never"))
+    machine = Machine(world, 3)
+
+    machine.is_lost()
+    machine.starts_after(5)
+
+    assert (world.states, world.node("g-0").life.end.exit_code) == ({"g-0": "failed"}, 3)
+
+
+@pytest.mark.parametrize("outputs", [(), MODEL])
+def test_the_user_can_abandon_a_kept_result(outputs):
+    world = keeping(job(outputs=outputs))
+    Machine(world)
+    world.cluster.tell(Drain())
+    world.run(5)
+
+    world.cluster.tell(NodeObserved("g-0", 1, OutputsAbandoned()))
+    world.run(1)
+
+    assert not world.live
+
+
+@pytest.mark.parametrize(("code", "starts"), [(0, 1), (3, 2)])
+def test_a_gang_runs_on_until_the_result_of_a_stopped_member_is_read(code, starts):
+    world = keeping(gang(count=2, outputs=MODEL))
+    machine = Machine(world, code)
+
+    machine.is_lost()
+    world.run(100)
+    assert "g-1" in world.running
+    machine.starts_after(0)
+
+    assert len(world.commands("g-1")) == starts
+    if code == 0:
+        world.exit("g-1")
+        assert {*world.states.values()} == {"succeeded"}

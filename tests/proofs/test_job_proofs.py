@@ -96,7 +96,7 @@ def forget_creates_in_doubt(put):
 
 
 def leave_no_margin(put):
-    put(budget, "margin_of", lambda _shape, _prices: timedelta(seconds=-5))
+    put(budget, "margin_of", lambda *_: timedelta(seconds=-5))
 
 
 def forget_the_spend(put):

@@ -22,12 +22,12 @@ def agree(
     quote: Quote, options: Options, output: Output, is_over: Callable[[], bool] = lambda: False
 ) -> None:
     """Raises RequestRefused unless it is to be paid.  `is_over` ends the question."""
-    is_managed = getattr(options, "service", False)
-    asks = not (options.yes or is_managed) and bool(quote.machines or quote.repeats)
+    is_managed, has_agreed = getattr(options, "service", False), getattr(options, "yes", False)
+    asks = not (has_agreed or is_managed) and bool(quote.machines or quote.repeats)
     # A question that nobody sees, or that stops a job of the shell's background, would hang.
     asks = asks and sys.stdin.isatty() and sys.stderr.isatty()
     asks = asks and not is_in_background(sys.stdin.fileno())
-    if quote.repeats and not asks and (is_managed or not options.yes):
+    if quote.repeats and not asks and (is_managed or not has_agreed):
         by_hand = "start it once with `up -d --yes`" if is_managed else "add --yes"
         raise BudgetUsedUp(f"{quote.repeats}; change budget.total, or {by_hand}")
     lines = quote_lines(quote)[0 if asks or not options.quiet else len(quote.lines) :]

@@ -27,6 +27,8 @@ def view_of(spend: Spend | None) -> SpendView | None:
         budget.total,
         None if spend.stops_in is None else spend.stops_in.total_seconds(),
         is_spent=spend.is_spent,
+        keep_disks=spend.keep_disks,
+        disks_per_day=spend.disks_per_day,
     )
 
 
@@ -86,13 +88,30 @@ def cost_line(spend: SpendView) -> str:
         parts.append(spent_text(spend))
     if spend.stops_in is not None:
         parts.append(f"the budget stops the run in {about(spend.stops_in)}")
+    if spend.keep_disks:
+        parts.append(disks_text(spend.keep_disks, spend.disks_per_day))
     return "cost: " + "; ".join(parts)
+
+
+def disks_text(machines: int, per_day: float) -> str:
+    """What so many machines cost while they are stopped.  0: that is not known."""
+    price = f"{dollars(per_day)} a day" if per_day else "what the provider asks"
+    return f"stopped, {'its disk costs' if machines == 1 else 'their disks cost'} {price}"
 
 
 def billing_text(spend: SpendView | None) -> str:
     """For machines that no reconciler keeps.  Empty: none is rented."""
     if spend is None or (spend.ends_in is None and not spend.machines + spend.unpriced):
         return ""
+    if spend.keep_disks and spend.ends_in is not None:
+        disks = disks_text(spend.keep_disks, spend.disks_per_day)
+        if not spend.ends_in:
+            return (
+                f"its machines should have stopped by now; {disks}, until the results are fetched"
+            )
+        rate = f" {dollars(spend.per_hour)} per hour" if spend.machines else ""
+        when = f"minutes after their jobs end, in {about(spend.ends_in)} at the latest"
+        return f"its machines bill{rate} until they stop, {when}; {disks}"
     if spend.ends_in == 0:
         return "its machines should have destroyed themselves by now, and bill on if they have not"
     if not spend.machines + spend.unpriced:

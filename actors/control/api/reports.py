@@ -37,9 +37,13 @@ class SpendView(Struct, frozen=True):
     stops_in: float | None = None
     """When the budget stops the run, if the rate stays as it is."""
     ends_in: float | None = None
-    """Without a reconciler: when the machines destroy themselves at the latest.  None: never."""
+    """Without a reconciler: when the last machine destroys itself or stops.  None: never."""
     is_spent: bool = False
     """The budget has stopped the run."""
+    keep_disks: int = 0
+    """How many machines stop and keep their disks when no reconciler is there."""
+    disks_per_day: float = 0.0
+    """What they cost then, as far as that is known."""
 
 
 class Quote(Struct, frozen=True, tag_field="type", tag="quote"):

@@ -69,6 +69,14 @@ class RunSpending:
         """See `Spending`."""
         self._observed(identity, RateObserved(per_hour))
 
+    def has_total(self) -> bool:
+        """See `Spending`."""
+        return (budget := self._shape().budget) is not None and budget.total is not None
+
+    def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
+        """See `Spending`."""
+        self._observed(identity, observed)
+
     def note_lag(self, lag: Callable[[], timedelta]) -> None:
         """`lag` tells how far the driver's clock is behind the wall clock.  It stands still while
         this machine sleeps, and rented machines bill meanwhile."""

@@ -4,9 +4,9 @@ Nothing is ended here.  The driver does that, while it attaches to the other nod
 """
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
@@ -37,6 +37,7 @@ from cluster_reconciler.actors.store.file import (
 )
 from cluster_reconciler.actors.store.first_state import (
     EarlierAttempt,
+    FirstState,
     Listing,
     first_state,
     unknown_spec,
@@ -46,6 +47,7 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import said
 from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.renting import BY_ITS_TIMER
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,
@@ -92,6 +94,7 @@ def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) 
         first = first_state(stored, listings, shape, refused=aside is not None)
         news = ((one.identity, one.node.spec, one.lease) for one in first.attempts)
         _expect(providers, (one for one in news if told.get(one[0]) != one[1:]))
+        warnings += _ended_by_timers(first, listings)
         left = tuple(map(_left, first.without_provider))
         for kind in sorted({one.provider for one in left}):
             named = some_of([one.lease_id or one.node for one in left if one.provider == kind])
@@ -102,6 +105,15 @@ def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) 
         store.notes = (stored.notes if stored else {}) | store.notes
         resumed = Resumed(store, first, aside, tuple(warnings), left)
         return Takeover(first.first_attempt, listed, beyond, locks.pop_all(), resumed)
+
+
+def _ended_by_timers(first: FirstState, listings: Mapping[ProviderKind, Listing]) -> Iterator[str]:
+    for one in first.attempts:
+        node, bill = one.node, one.node.bill
+        if bill is not None and node.lasts is not None and not (one.is_listed or node.ending):
+            away, alone = datetime.now(UTC) - bill.since, listings[node.spec.provider].unattended
+            if alone is not None and away > min(alone, node.lasts):
+                yield f"the machine of {one.identity.node} is gone; {BY_ITS_TIMER}"
 
 
 def _read(

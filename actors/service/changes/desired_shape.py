@@ -15,7 +15,7 @@ from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.runtime.snapshots import Edit
 from cluster_reconciler.actors.service.changes import live_settings
 from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrors
-from cluster_reconciler.actors.service.costs.quotes import quote_change
+from cluster_reconciler.actors.service.costs.quotes import quote_change, refuse_unlimited
 from cluster_reconciler.actors.service.phase import RunPhase
 from cluster_reconciler.actors.service.run_results import has_jobs
 from cluster_reconciler.actors.shapes.comparison import (
@@ -152,8 +152,11 @@ class DesiredShape:
         return replace(report, nodes=plans, counts=counts)
 
     def shape_for(self, new: LoadedShape, *, keeps_scales: bool) -> ClusterShape:
-        """What the cluster would get."""
-        running = self.cluster.shape
+        """What the cluster would get.  Raises RequestRefused."""
+        running, providers = self.cluster.shape, self.cluster.internals.providers
+        by_option = self.finishes_jobs and new.unattended == self.file.unattended
+        finishes = new.finishes_jobs or (by_option and not self.file.finishes_jobs)
+        refuse_unlimited(new.shape, providers, finishes=finishes)
         shape = with_scales(new.shape, self.file.shape, running) if keeps_scales else new.shape
         return successor(running, shape)
 

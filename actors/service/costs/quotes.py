@@ -8,7 +8,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.costs import about
+from cluster_reconciler.actors.control.api.costs import about, disks_text
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.runtime.cluster import Cluster
@@ -31,6 +31,7 @@ from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
 from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.executors.redaction.handed_over import own_machine
+from cluster_reconciler.executors.renting import Alone, without_limit
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ClusterShape,
@@ -38,7 +39,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from cluster_reconciler.messages.money import Budget, dollars
+from cluster_reconciler.messages.money import UNTIL_SPENT, Budget, dollars
 from cluster_reconciler.messages.shape import expand_node_group
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
@@ -93,6 +94,7 @@ def quote_start(
     shape = loaded.shape
     if not (groups := _rented(shape, providers)):
         return None
+    refuse_unlimited(shape, providers, finishes=loaded.finishes_jobs)
     stored = stored and _as_listed(stored, providers)
     now, lasts = datetime.now(UTC), machines_last(shape, providers)
     gone = None if lasts is None else now - lasts
@@ -111,7 +113,22 @@ def quote_start(
     if not is_takeover and (why := bill.margin_too_long(spent)):
         raise RequestRefused(why)
     quote = bill.quote(spent)
-    return replace(quote, lines=(*quote.lines, *bill.alone(lasts, spent))) if background else quote
+    if not (background or loaded.finishes_jobs):
+        return quote
+    return replace(quote, lines=(*quote.lines, *bill.alone(providers, spent)))
+
+
+def refuse_unlimited(shape: ClusterShape, providers: Sequence[Provider], *, finishes: bool) -> None:
+    """Raises RequestRefused if a job would hold off the timer of its machine without end."""
+    if finishes and (shape.budget is None or shape.budget.total is None):
+        for group in _rented(shape, providers):
+            if _left_alone(group, providers) and not lifecycle_of(group).time_limit:
+                raise RequestRefused(without_limit(group.group_id))
+
+
+def _left_alone(group: RunNodeGroupSpec, providers: Sequence[Provider]) -> Alone | None:
+    timers = by_kind(providers, lambda can: can.timers).get(group.provider)
+    return timers.left_alone(expand_node_group(replace(group, count=1))[0]) if timers else None
 
 
 def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
@@ -162,7 +179,7 @@ def _per_hour(price: float | None) -> str:
 
 def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
     """With each rented machine as `ending` that a listing does not show alive.  If a provider gives
-    no listing, the store is believed."""
+    no listing, the store is believed.  One that has stopped with a result is not replaced."""
     run_id = stored.shape.run_id
     rented = {stored.spec_of(one).provider for one in stored.attempts if one.bill}
     begin = partial(begin_call, SHORT_TIMEOUT, "a provider", "list its machines")
@@ -171,10 +188,14 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
         for one in providers
         if one.kind in rented and not stored.draining
     }
-    alive = {}
+    alive, keeping = {}, {one.attempt for one in stored.attempts if one.stopped_price is not None}
     for kind, answer in answers.items():
         with suppress(StartFailed):
-            alive[kind] = {one.identity for one in answer() if one.state is LeaseState.LIVE}
+            alive[kind] = {
+                one.identity
+                for one in answer()
+                if one.state is LeaseState.LIVE or one.identity.attempt in keeping
+            }
     attempts = (
         one
         if (listed := alive.get(stored.spec_of(one).provider)) is None
@@ -191,7 +212,8 @@ def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> I
     for one in (*stored.attempts, *stored.resting) if not stored.draining else ():
         result = one.life.result if one.life else None
         is_done = result is JobResult.SUCCEEDED or (result is not None and not reruns)
-        has_ended = one.ending or bool(gone and one.bill and one.bill.since < gone)
+        is_late = bool(gone and one.bill and one.bill.since < gone) and one.stopped_price is None
+        has_ended = one.ending or is_late
         if is_done or (not has_ended and (one.lease or one.bill)):
             price = one.bill.price if one.bill else None
             yield _Known(stored.spec_of(one), price, is_done, _has_succeeded(one.life))
@@ -244,7 +266,7 @@ class _Bill:
         timeout: timedelta,
     ) -> None:
         self._budget = loaded.shape.budget or Budget()
-        self._shape = loaded.shape
+        self._shape, self._finishes = loaded.shape, loaded.finishes_jobs
         self._rows: Mapping[str, GroupOffers] = {}
         used = {need.group.provider for need in needs}
         self._credits = {
@@ -422,18 +444,46 @@ class _Bill:
                 text += f", and that lasts about {about(credit / rate * 3600)}"
             yield f"{text}; add credit, because its machines are stopped when none is left"
 
-    def alone(self, lasts: timedelta | None, spent: float) -> list[str]:
-        """What becomes of the machines of a background run whose reconciler stays away."""
+    def alone(self, providers: Sequence[Provider], spent: float) -> list[str]:
+        """What becomes of the machines of a run whose reconciler stays away."""
         lead = f"if {own_machine()}, which runs the reconciler, is off, asleep or offline"
-        if lasts is None:
+        if (lasts := machines_last(self._shape, providers)) is None:
             return [f"{lead}, the machines never end by themselves, and bill until `down`"]
-        text = f"{lead}, the machines destroy themselves within {about(lasts.total_seconds())}"
+        span, costs = about(lasts.total_seconds()), ""
         if self._rate:
             worst, total = self._rate * (lasts / timedelta(hours=1)), self._budget.total
             if total is not None and total - spent < worst:
-                worst, text = max(0.0, total - spent), f"{text}, or when the budget is spent"
-            text += f"; that costs at most {dollars(worst)}"
-        remedy = "to be away for longer, raise `unattended` at the top of the file"
-        if any(lifecycle_of(need.group).is_job for need in self.needs.values()):
-            remedy += ", or give each job a `time_limit`"
-        return [f"{text}, and outputs that were not fetched go with them", f"  {remedy}"]
+                worst, span = max(0.0, total - spent), f"{span}, or when the budget is spent"
+            costs = f"; that costs at most {dollars(worst)}"
+        needs = [need for need in self.needs.values() if need.machines or need.kept]
+        remedy = "  to be away for longer, raise `unattended` at the top of the file"
+        if any(lifecycle_of(need.group).is_job for need in needs):
+            remedy = (
+                '  to keep the results of jobs, set unattended = "finish" at the top of the file'
+            )
+        fates = [_left_alone(need.group, providers) for need in needs]
+        if not any(one and one.lets_finish for one in fates):
+            text = f"{lead}, the machines destroy themselves within {span}{costs}"
+            return [f"{text}, and outputs that were not fetched go with them", remedy]
+        when = "when the budget is spent" if lasts == UNTIL_SPENT else f"after {span}"
+        return [
+            f"{lead}:",
+            *(f"  {line}" for one in zip(needs, fates, strict=True) for line in self._fate(*one)),
+            f"  a job that hangs ends {when}{costs}",
+            *(() if self._finishes else [remedy]),
+        ]
+
+    def _fate(self, need: Need, alone: Alone | None) -> Iterator[str]:
+        name, lost = need.group.group_id, "with all outputs that were not fetched"
+        if alone is None or not alone.lets_finish:
+            yield f"{name}: its machines destroy themselves after `unattended`, {lost}"
+            return
+        after = about(alone.after.total_seconds())
+        text = f"{name}: a job that has started runs to its end; {after} later its machine"
+        if not alone.keeps_disk:
+            yield f"{text}{', which cannot stop,' * self._finishes} destroys itself, {lost}"
+            return
+        yield f"{text} stops, and keeps the results"
+        for offer, _ in estimates.chosen(self._offers.get(name, ()), 1):
+            disk = disks_text(1, 24 * (offer.price_stopped or 0.0))
+            yield f"  {disk} until the next `up`, `wait` or `down`; no budget limits that"

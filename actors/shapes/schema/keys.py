@@ -217,7 +217,8 @@ _IN_MESSAGES: dict[type, Keys] = {
         ),
         "margin": Key(
             "How long before the total is reached the run stops.  Default: 5m plus the longest "
-            "stop_time, but at most a fifth of the time that the total pays for.",
+            "stop_time, but at most a fifth of the time that the total pays for.  "
+            "Large outputs add to it.",
             expected=partial(expected_time, "margin"),
         ),
     },

@@ -27,6 +27,7 @@ from cluster_reconciler.executors.node.directories import START_FILE, NodeDirect
 from cluster_reconciler.executors.node.exec.tunnels import Tunnels
 from cluster_reconciler.executors.node.files import (
     has_unfetched,
+    list_outputs,
     note_amended,
     note_fetched,
     note_start,
@@ -47,7 +48,7 @@ from cluster_reconciler.executors.node.keeper.logs import encoded, replace_file
 from cluster_reconciler.executors.node.keeper.main import fork, warm_up
 from cluster_reconciler.executors.node.keeper.main import main as keeper_main
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER, SHARED_FILE, Presence
-from cluster_reconciler.executors.node.keeper.timer import find_timer, renew
+from cluster_reconciler.executors.node.keeper.timer import find_timer, owe, renew, seconds_off
 from cluster_reconciler.executors.node.keeper.wall_time import plan_stop, stop_in
 from cluster_reconciler.executors.node.loop import FOREVER, NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
@@ -151,7 +152,12 @@ class Agent:
         self._timer = find_timer(self._timer)
         if self._timer is not None:
             renew(request["seconds"], request["limit"], request["spare"])
-        return {"has_timer": self._timer is not None}
+        return {"has_timer": self._timer is not None, "off": seconds_off()}
+
+    def on_release(self, request: Message) -> Message:
+        """The machine holds nothing any more, and is to end itself in so many `seconds`."""
+        owe(None)
+        return self.on_renew({**request, "limit": request["seconds"], "spare": 0})
 
     def on_leave(self, request: Message) -> None:
         """End; the keepers wait so long for the next agent.  None: as they were told before."""
@@ -279,6 +285,8 @@ class Agent:
         self._directories.write(name, START_FILE, request["start"])
         logs = [path for paths in spec["sources"].values() for path in paths]
         note_start(spec["folder"], request["outputs"], is_setup=request["is_setup"], logs=logs)
+        if request.get("result_waits") and not request["is_setup"]:
+            owe(request["result_waits"])
         spec["is_setup"] = request["is_setup"]
         OF_KEEPER.has_outputs = partial(has_unfetched, spec["folder"], self._directories.work(name))
         keeper = self._relay(name, fork(keeper_main)[1], request["start"]["key"])
@@ -387,6 +395,16 @@ class Agent:
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         self._in_child(request, lambda: {"files": strays(folder, work)})
+
+    def on_size(self, request: Message) -> None:
+        """Say how many bytes a fetch of these outputs would bring now."""
+        work = self._directories.work(request["name"])
+
+        def in_child() -> Message:
+            entries = list_outputs(work, request["outputs"]).entries
+            return {"bytes": sum(one.size - one.holes for one in entries)}
+
+        self._in_child(request, in_child)
 
     def on_tunnel(self, request: Message) -> None:
         """See `exec/tunnels.py`."""

@@ -61,6 +61,8 @@ if TYPE_CHECKING:
 STATE_FILE = "state.json"
 SAVE_AGAIN_S = 5.0
 HOLD_AGAIN_S = 1.0
+SYNC_S = 3.0
+"""From the KILL of a command to the end of its machine at the budget's limit."""
 GRACE_S = 5.0
 """How long the processes that a job's command has started may outlast it."""
 LOOK_S = 0.1
@@ -102,7 +104,7 @@ class Keeper:
         self._stage: Stage = "verifying"
         self._reason: str | None = None
         self._end: End | None = None
-        self._overdue_at = NEVER
+        self._overdue_at = self._paid_until = NEVER
         self._clean = False
         self._save_at = self._hold_at = 0.0
         self._command: Command | None = None
@@ -383,6 +385,9 @@ class Keeper:
         if time.monotonic() >= self._overdue_at:
             seconds, is_setup = self._spec["time_limit"], self._spec.get("is_setup", False)
             self._fail(time_limit_passed(seconds, is_setup=is_setup), "time_limit")
+        is_alone = self.attachment.alone_since < NEVER  # A reconciler keeps the budget itself.
+        if is_alone and time.monotonic() + self._spec["stop_time"] + SYNC_S >= self._paid_until:
+            raise Over("orphaned", "budget.total was nearly spent while no reconciler was attached")
         if self._wall_time.is_near:
             raise Over("stopped", REASON)
 
@@ -411,7 +416,8 @@ class Keeper:
         if now >= self._save_at:
             self._save(now)
         if self._holds_machine() and now >= self._hold_at:
-            extend(self.attachment.hold + HOLD_AGAIN_S)
+            seconds, needs_limit = self.attachment.hold, "time_limit" not in self._spec
+            self._paid_until = now + extend(seconds + HOLD_AGAIN_S, needs_limit=needs_limit)
             self._hold_at = now + HOLD_AGAIN_S
         ahead = [at for at in (self._orphaned_at(), self._overdue_at, self._hold_at) if at > now]
         return min([self._save_at, *ahead]) - now

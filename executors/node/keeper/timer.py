@@ -8,6 +8,10 @@ full disk nor a login without root stops a renewal.  It has one line:
 
 The machine ends at END, which is never moved beyond LIMIT.  Both count from the boot, so no step of
 the clock matters.  SPARE is the least time after a reboot.  The repetition shows a torn line.
+
+A timer that can stop its machine also makes `OWED`, on the disk.  While that has a number, the
+machine holds a job's result: it stops at END and keeps its disk, and END is at most so many seconds
+ahead.  `OFF` gets a line for each boot, with the seconds for which the machine was off.
 """
 
 from __future__ import annotations
@@ -17,13 +21,15 @@ import math
 import os
 from contextlib import contextmanager, suppress
 
-from cluster_reconciler.executors.node.machine import opened, read, stat
+from cluster_reconciler.executors.node.machine import opened, read, read_file, stat
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Iterator
 
 ORDERS, NAME = "/dev/shm/.cluster-reconciler-timer", "cr-timer"  # noqa: S108 - only root makes it
+DEADLINE = "/var/lib/cluster-reconciler-timer"
+OWED, OFF = f"{DEADLINE}.owed", f"{DEADLINE}.off"
 LINE_BYTES = 80
 NO_LIMIT = 999_999_999
 
@@ -42,16 +48,45 @@ def renew(seconds: float, limit: float | None, spare: float) -> None:
     with _orders() as orders:
         now = _uptime()
         latest = NO_LIMIT if limit is None else int(min(now + limit, NO_LIMIT))
-        _write(orders, math.ceil(now + seconds), latest, math.ceil(spare))
+        _write(orders, math.ceil(now + min(seconds, _wait())), latest, math.ceil(spare))
 
 
-def extend(seconds: float) -> None:
-    """For a keeper: keep the machine so long, within the reconciler's limit, if that works now."""
+def extend(seconds: float, *, needs_limit: bool = False) -> float:
+    """For a keeper: keep the machine so long, within the reconciler's limit, if that works now.
+    `needs_limit`: nothing else would end its bill.  Returns the seconds until that limit."""
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()
         end, latest, spare = map(int, numbers)
-        if check == b":".join(reversed(numbers)):
-            _write(orders, max(end, math.ceil(_uptime() + seconds)), latest, spare)
+        if check == b":".join(reversed(numbers)) and not (needs_limit and latest == NO_LIMIT):
+            now = _uptime()
+            wanted = min(max(end, now + seconds), now + _wait())
+            _write(orders, math.ceil(wanted), latest, spare)
+            return latest - now
+    return math.inf
+
+
+def owe(seconds: float | None) -> None:
+    """The machine holds a result, and waits so long for a reconciler before it stops.  None: it
+    holds none.  A timer that cannot stop it is left alone.  Raises OSError."""
+    with suppress(FileNotFoundError), opened(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
+        if seconds is None:
+            os.ftruncate(mark, 0)
+        else:  # In place, because only root can make files there.
+            os.write(mark, f"{math.ceil(seconds):<15}\n".encode())
+        os.fsync(mark)
+
+
+def seconds_off() -> int | None:
+    """For how long the machine has been stopped in all.  None: its timer cannot stop it."""
+    if not os.path.exists(OWED):
+        return None
+    return sum(int(word) for word in read_file(OFF).split() if word.isdigit())
+
+
+def _wait() -> float:
+    with suppress(ValueError):
+        return int(read_file(OWED, LINE_BYTES))
+    return math.inf
 
 
 def _is_timer(pid: int) -> bool:

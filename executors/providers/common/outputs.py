@@ -62,6 +62,8 @@ from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, F
 POLL_S = 1.0
 """A call waits so long for the end, so a small fetch needs one call."""
 EARLIER, INCOMPLETE = origins.EARLIER, "incomplete"
+GIVE_UP_S = 20.0
+"""For so long a destroy waits while the whole files of a fetch are put in place."""
 STAGED, FLUSH_BYTES = staging.STAGED, CHECK_BYTES
 """Plug-ins import them from here."""
 
@@ -89,7 +91,7 @@ class Transfer:
         self._listed: Sequence[Entry] = ()
         self._received: dict[str, Entry] = {}
         self._checker = Checker()
-        self._is_resumable = self._is_discarded = self._is_cut_short = False
+        self._is_resumable = self._is_discarded = self._is_cut_short = self._is_given_up = False
         self._receiver: Receiver | None = None
         self.failed: dict[str, OSError] = {}
         """By path: why the sender could not read a listed file."""
@@ -258,9 +260,10 @@ class Transfer:
         self._is_discarded = True
         self.cancelled.set()
 
-    def cut_short(self) -> None:
-        """End it with the files that are whole by now, as if they were all.  For any thread."""
-        self._is_cut_short = True
+    def cut_short(self, *, is_given_up: bool = False) -> None:
+        """End it with the files that are whole by now, as if they were all.  `is_given_up`: they
+        go to `INCOMPLETE` instead.  For any thread."""
+        self._is_given_up, self._is_cut_short = is_given_up, True
         self.cancelled.set()
 
     def _bring(self, bring: Callable[["Transfer"], Sequence[str]]) -> tuple[str, ...]:
@@ -270,6 +273,8 @@ class Transfer:
             if not self._is_cut_short or self._receiver is None:
                 raise
         lacking = {self._listed[index].path for index in self._receiver.lacking()}
+        if self._is_given_up:
+            self.failed.update(dict.fromkeys(lacking, OSError("given up")))
         self._listed = [
             entry
             for entry in self._listed
@@ -354,6 +359,11 @@ class Transfer:
 
     def _incomplete(self, folder: str) -> NotFetched:
         """The rest stays out of the node's own folder, which stands for a whole result."""
+        if self._is_given_up:
+            cause = f"the fetch was given up without {_some([*self.failed])}"
+            if folder:
+                logger.warning("{}; the outputs that had arrived whole are in {}", cause, folder)
+            return NotFetched(cause)
         why = "".join(filter(str.isprintable, str(next(iter(self.failed.values())))))[:200]
         cause = f"{_some([*self.failed])} cannot be read ({why})"
         cause += f", and the other outputs are in {folder}" if folder else ""
@@ -452,12 +462,25 @@ class Fetches:
             fetch.transfer.cut_short()
         return fetch is not None
 
-    def cancel(self, key: Hashable) -> None:
-        """End the fetch, if there is one.  Call it before the node's files are removed."""
+    def pause(self, key: Hashable) -> None:
+        """End the fetch, if there is one.  The next goes on from what has arrived."""
         if (fetch := self._running.pop(key, None)) is not None:
-            fetch.transfer.discard()
+            fetch.transfer.cancelled.set()
             fetch.join(POLL_S)
             self._staged[key] = fetch.transfer.leftover or self._staged.get(key, "")
+
+    def give_up(self, key: Hashable) -> None:
+        """As `cancel`, but the files that are whole stay: their machine is about to go."""
+        if (fetch := self._running.get(key)) is not None:
+            fetch.transfer.cut_short(is_given_up=True)
+            fetch.join(GIVE_UP_S)
+        self.cancel(key)
+
+    def cancel(self, key: Hashable) -> None:
+        """End the fetch, if there is one.  Call it before the node's files are removed."""
+        if (fetch := self._running.get(key)) is not None:
+            fetch.transfer.discard()
+        self.pause(key)
         if staged := self._staged.pop(key, ""):
             remove_unless_held(staged)
 

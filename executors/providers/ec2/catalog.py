@@ -274,6 +274,7 @@ class Catalog:
     def _offer(self, choice: Choice, zone: str, shape: DesiredNodeShape, limit: float) -> Offer:
         name, gpus, price = choice.instance_type, _gpus(choice.about), None
         offer, details = f"{name}@{zone}", {"disk": f"{sum(choice.disks.values())} GB"}
+        disks = None
         try:
             if choice.image.get("PlatformDetails", "Linux/UNIX") != "Linux/UNIX":
                 raise Unknown(f"the image has a licence for {choice.image['PlatformDetails']}")
@@ -281,7 +282,7 @@ class Catalog:
                 raise Unknown("the image is from the Marketplace, and may have a fee")
             if zone[:-1] != self._api.region:
                 raise Unknown(f"the local zone {zone} has prices of its own")
-            extras = self.extras(choice, shape)
+            extras, disks = self.extras(choice, shape), self.prices.disk(sum(choice.disks.values()))
             if options_of(shape).spot:
                 now = self.prices.spot(name, zone)
                 details["price now"] = dollars(now + extras)
@@ -293,7 +294,16 @@ class Catalog:
         memory = f"{choice.about['MemoryInfo']['SizeInMiB'] / 1024:g} GB"
         machine = f"{name}: {f'{gpus}, ' if gpus.model else ''}{choice.cpus} CPUs, {memory}"
         is_spot = options_of(shape).spot
-        return Offer(offer, price, machine, zone, is_spot=is_spot, is_single=False, details=details)
+        return Offer(
+            offer,
+            price,
+            machine,
+            zone,
+            is_spot=is_spot,
+            is_single=False,
+            details=details,
+            price_stopped=disks,
+        )
 
     def _zones(self, name: str) -> set[str]:
         action, key = "ec2:DescribeInstanceTypeOfferings", "InstanceTypeOfferings"

@@ -91,6 +91,7 @@ def _rights_for_instances(api: Api) -> Iterator[Finding]:
         yield _right(api, "ec2:DescribeInstances")
         yield _right(api, "ec2:GetConsoleOutput", InstanceId=_NO_INSTANCE)
         yield _right(api, "ec2:StartInstances", InstanceIds=[_NO_INSTANCE])
+        yield _right(api, "ec2:StopInstances", InstanceIds=[_NO_INSTANCE])
         yield _right(api, "ec2:TerminateInstances", InstanceIds=[_NO_INSTANCE])
     except ProviderError as error:
         yield failed_check("rights", error, _LATER)

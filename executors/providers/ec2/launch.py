@@ -10,6 +10,8 @@ from cluster_reconciler.messages import Disposition
 
 USER, PRICE, EXTRAS = (f"cluster-reconciler-{word}" for word in ("user", "price", "extras"))
 """Tags for a later process: who logs in, the offer's price, and the part for disk and address."""
+DISKS = "cluster-reconciler-disks"
+"""The price while it is stopped, when it has no address."""
 
 NO_QUOTA = {"VcpuLimitExceeded", "InstanceLimitExceeded", "MaxSpotInstanceCountExceeded"}
 _NO_CAPACITY = {
@@ -40,6 +42,8 @@ def request_for(
     shape, price = order.shape, order.offer.price
     tags = {"Name": order.name, **shape.provider_labels, **order.tags, USER: choice.user}
     tags |= {} if price is None else {PRICE: repr(price), EXTRAS: repr(extras)}
+    if order.keeps_disk and order.offer.price_stopped is not None:
+        tags[DISKS] = repr(order.offer.price_stopped)
     listed = [{"Key": key, "Value": value} for key, value in tags.items()]
     interface = {
         "DeviceIndex": 0,
@@ -62,7 +66,7 @@ def request_for(
             {"ResourceType": of, "Tags": listed} for of in ("instance", "volume")
         ],
         "MetadataOptions": {"HttpTokens": "required", "HttpEndpoint": "enabled"},
-        "InstanceInitiatedShutdownBehavior": "terminate",
+        "InstanceInitiatedShutdownBehavior": "stop" if order.keeps_disk else "terminate",
         "UserData": _user_data(order, choice.user, login_key),
     }
     if choice.about.get("BurstablePerformanceSupported"):

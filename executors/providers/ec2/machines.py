@@ -33,6 +33,7 @@ from cluster_reconciler.executors.providers.ec2.diagnosis import diagnose, raise
 from cluster_reconciler.executors.providers.ec2.keys import Keys, Note, host_key_in
 from cluster_reconciler.executors.renting import Finding, Offer
 from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
+from cluster_reconciler.messages.money import as_price
 
 LATE_CONSOLE = timedelta(minutes=20)
 """A type that is not built on Nitro may take this long to show its console."""
@@ -76,6 +77,7 @@ class Ec2Machines:
         Pace(create=0.5, list=1.0, address=0.1, destroy=0.2, offers=1.0),
         sells=True,
         self_destruct="poweroff || poweroff -f",
+        self_stop="poweroff || poweroff -f",  # The instance's shutdown behaviour decides.
     )
 
     def __init__(self, region: str, *, profile: str | None = None) -> None:
@@ -248,7 +250,8 @@ class Ec2Machines:
             cause,
             price=price,
             price_now=price_now,
-            rented_at=instance["LaunchTime"],
+            price_stopped=as_price(tags.get(launch.DISKS)) or None,
+            rented_at=_first_launch(instance),
             can_resume=state in {"stopping", "stopped"} and not instance.get("InstanceLifecycle"),
         )
 
@@ -261,7 +264,8 @@ class Ec2Machines:
         if not 0 <= extras <= price < math.inf:  # Anybody in the account can edit a tag.
             return None, None
         if (state := _state(instance)) != "running":
-            return price, 0.0 if state in _ENDED else extras
+            disks = as_price(_tags(instance).get(launch.DISKS)) if state == "stopped" else 0.0
+            return price, 0.0 if state in _ENDED else disks or extras
         if instance.get("InstanceLifecycle") == "spot":
             with suppress(Unknown, ProviderError):
                 now = self._catalog.prices.spot(instance["InstanceType"], _zone(instance))
@@ -343,10 +347,17 @@ class Ec2Machines:
 
     def resume(self, machine: str) -> None:
         """See `Resumes`."""
+        self._change_state("ec2:StartInstances", machine)
+
+    def stop(self, machine: str) -> None:
+        """See `Stops`."""
+        self._change_state("ec2:StopInstances", machine)
+
+    def _change_state(self, action: str, machine: str) -> None:
         try:
-            self._api.call("ec2:StartInstances", InstanceIds=[machine])
+            self._api.call(action, InstanceIds=[machine])
         except Refused as error:
-            if error.code != "IncorrectInstanceState":  # It has not stopped yet.
+            if error.code != "IncorrectInstanceState":  # It is still starting or stopping.
                 raise
 
     def account_keys(self) -> Sequence[str]:
@@ -368,6 +379,13 @@ def _type(offer: Offer) -> str:
 
 def _tags(instance: Json) -> dict[str, str]:
     return {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
+
+
+def _first_launch(instance: Json) -> datetime:
+    """`LaunchTime` is that of its latest start, but its disks stay attached."""
+    disks = (one.get("Ebs", {}) for one in instance.get("BlockDeviceMappings", ()))
+    times: list[datetime] = [disk["AttachTime"] for disk in disks if "AttachTime" in disk]
+    return min([*times, instance["LaunchTime"]])
 
 
 def _state(instance: Json) -> str:

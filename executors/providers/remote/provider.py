@@ -40,7 +40,7 @@ from cluster_reconciler.executors.providers.remote.machines.cloud import Cloud
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.redaction.secret_references import HiddenValues
-from cluster_reconciler.executors.renting import Finding, Namesake, Offer, Spending
+from cluster_reconciler.executors.renting import Alone, Finding, Namesake, Offer, Spending
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -335,6 +335,10 @@ class MachinesProvider:
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
         """See `Rents`."""
         return self._leases.timers.ends_after(spec)
+
+    def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
+        """See `HasTimers`."""
+        return self._leases.timers.left_alone(spec)
 
     def watch_spending(self, spending: Spending) -> None:
         """See `Rents`."""

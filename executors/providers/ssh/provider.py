@@ -257,6 +257,9 @@ class SshProvider(MachinesProvider):
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
         """A host has no timer."""
 
+    def left_alone(self, spec: LogicalNodeSpec) -> None:
+        """Hosts have no timers."""
+
     def watch_spending(self, spending: Spending) -> None:
         """Nothing is spent."""
 

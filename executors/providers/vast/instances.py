@@ -92,6 +92,7 @@ class Instances:
             waits_at_most=waits_at_most,
             can_resume=bool(cause) and is_idle and _can_resume(row),
             is_offline=status == "offline",
+            price_stopped=amount(row, "storage_total_cost"),
         )
 
     def _why_it_never_starts(self, row: Row, message: str) -> str:

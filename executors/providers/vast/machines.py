@@ -48,7 +48,7 @@ HOURS_MIN = 2
 
 
 class VastMachines:
-    """See `Machines`, `Sells`, `Resumes`, `Prepaid`, `HasAccountKeys` and `Diagnoses`."""
+    """See `Machines`, `Sells`, `Resumes`, `Stops`, `Prepaid`, `HasAccountKeys` and `Diagnoses`."""
 
     def __init__(
         self,
@@ -72,7 +72,11 @@ class VastMachines:
             offers=SEARCH_S / rate_factor,
         )
         self.traits = Traits(
-            pace, lists_addresses=True, sells=True, self_destruct=start.self_destruct(api.url)
+            pace,
+            lists_addresses=True,
+            sells=True,
+            self_destruct=start.self_destruct(api.url),
+            self_stop=start.self_stop(api.url),
         )
         self._market = Market(api, rate_factor)
         self._instances = Instances(key[0], load_timeout, settle_time)
@@ -216,7 +220,14 @@ class VastMachines:
 
     def resume(self, machine: str) -> None:
         """See `Resumes`."""
-        path, body = f"/api/v0/instances/{int(machine)}/", {"state": "running"}
+        self._set_state(machine, "running")
+
+    def stop(self, machine: str) -> None:
+        """See `Stops`."""
+        self._set_state(machine, "stopped")
+
+    def _set_state(self, machine: str, state: str) -> None:
+        path, body = f"/api/v0/instances/{int(machine)}/", {"state": state}
         self._api.ask("PUT", path, body=body, penalty=self._penalty)
 
     def credit(self) -> float:

@@ -146,7 +146,14 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
     )
     place, host = text(row, "geolocation").strip(", "), text(row, "machine_id")
     return Offer(
-        text(row, "id"), price, machine, place, host, requirements.is_spot, details=details
+        text(row, "id"),
+        price,
+        machine,
+        place,
+        host,
+        requirements.is_spot,
+        details=details,
+        price_stopped=_disk_price(row, requirements),
     )
 
 

@@ -11,8 +11,8 @@ mkdir -p {folder} ~root/.ssh
 touch ~root/.no_auto_tmux
 (umask 077; sh -c 'unset CONTAINER_API_KEY JUPYTER_TOKEN HOME PWD OLDPWD SHLVL _; export -p' \
 >{folder}/new) && mv {folder}/new {folder}/env
-k=~root/.ssh/authorized_keys
-grep -qsF {key} $k || printf '\\n%s\\n' {key} >>$k
+k=~root/.ssh/authorized_keys p={key}
+grep -qsF "$p" $k || printf '\\n%s\\n' "$p" >>$k
 chown root ~root ~root/.ssh $k; chmod go-w ~root ~root/.ssh $k
 """
 
@@ -26,9 +26,9 @@ command -v "$1" >/dev/null || {{ echo "a node needs Python, and its image has no
 exec "$@"
 """
 
-_DELETE = (
-    "import sys,urllib.request as r;u,h=sys.argv[1:];"
-    'r.urlopen(r.Request(u,headers=dict([h.split(": ")]),method="DELETE"),timeout=30)'
+_REQUEST = (
+    "import sys,urllib.request as r;u,h,m,d,j=sys.argv[1:];"
+    'r.urlopen(r.Request(u,d.encode(),dict(x.split(": ")for x in(h,j)),method=m),timeout=30)'
 )
 
 
@@ -47,11 +47,21 @@ def with_image_environment(python: str) -> str:
 
 
 def self_destruct(url: str) -> str:
+    """For `Traits`."""
+    return _request(url, "DELETE", "{}")
+
+
+def self_stop(url: str) -> str:
+    """For `Traits`."""
+    return _request(url, "PUT", '{"state":"stopped"}')
+
+
+def _request(url: str, method: str, body: str) -> str:
     """The container's own key can act only on that container.  An image may lack any one client."""
     return (
-        f'u={shlex.quote(url)}"/api/v0/instances/$CONTAINER_ID/"; '
-        'h="Authorization: Bearer $CONTAINER_API_KEY"; '
-        'curl -fsS -m 30 -X DELETE -H "$h" "$u" || '
-        'wget -qO- -t 1 -T 30 --method=DELETE --header="$h" "$u" || '
-        f'"$(command -v python3 || echo python)" -c {shlex.quote(_DELETE)} "$u" "$h"'
+        f'u={shlex.quote(url)}"/api/v0/instances/$CONTAINER_ID/" m={method} d={shlex.quote(body)} '
+        'h="Authorization: Bearer $CONTAINER_API_KEY" j="Content-Type: application/json";'
+        'curl -fsSm30 -X$m -H"$h" -H"$j" -d$d "$u"||'
+        'wget -qO- -t1 -T30 --method=$m --header="$h" --header="$j" --body-data=$d "$u"||'
+        f'"$(command -v python3||echo python)" -c {shlex.quote(_REQUEST)} "$u" "$h" $m $d "$j"'
     )

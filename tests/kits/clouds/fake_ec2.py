@@ -26,6 +26,7 @@ import time
 import warnings
 from collections import Counter, defaultdict
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
@@ -104,12 +105,17 @@ class Instance:
         self.state, self.reason, self.box, self.console = "pending", "", None, ""
         self.public = self.private = self.termination = ""
         self.made_at, self.began_at, self.ended_at = time.time(), None, None
+        disk = sum(int(size) for key, size in request.items() if key.endswith(".VolumeSize"))
+        self.disk_price, self.stops = disk * GB_MONTH / 730, []
+        """The second has the times of each stop and of the start after it."""
 
     @property
     def cost(self):
         """By the second.  EC2's minimum of a minute would drown the rest in a test."""
-        return (
-            self.began_at and self.price * ((self.ended_at or time.time()) - self.began_at) / 3600
+        end = self.ended_at or time.time()
+        off = sum((start or end) - stop for stop, start in self.stops)
+        return self.began_at and (
+            (self.price * (end - self.began_at - off) + self.disk_price * off) / 3600
         )
 
 
@@ -193,12 +199,11 @@ class FakeEc2(ExitStack):
             one.box.run(f"kill $(ps -o pid= -u {one.box.user} -C sshd); sleep 0.5", check=False)
         self.end(name, "Server.SpotInstanceTermination")
 
-    def end(self, name, reason, state="terminated"):
+    def end(self, name, reason):
         with self._lock:
             one = self.instances[name]
             if one.ended_at is None:
-                one.state, one.reason = state, reason
-                one.ended_at = time.time() if state == "terminated" else None
+                one.state, one.reason, one.ended_at = "terminated", reason, time.time()
         if one.box is not None:
             one.box.remove()
 
@@ -337,8 +342,8 @@ class FakeEc2(ExitStack):
             one.box = self.rack.boot(
                 "\n".join(shlex.join(line) for line in data.get("bootcmd", ())),
                 authorized_keys="\n".join(data["ssh_authorized_keys"]), user=data["user"]["name"],
-                on_poweroff=lambda: self.end(
-                    one.id, "Client.InstanceInitiatedShutdown", "stopped" if stops else "terminated"
+                on_poweroff=lambda: (self.stop if stops else self.end)(
+                    one.id, "Client.InstanceInitiatedShutdown"
                 ),
             )  # fmt: skip
             public, host_key = one.box.ip, one.box.host_key
@@ -390,6 +395,7 @@ class FakeEc2(ExitStack):
                     "ipAddress": one.public * (state == "running"),
                     "privateIpAddress": one.private,
                     "instanceLifecycle": "spot" * one.is_spot,
+                    **_latest_launch(one),
                     **dict.fromkeys(("networkInterfaceSet", "dnsName", "privateDnsName"), ""),
                 }
                 item[:] = [part for part in item if part.tag not in ours] + [
@@ -417,19 +423,33 @@ class FakeEc2(ExitStack):
         self.end(one.id, "Client.UserInitiatedShutdown")
         return text
 
-    def stop(self, name):
+    def stop(self, name, reason="Client.UserInitiatedShutdown"):
         one = self.instances[name]
-        one.state, one.reason = "stopped", "Client.UserInitiatedShutdown"
         if one.box is not None:
             one.box.power_off()
+        with self._lock:
+            if one.state == "running":
+                one.state, one.reason = "stopped", reason
+                one.stops.append([time.time(), None])
+
+    def _stop_instances(self, request, forward):
+        one = self._shown(request["InstanceId.1"])
+        if one.is_spot:
+            raise Refusal("UnsupportedOperation", "a one-time spot instance cannot be stopped")
+        if one.state not in ("running", "stopped"):
+            raise Refusal("IncorrectInstanceState")
+        self.stop(one.id)
+        return forward()
 
     def _start_instances(self, request, forward):
         one = self._shown(request["InstanceId.1"])
         if one.state != "stopped":
             raise Refusal("IncorrectInstanceState")
+        if self.no_capacity & {one.type, one.zone, (one.type, one.zone)}:
+            raise Refusal("InsufficientInstanceCapacity", f"no {one.type} in {one.zone}", 500)
         if one.box is not None:
             one.box.power_on()
-        one.state, one.reason = "running", ""
+        one.state, one.reason, one.stops[-1][1] = "running", "", time.time()
         return forward()
 
     def _get_console_output(self, request, forward):
@@ -485,6 +505,11 @@ class FakeEc2(ExitStack):
         families = {"L-DB2E81BA": "g", "L-3819A6DF": "g", "L-417A185B": "p", "L-7212CCBC": "p"}
         family = families.get(request["QuotaCode"], "standard")
         return {"Quota": {"QuotaName": f"{family} instances", "Value": self.quotas[family]}}
+
+
+def _latest_launch(one):
+    starts = [start for _, start in one.stops if start]
+    return {"launchTime": datetime.fromtimestamp(starts[-1], UTC).isoformat()} if starts else {}
 
 
 def _is_spot(request):

@@ -40,7 +40,7 @@ ROUTES = {
     "list": "GET /api/v1/instances/",
     "destroy": r"DELETE /api/v0/instances/(\d+)/",
     "attach": r"POST /api/v0/instances/(\d+)/ssh/",
-    "resume": r"PUT /api/v0/instances/(\d+)/",
+    "manage": r"PUT /api/v0/instances/(\d+)/",
     "user": "GET /api/v0/users/current/",
 }
 OPERATORS = {
@@ -80,6 +80,8 @@ class MachineRecord:
         self.box, self.ports, self.keys = None, {}, []
         self.lock, self.is_gone = threading.RLock(), threading.Event()
         self._billed, self._since = 0.0, self.began
+        self.history = []
+        """Each status with its time."""
 
     def cost(self):
         is_free = self.ended or self.status == "offline"
@@ -89,6 +91,7 @@ class MachineRecord:
     def becomes(self, status, message=None):
         self._billed, self._since = self.cost(), time.time()
         self.status, self.message = status, message
+        self.history.append((self._since, status))
 
     def row(self, host):
         mapped = self.ports.items() if self.status == "running" else ()
@@ -123,6 +126,10 @@ class FakeVast(ExitStack):
         """By endpoint, the share of requests that are carried out but not answered."""
         self.taken = 0
         """So many of the next offers go to somebody else just before they are rented."""
+        self.gpus_taken = set()
+        """The ids of stopped instances whose GPUs somebody else has rented; see `free_gpus`."""
+        self.key = KEY
+        """The key that the account accepts."""
         self.broken_hosts = {}
         """By `machine_id`, the message with which its containers never get further."""
         self.prepare, self.env, self.onstart_delay = "", {}, 0.0
@@ -177,6 +184,12 @@ class FakeVast(ExitStack):
     def stop(self, number):
         self.rentals[number].intended = "stopped"
         self._halt(self.rentals[number], "exited")
+
+    def free_gpus(self, number):
+        """A start that has waited for them happens now."""
+        self.gpus_taken.discard(number)
+        if self.rentals[number].status == "scheduling":
+            self._start_again(self.rentals[number])
 
     def offline(self, number):
         self._halt(self.rentals[number], "offline")
@@ -302,8 +315,8 @@ class FakeVast(ExitStack):
     def _refusal(self, name, numbers, key):
         if self.outage == "503":
             return 503, "Service Unavailable"
-        own = self.rentals.get(numbers[0]) if name == "destroy" else None
-        if key != KEY and not (own and own.key == key):
+        own = self.rentals.get(numbers[0]) if name in {"destroy", "manage"} else None
+        if key != self.key and not (own and own.key == key):
             return refusal(404 if name == "search" else 401, "auth_error", "Invalid user key")
         if self._is_too_soon(name, key):
             self.throttled[name] += 1
@@ -398,13 +411,19 @@ class FakeVast(ExitStack):
         self._work(self._authorize, rental, body["ssh_key"])
         return 200, {"success": True}
 
-    def _resume(self, number, body, **_):
+    def _manage(self, number, body, **_):
         rental = self.rentals.get(number)
         if rental is None or rental.ended:
             return refusal(404, "no_such_instance", "Instance not found")
-        if self.credit <= 0:
+        if body["state"] == "stopped":
+            rental.intended = "stopped"
+            self._work(self._halt, rental, "exited")
+        elif self.credit <= 0:
             return refusal(400, "insufficient_credit", "Your account lacks credit")
-        if body["state"] == "running" != rental.intended:
+        elif number in self.gpus_taken:
+            rental.intended = "running"
+            rental.becomes("scheduling")
+        elif rental.intended != "running" or rental.status == "scheduling":
             rental.intended = "running"
             self._work(self._start_again, rental)
         return 200, {"success": True}

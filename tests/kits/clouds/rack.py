@@ -265,6 +265,12 @@ class Box:
             if self._holder is not None:
                 run(IP, "link", "set", self._cable, "up" if is_in else "down")
 
+    def run_outside(self, command):
+        """Run this machine's command in the network of the box, which may be off or removed."""
+        with self.lock:
+            if self._holder is not None:
+                run("nsenter", "--net", "-t", self._holder.pid, *command.split())
+
     def run(self, command, check=True):
         """What this shell command prints, run in the box as root.  It needs no network."""
         with self.lock:

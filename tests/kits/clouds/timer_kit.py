@@ -9,6 +9,8 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from cluster_reconciler import Cluster, MachinesProvider, RetryPolicy
 from cluster_reconciler.executors.machines import Machine, SshAddress, Traits
 from cluster_reconciler.executors.renting import Offer
@@ -30,6 +32,21 @@ class Cloud:
         if rack is not None:
             self._key = rack.folder / "key"
             self._public_key = new_key(self._key)
+
+    def keep_disks(self):
+        """From now on the reconciler can stop and start its machines."""
+        self.traits = replace(self.traits, self_stop="false")
+
+    def stop(self, machine):
+        self._switch(machine, is_on=False)
+
+    def resume(self, machine):
+        self._switch(machine, is_on=True)
+
+    def _switch(self, machine, is_on):
+        (box,) = (one for one in self.boxes if one.name == machine)
+        box.power_on() if is_on else box.power_off()
+        self.machines[machine] = replace(self.machines[machine], alive=is_on, can_resume=not is_on)
 
     def offers(self, shape):
         return [Offer("box", PRICE, is_single=False)]

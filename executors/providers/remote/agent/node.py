@@ -188,6 +188,8 @@ class Node:
         self.excuse: Callable[[], Wait | None] = lambda: None
         """What its silent machine waits for, if `lost_after` is not to run meanwhile."""
         self._silence_warning: str | None = None
+        self.result_waits = 0.0
+        """For `timer.owe`.  0: its machine keeps no disk."""
         self._amended: Lifecycle | None = None
         self._untold: Lifecycle | None = None
         self._telling: asyncio.Task[None] | None = None
@@ -563,6 +565,7 @@ class Node:
                 hello=self._hello(session),
                 is_setup=life is not None and life.is_setup,
                 outputs=lifecycle.outputs if lifecycle else (),
+                result_waits=self.result_waits,
             )
             self._is_unused = False
 

@@ -62,10 +62,10 @@ class OutageTimeout:
         self._finish_time = max(self._finish_time, time_to_finish(boot))
 
     def has_timer(self, hold: float, job_time: float) -> None:
-        """Its machine destroys itself.  `hold` is the `Spec.hold` of a job with a time limit, and
-        `job_time` how long that job lasts at most."""
+        """Its machine destroys itself.  `hold` is the `Spec.hold` of a job that may hold it,
+        and `job_time` how long that job lasts at most."""
         self._hold, self._has_timer = hold, True
-        if hold or self._is_inherited:
+        if self._link.settings.unattended or self._is_inherited:
             self._job_time = max(self._job_time, job_time)
 
     def hold_of(self, asked: BootstrapSessionSpec) -> float:
@@ -75,8 +75,9 @@ class OutageTimeout:
             return 0.0
         if self.finishes(job):
             return FOREVER
-        holds = not life.is_setup and (job.time_limit or self._link.settings.finishes_jobs)
-        return self._hold if holds else 0.0
+        settings = self._link.settings
+        holds = settings.finishes_jobs or (job.time_limit and settings.unattended)
+        return self._hold if holds and not life.is_setup else 0.0
 
     def finishes(self, lifecycle: Lifecycle) -> bool:
         """Whether it is a job that holds its machine until a reconciler has its result."""

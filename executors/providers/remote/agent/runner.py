@@ -170,7 +170,7 @@ class Runner:
         self._rescues.pop(identity, None)
         self.links.notices.warn(f"addresses of {identity.node}", None)
         if (node := self.nodes.pop(identity, None)) is not None:
-            self.fetches.cancel(identity)  # It waits for the link to the old address.
+            self.fetches.pause(identity)  # It waits for the link to the old address.
             self.links.run(node.forget())
         else:
             self.links.notices.waits(identity, None)
@@ -263,7 +263,7 @@ class Runner:
         node = find_node()
         refusal = node and self.links.run(node.reach_outputs())
         if node is None or refusal is not None:
-            self.fetches.cancel(identity)
+            self.fetches.pause(identity)  # The machine may be started again.
             return refusal or NotFetched("its machine is gone")
         answer = Download(node.link, node.name, paths).poll(self.fetches, identity, folder)
         if isinstance(answer, Fetched):

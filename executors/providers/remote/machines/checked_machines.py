@@ -46,7 +46,8 @@ class CheckedMachines:
         self.traits = traits_of(machines) or Traits()
         self.has_traits = traits_of(machines) is not None
         selling = ("offers", "rent") if self.traits.sells else ()
-        for method in ("create", "list", "address", "destroy", *selling):
+        stopping = ("stop", "resume") if self.traits.self_stop else ()
+        for method in ("create", "list", "address", "destroy", *selling, *stopping):
             if not callable(getattr(machines, method, None)):
                 advice = "see docs/extending/machines.md"
                 raise ValueError(f"{self.name} has no method {method}; {advice}")
@@ -82,6 +83,7 @@ class CheckedMachines:
         offers = self._each("offers", Offer, self._read("offers", shape))
         for offer in offers:
             self._check_price("offers", offer.price)
+            self._check_price("offers", offer.price_stopped)
         return offers
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
@@ -93,8 +95,8 @@ class CheckedMachines:
                     self._wrong("list", "a list of Machine(id: str, name: str, tags: dict)", value)
         ours = [one for one in listed if tags.items() <= one.tags.items()]
         for one in ours:
-            self._check_price("list", one.price)
-            self._check_price("list", one.price_now)
+            for price in one.price, one.price_now, one.price_stopped:
+                self._check_price("list", price)
         return ours
 
     def address(self, machine: str) -> Address | None:
@@ -135,6 +137,10 @@ class CheckedMachines:
         if not self.can.resume:
             raise ProviderError(f"{self.name} cannot do that; start it yourself")
         self._call("resume", machine)
+
+    def stop(self, machine: str) -> None:
+        """See `Stops`."""
+        self._call("stop", machine)
 
     def credit(self) -> float | None:
         """See `Prepaid`."""

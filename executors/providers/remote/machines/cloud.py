@@ -18,7 +18,9 @@ from cluster_reconciler.executors.providers.remote.machines.expiry import listed
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
+from cluster_reconciler.executors.providers.remote.machines.timers import job_time
 from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.renting import BY_ITS_TIMER
 from cluster_reconciler.messages import (
     AttemptIdentity,
     Disposition,
@@ -29,6 +31,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.money import UNTIL_SPENT
 
 LOOK_S, LOOK_MAX_S = 1.0, 10.0
 """Between two looks while a link is broken.  A service learns of a machine's end late too."""
@@ -61,7 +64,8 @@ class CloudRecord(LeaseRecord):
         if not (seconds := self.offline_timeout()):
             return None
         cause = (self.listed and self.listed.cause) or "it is offline"
-        return Wait(f"an answer of its machine, although {cause}", seconds, unreachable=True)
+        left = None if self.keeps_disk and self.kept_for else seconds
+        return Wait(f"an answer of its machine, although {cause}", left, unreachable=True)
 
     @property
     def may_be_hidden(self) -> bool:
@@ -77,8 +81,8 @@ class Cloud:
         self.records = Records(CloudRecord, machines, runner)
         self._listing = Listing(machines, runner.ownership, self._take)
         self.leases = leases = Leases(self.records, self._listing)
+        leases.excuse = self._excuse
         leases.believes, runner.links.broke = self._believes, self._wake
-        leases.excuse = lambda record: record.offline_wait() if record.kept_for else None
         self._lock, self._woken = threading.Lock(), threading.Event()
         self._is_looking = False
         self._guard = EmptyListingGuard()
@@ -134,8 +138,29 @@ class Cloud:
             return EndpointLookup(is_queued=True)
         if found.is_offline and record.answers:
             return EndpointLookup()  # It has answered during the listing.
-        self._give_up(record, reason := self.records.why_stopped(found))
+        self._give_up(record, reason := self._why_stopped(record, found))
         raise ProviderError(reason, Disposition.ATTEMPT_ENDING)
+
+    def _excuse(self, record: CloudRecord) -> Wait | None:
+        """A job that finishes alone is not lost by its silence, as long as it may still run."""
+        if record.kept_for:
+            return record.offline_wait()
+        node, spec = record.node, record.spec
+        if node is None or not self.leases.timers.finishes(spec):
+            return None
+        if node.session is None or (life := node.session.asked.life) is None or life.is_setup:
+            return None
+        left = node.link.down_since + job_time(spec) - monotonic() if job_time(spec) else None
+        if left is not None and left <= 0:
+            return None
+        what = f"an answer of {node.link.name}, where its job may still run; `down` ends it"
+        return Wait(what, left, unreachable=True)
+
+    def _why_stopped(self, record: CloudRecord, found: Machine) -> str:
+        if record.keeps_disk and found.can_resume:
+            kept = "has stopped and kept its disk, as after a job that ends without a reconciler"
+            return f"{self.records.name_of(found.id)} {kept}"
+        return self.records.why_stopped(found)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """See `Source`."""
@@ -210,7 +235,7 @@ class Cloud:
             self._keep(record, self._time_to_keep(record))
             if found is not None:
                 if not found.alive and not record.offline_timeout():
-                    self._give_up(record, records.why_stopped(found))
+                    self._give_up(record, self._why_stopped(record, found))
                 elif record.has_moved(found):
                     record.can_resume = True  # That way connects anew, and reads its result.
                     self._give_up(record, f"{records.name_of(found.id)} has a new address")
@@ -233,7 +258,9 @@ class Cloud:
         is_free = self._machines.traits.is_free or all(one.bill.rate == 0 for one in waiting)
         if not is_free and self.leases.timers.spending.seconds_left() is None:
             return 0.0
-        return record.lifecycle.resume_timeout.total_seconds()
+        return (
+            UNTIL_SPENT if record.keeps_disk else record.lifecycle.resume_timeout
+        ).total_seconds()
 
     def _keep(self, record: CloudRecord, seconds: float) -> None:
         """Set `kept_for`, and tell people of it."""
@@ -243,9 +270,13 @@ class Cloud:
             record.waits(record.offline_wait())
             warning = (
                 f"{record.identity.node}: {self.records.name_of(record.machine)} is offline, and "
-                f"holds the job's work. It is kept for at most {rounded(seconds)}"
+                f"holds the job's work. It is kept "
             )
-            if record.lifecycle.outputs:
+            if record.keeps_disk:
+                warning += "until it returns; `down --abandon-outputs` gives that work up"
+            else:
+                warning += f"for at most {rounded(seconds)}"
+            if record.lifecycle.outputs and not record.keeps_disk:
                 warning += (
                     "; to go on without that work, lower fetch_timeout and run `apply`, or end "
                     "the run with `down --abandon-outputs`"
@@ -275,5 +306,7 @@ class Cloud:
         """Fail its node, unless its machine answers."""
         if not record.is_ending and not record.answers:
             record.has_died = True
+            if not record.can_resume and self.leases.timers.has_run_out(record.node):
+                reason += f"; {BY_ITS_TIMER}"
             if (node := record.node) is not None:
                 self._runner.links.run(node.machine_has_stopped(reason))

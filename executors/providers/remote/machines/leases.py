@@ -81,7 +81,7 @@ class Leases(Generic[R]):
         self.disk = None if address is None else SharedDisk(address, records, listing)
         self.expiry = Expiry(records, listing, self.disk)
         self._addresses, self._last_addresses = Addresses(machines), LastAddresses(runner.ownership)
-        self._resumptions = Resumptions(machines, runner.links)
+        self._resumptions = Resumptions(machines, runner.links, self.timers)
         self._extra: dict[AttemptIdentity, set[str]] = {}
         """Further machines of an attempt that is being destroyed, until their end is confirmed."""
         self._destroys: dict[str, Future[bool]] = {}
@@ -94,6 +94,7 @@ class Leases(Generic[R]):
     ) -> None:
         """Make its record."""
         self.records[identity] = record = self.records.new(identity, spec=spec, machine=lease_id)
+        record.keeps_disk = self.timers.keeps_disk(spec)
         listed = self.listing.newest(identity.run_id)
         if listed is not None and (found := listed.find(identity, lease_id)) is not None:
             self.records.note(record, found)
@@ -243,7 +244,7 @@ class Leases(Generic[R]):
                     configure = partial(self._configure, record, record.machine)
                     earlier = None if record.is_new else 0.0
                     node = self._runner.add(identity, record.spec, address, earlier, configure)
-                    self.timers.keep(node, record.spec)
+                    self.timers.keep(node, record, record.spec)
             return record.node
 
     def _configure(self, record: R, machine: str, node: Node) -> None:
@@ -304,23 +305,41 @@ class Leases(Generic[R]):
         """Its timer gets the times of this session first."""
         record = self.records.of(context.identity)
         if (node := self._node(record, session.lease_id)) is not None:
-            self.timers.keep(node, record.spec and replace(record.spec, boot=session.boot))
+            self.timers.keep(node, record, record.spec and replace(record.spec, boot=session.boot))
         self._runner.start(node, record.spec, session, context)
 
     def stop(self, record: R, machine: str, life: int) -> LifeEnd | None:
         """A machine that was stopped with its disk is started again only by a second call, because
         that costs money and the end may be known already."""
+        self._stop_if_stuck(record)
         if record not in self._resumptions:
-            end = self._runner.stop(self._node_unless_gone(record, machine), life)
+            end = self._stop_command(record, machine, life)
             if end is not None or not record.can_resume or self.disk is not None:
                 return end
             if self._resumptions.is_first_stop(record.identity):
                 raise MachineOff("its machine is stopped")
         if self._resume(record, machine):
-            return self._runner.stop(self._node_unless_gone(record, machine), life)
+            return self._stop_command(record, machine, life)
         if record in self._resumptions:
             raise MachineOff("its machine is being started")
         return None
+
+    def _stop_command(self, record: R, machine: str, life: int) -> LifeEnd | None:
+        node = self._node_unless_gone(record, machine)
+        end = self._runner.stop(node, life)
+        if record.keeps_disk and node is not None and not (record.answers or record.has_died):
+            raise Unreachable(f"its result cannot be read now: {node.link.trouble()}")
+        if record.answers:
+            self._resumptions.note_progress(record)
+        return end
+
+    def _stop_if_stuck(self, record: R) -> None:
+        """Nobody gives up a machine that keeps its disk, so this is what ends its bill."""
+        is_listed = not self.listing.calls(record.identity.run_id).error
+        if record.keeps_disk and self._resumptions.must_stop(record, is_listed=is_listed):
+            with record.lock:
+                self._disconnect(record)
+            record.can_resume = record.has_died = True
 
     def fetch(
         self, identity: AttemptIdentity, machine: str, paths: Sequence[str], folder: str
@@ -330,6 +349,8 @@ class Leases(Generic[R]):
         fetch = partial(self._fetch_from_machine, record, machine, paths, folder)
         with self.noting_outage(identity):
             answer = disk.fetch(record, machine, paths, folder, fetch) if disk else fetch()
+        if isinstance(answer, Fetching):
+            self._resumptions.note_progress(record, answer.done)
         return (lost_outputs(record) or answer) if isinstance(answer, NotFetched) else answer
 
     def _fetch_from_machine(
@@ -337,6 +358,7 @@ class Leases(Generic[R]):
     ) -> FetchAnswer:
         """One that was stopped with its disk is first started again."""
         find_node = partial(self._node_unless_gone, record, machine)
+        self._stop_if_stuck(record)
         if record not in self._resumptions:
             answer = self._runner.fetch(record.identity, find_node, paths, folder)
             if not (isinstance(answer, NotFetched) and record.can_resume and record.listed):
@@ -355,7 +377,8 @@ class Leases(Generic[R]):
                 self._disconnect(record)
                 self._addresses.forget(machine)
             self._resumptions.keep(record, record.listed)
-        if record.listed is not None and record.listed.alive:
+        is_paused = self._resumptions.is_paused(record)
+        if record.listed is not None and record.listed.alive and not is_paused:
             with suppress(NoAddressYet):
                 node = self._node(record, machine, is_urgent=False)
         if node is not None and self._links.run(happens(node.link.up, RECONNECT_S)):
@@ -406,7 +429,7 @@ class Leases(Generic[R]):
         """The first step of a destroy.  Returns whether certainly no command runs there."""
         identity, is_quiet = record.identity, False
         with record.lock:
-            self._runner.fetches.cancel(identity)
+            self._runner.fetches.give_up(identity)
             self._resumptions.forget(identity)
             is_unreached = record.is_new and record.node is None
             with suppress(Exception):  # A rented machine must go, whatever happens on it.
@@ -414,6 +437,7 @@ class Leases(Generic[R]):
                     self._warn_of_new_machine(node.session)
                     record.has_died |= record.is_cut_off
                     self._runner.remove(node)
+                    self.timers.release(node, partial(self._has_ended_itself, record))
                 is_quiet = True
             record.is_ending = True
             self._disconnect(record)  # Before the machine's end, which is no fault to warn of.
@@ -421,6 +445,12 @@ class Leases(Generic[R]):
             self.boots.forget(identity)
             self.orders.end(record)
         return is_quiet
+
+    def _has_ended_itself(self, record: R) -> None:
+        """It may only have stopped.  A listing that has it alive corrects this."""
+        if record.identity in self.records:
+            disk = record.bill.stopped_price(record.listed) if record.keeps_disk else None
+            self.records.report_rate(record, disk or 0.0)
 
     def destroy_extra_machines(self, record: R) -> None:
         """Those that are not gone at once hold up `finish`."""

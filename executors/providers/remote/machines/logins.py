@@ -1,5 +1,6 @@
 """Waits for the login to a machine that boots, for the first time or after a stop."""
 
+import math
 import re
 import threading
 from concurrent.futures import Future
@@ -17,16 +18,22 @@ from cluster_reconciler.executors.providers.remote.agent.link import Link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
+from cluster_reconciler.executors.providers.remote.machines.timers import Timers
 from cluster_reconciler.executors.providers.remote.pacing import in_background
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
 from cluster_reconciler.messages import AttemptIdentity, Disposition, EndpointLookup, WaitKind
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import split_cause
 
 REFUSED_S = 180.0
 """A machine's sshd may run before its start script has installed the key, or Python."""
 _DENIED = re.compile("(?i)(permission|access) denied|unauthori[sz]ed|authentication fail")
 RESUME_AGAIN_S = 15.0
+TRY_S = 5 * 60.0
+"""The least time for which a machine that keeps its disk may run without progress."""
+GAP_MAX_S = 120.0
+"""In a longer gap between two questions the reconciler was away."""
 
 
 class Boots:
@@ -97,16 +104,31 @@ class _Resumption(Struct):
     answer: Future[None] | None = None
     fault: str = ""
     warning: str = ""
+    paused_until: float = 0.0
+    """Until then it is to be stopped.  Infinite: the budget is spent."""
+
+
+class _Effort(Struct):
+    """For a machine that keeps its disk."""
+
+    looked_at: float
+    has_run: bool = False
+    billed: float = 0.0
+    """The seconds for which it has run without progress."""
+    bytes: int = 0
+    was_stuck: bool = False
 
 
 class Resumptions:
     """Starts stopped machines again, for their outputs and results.  The reconciler ends the wait,
-    as that for any fetch.  For any thread, but one at a time for each attempt."""
+    as that for any fetch, unless the machine keeps its disk: that is stopped again while its start
+    is of no use.  For any thread, but one at a time for each attempt."""
 
-    def __init__(self, machines: CheckedMachines, links: Links) -> None:
-        self._machines, self._links = machines, links
+    def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
+        self._machines, self._links, self._timers = machines, links, timers
         self._stopped: set[AttemptIdentity] = set()
         self._kept: dict[AttemptIdentity, _Resumption] = {}
+        self._efforts: dict[AttemptIdentity, _Effort] = {}
 
     def __contains__(self, record: LeaseRecord) -> bool:
         """Whether its machine is waited for."""
@@ -118,30 +140,68 @@ class Resumptions:
         self._stopped.add(identity)
         return is_first
 
+    def note_progress(self, record: LeaseRecord, fetched: int | None = None) -> None:
+        """It has told its result, or so many bytes have arrived."""
+        effort = self._efforts.get(record.identity)
+        if effort is not None and (fetched is None or fetched > effort.bytes):
+            effort.billed, effort.bytes = 0.0, fetched or effort.bytes
+
+    def must_stop(self, record: LeaseRecord, *, is_listed: bool) -> bool:
+        """Call it before each question to a machine that keeps its disk.  True: a pause begins.
+        `is_listed`: its service answers, so the silence is not that of this computer."""
+        now, listed, timeout = monotonic(), record.listed, record.lifecycle.fetch_timeout
+        effort = self._efforts.setdefault(record.identity, _Effort(now))
+        passed, effort.looked_at = min(now - effort.looked_at, GAP_MAX_S), now
+        if self.is_paused(record):
+            return False
+        if is_listed and listed is not None and listed.alive and not listed.is_queued:
+            effort.has_run, effort.billed = True, effort.billed + passed
+        is_stuck = effort.billed > max(TRY_S, 0 if effort.was_stuck else timeout.total_seconds())
+        is_spent = effort.has_run and self._timers.is_spent()
+        if not is_stuck and (record.was_resumed or not is_spent):
+            return False
+        effort.billed, effort.was_stuck = 0.0, True
+        until = math.inf if is_spent else now + max(timeout.total_seconds(), TRY_S)
+        self._kept[record.identity] = _Resumption(paused_until=until)
+        return True
+
+    def is_paused(self, record: LeaseRecord) -> bool:
+        """Whether its machine is to be off for now."""
+        kept = self._kept.get(record.identity)
+        return kept is not None and monotonic() < kept.paused_until
+
     def keep(self, record: LeaseRecord, machine: Machine) -> None:
-        """Call it often.  It asks for the start, and tells people why the machine stays."""
-        identity, lifecycle = record.identity, record.lifecycle
+        """Call it often.  It asks for the start or stop, and tells people why the machine stays."""
+        identity, lifecycle, is_paused = record.identity, record.lifecycle, self.is_paused(record)
         kept = self._kept.setdefault(identity, _Resumption())
         if kept.answer is not None and kept.answer.done():
             error, kept.answer = kept.answer.exception(), None
             if not isinstance(error, Throttled):
                 kept.fault = str(error or "")
-        if machine.alive:
+        record.was_resumed |= not is_paused
+        if machine.alive != is_paused:
             kept.fault = ""
         elif kept.answer is None and monotonic() >= kept.next_at:
             kept.next_at = monotonic() + RESUME_AGAIN_S
-            kept.answer = in_background("resume", partial(self._machines.resume, machine.id))
+            call = self._machines.stop if is_paused else self._machines.resume
+            kept.answer = in_background("resume", partial(call, machine.id))
         fault = f" ({kept.fault})" if kept.fault else ""
         held = "outputs" if lifecycle.outputs else "exit code"
         what = f"the start of its stopped machine {machine.id}, for its {held}{fault}"
-        record.waits(Wait(what))
         state = f"it cannot be started now{fault}" if fault else "it is being started"
-        terms = ", and its disk is billed"
-        if lifecycle.outputs:
-            terms = f" (fetch_timeout){terms}; `down --abandon-outputs` destroys it now"
+        if is_paused:
+            every = format_duration(lifecycle.fetch_timeout)
+            state = f"nothing has arrived from it, so the next try is in {every} (fetch_timeout)"
+            if kept.paused_until == math.inf:
+                state = (
+                    "budget.total is reached; once the drain has timed out, `down` gets the rest"
+                )
+            what = f"its stopped machine {machine.id}: {state}"
+            state += fault and f". It still bills its full price, because its stop fails{fault}"
+        record.waits(Wait(what))
         warning = (
             f"{identity.node}: its stopped machine {machine.id} holds its {held}, and {state}. "
-            f"It is kept for at most {format_duration(lifecycle.resume_timeout)}{terms}"
+            f"{_terms(record)}"
         )
         if warning != kept.warning:
             kept.warning = warning
@@ -157,3 +217,16 @@ class Resumptions:
         """Its machine is to be destroyed."""
         self.end(identity)
         self._stopped.discard(identity)
+        self._efforts.pop(identity, None)
+
+
+def _terms(record: LeaseRecord) -> str:
+    lifecycle, way_out = record.lifecycle, "; `down --abandon-outputs` destroys it now"
+    if record.keeps_disk:
+        price = record.bill.stopped_price(record.listed)
+        costs = f"costs {dollars(24 * price)} a day" if price else "is billed"
+        return f"It is kept until that is fetched, and its disk {costs}{way_out}"
+    text = f"It is kept for at most {format_duration(lifecycle.resume_timeout)}"
+    if lifecycle.outputs:
+        return f"{text} (fetch_timeout), and its disk is billed{way_out}"
+    return f"{text}, and its disk is billed"

@@ -18,9 +18,9 @@ from cluster_reconciler.executors.providers.remote.machines.checked_machines imp
 )
 from cluster_reconciler.executors.providers.remote.machines.market import Market
 from cluster_reconciler.executors.providers.remote.machines.records import Bill, LeaseRecord
-from cluster_reconciler.executors.providers.remote.machines.timers import Timers
+from cluster_reconciler.executors.providers.remote.machines.timers import Timers, job_time
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NoTurn, Pacer
-from cluster_reconciler.executors.renting import Offer
+from cluster_reconciler.executors.renting import Offer, without_limit
 from cluster_reconciler.messages import (
     AttemptIdentity,
     CreateDeferred,
@@ -201,6 +201,9 @@ class Orders:
         if is_limited and not (traits.sells or traits.is_free):
             reason = f"{self._machines.name} tells no prices, so `budget` cannot be kept; remove it"
             raise ProviderError(reason, needs_user=True)
+        has_limit = not self._timers.finishes(spec) or job_time(spec)
+        if not (has_limit or self._timers.spending.has_total()):
+            raise ProviderError(without_limit(spec.group_id), needs_user=True)
         while True:
             offer = self.market.best(spec.shape, needs_price=is_limited) if traits.sells else None
             if traits.sells and offer is None:
@@ -244,7 +247,11 @@ class Orders:
         identity, name = record.identity, record.runner.ownership.name(record.identity)
         offer, machines, has_begun = self._granted.pop(identity), self._machines, False
         try:
-            order = offer and Order(name, tags, spec.shape, offer, self._timers.script_for(spec))
+            order = None
+            if offer is not None:
+                record.keeps_disk = keeps = self._timers.keeps_disk(spec) and not offer.is_spot
+                script = self._timers.script_for(spec, keeps_disk=keeps)
+                order = Order(name, tags, spec.shape, offer, script, keeps)
             record.bill, record.settled_at = Bill(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
             made = machines.rent(order) if order else machines.create(name, tags, spec.shape)

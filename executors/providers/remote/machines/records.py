@@ -22,9 +22,10 @@ from cluster_reconciler.messages import (
     LeaseFacts,
     Lifecycle,
     LogicalNodeSpec,
+    RateObserved,
     RunId,
 )
-from cluster_reconciler.messages.money import IS_FREE, PRICE, RENTED_AT
+from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED_AT
 
 
 class Bill(Struct):
@@ -40,6 +41,22 @@ class Bill(Struct):
         if listed is not None and listed.price is not None:
             return listed.price
         return self.offer.price if self.offer else None
+
+    def stopped_price(self, listed: Machine | None) -> float | None:
+        """Per hour."""
+        if listed is not None and listed.price_stopped is not None:
+            return listed.price_stopped
+        return self.offer.price_stopped if self.offer else None
+
+    def after_stops(self, listed: Machine | None, seconds_off: float) -> RateObserved | None:
+        """For a machine that runs again.  None: that cannot be told."""
+        price, disk = self._price(listed), self.stopped_price(listed)
+        if price is None or disk is None or self.rented_at is None:
+            return None
+        seconds_on = (datetime.now(UTC) - self.rented_at).total_seconds() - seconds_off
+        if seconds_on < 0:  # Its clock has jumped.
+            return None
+        return RateObserved(price, so_far=(price * seconds_on + disk * seconds_off) / 3600)
 
     def metadata(self, listed: Machine | None) -> dict[str, str]:
         """For its lease.  Without a better time, the estimate begins at the first sight."""
@@ -84,6 +101,10 @@ class LeaseRecord(Struct):
     """For how many seconds of that it is kept, because it holds a job's work."""
     can_resume: bool = False
     """It was stopped with its disk, and has not answered since."""
+    keeps_disk: bool = False
+    """See `KEEPS_DISK`."""
+    was_resumed: bool = False
+    """This object has asked for its start after a stop."""
 
     was_looked_up: bool = False
     has_had_login: bool = False
@@ -165,6 +186,8 @@ class Records(dict[AttemptIdentity, R]):
         """With what it costs."""
         is_free = self.machines.traits.is_free
         metadata = {IS_FREE: "true"} if is_free else record.bill.metadata(record.listed)
+        if record.keeps_disk:
+            metadata[KEEPS_DISK] = str(record.bill.stopped_price(record.listed) or "")
         return LeaseFacts(self.runner.kind, machine, provider_metadata=metadata)
 
     def name_of(self, machine: str | None) -> str:
@@ -197,10 +220,11 @@ class Records(dict[AttemptIdentity, R]):
             record.bill.rate = None
             self.report_rate(record)
 
-    def report_rate(self, record: R) -> None:
-        """If it has changed."""
+    def report_rate(self, record: R, rate: float | None = None) -> None:
+        """If it has changed.  Without `rate`, the listing tells."""
         with self._lock:
-            rate = record.bill.rate_now(record.listed, answers=record.answers)
+            if rate is None:
+                rate = record.bill.rate_now(record.listed, answers=record.answers)
             if rate is not None and rate != record.bill.rate and record.machine is not None:
                 record.bill.rate = rate
                 self._spending.costs(record.identity, rate)

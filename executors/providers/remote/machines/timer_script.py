@@ -3,13 +3,20 @@
 Its timer follows the orders that `node/keeper/timer.py` describes, and copies the deadline to
 `DEADLINE` in the same format: the date, the seconds that are left, and the spare time.  After a
 reboot the date counts.  A clock that is behind gets no more than the seconds that were left.  A
-clock that is ahead leaves the spare time for a login, but only once for each renewal.
+clock that is ahead leaves the spare time for a login, but only once for each renewal.  A
+machine that its timer has stopped always gets the time for a login at its next start.
 """
 
-from cluster_reconciler.executors.node.keeper.timer import LINE_BYTES, NAME, ORDERS
+from cluster_reconciler.executors.node.keeper.timer import (
+    DEADLINE,
+    LINE_BYTES,
+    NAME,
+    OFF,
+    ORDERS,
+    OWED,
+)
 from cluster_reconciler.executors.provider import ProviderError
 
-DEADLINE = "/var/lib/cluster-reconciler-timer"
 SCRIPT_BYTES_MAX = 2500
 AGAIN_S, TRY_S = 5, 90
 """The least time between two tries to destroy the machine, and the time limit of one."""
@@ -46,22 +53,39 @@ k=$e s=0
 offer
 while :; do command eval tick; command eval sleep 1; done"""
 
+_PUT, _BOOT = "put $D", "get $D ||"
+# Z destroys the machine and Y stops it; W is the time for a login.
+_STOPPING_TIMER = _TIMER.replace(
+    _PUT, f"X=$Z; [ -s $O ] && X=$Y\n[ $l = 0 ] && k=$((e+W)) s=$W\n{_PUT}"
+).replace(
+    _BOOT,
+    f"Z=$4 Y=$5 W=$6 O=$D{OWED.removeprefix(DEADLINE)} F=$D{OFF.removeprefix(DEADLINE)}\n"
+    f"now; get $D && echo $((t-a+b)) >>$F\ntouch $O $F; chmod 666 $O; chmod 644 $F\n{_BOOT}",
+)
 
-def timer_script(self_destruct: str, *, date: int, most: int, least: int) -> str:
-    """At its first boot the machine lasts until `date`, but from `least` to `most` seconds.
+
+def timer_script(
+    self_destruct: str, *, date: int, most: int, least: int, self_stop: str = "", login: int = 0
+) -> str:
+    """At its first boot the machine lasts until `date`, but from `least` to `most` seconds.  After
+    `self_stop` its next start lasts for `login` seconds.
 
     The script returns at once, and holds none of its caller's pipes.  Raises ProviderError.
     """
+    timer, words = _TIMER, _quoted(self_destruct)
+    if self_stop:  # The shorter script has the room that released plug-ins count on.
+        timer, words = _STOPPING_TIMER, f"{words} {_quoted(self_stop)} {login}"
     script = (
         f"if ! grep -qs '^[0-9]* ({NAME}) [^Z]' /proc/[0-9]*/stat; then\n"
         "PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "
-        f"$(command -v setsid) /bin/sh -c '{_TIMER}' {NAME} {date} {most} {least} "
-        f"{_quoted(self_destruct)} </dev/null >/dev/null 2>&1 &\nfi\n"
+        f"$(command -v setsid) /bin/sh -c '{timer}' {NAME} {date} {most} {least} "
+        f"{words} </dev/null >/dev/null 2>&1 &\nfi\n"
     )
     if (excess := len(script.encode()) - SCRIPT_BYTES_MAX) > 0:
+        both = " with self_stop" if self_stop else ""
         raise ProviderError(
-            f"Traits.self_destruct does not fit into the start script; make it {excess} bytes "
-            "shorter",
+            f"Traits.self_destruct{both} does not fit into the start script; make it {excess} "
+            "bytes shorter",
             needs_user=True,
         )
     return script

@@ -393,7 +393,8 @@ def test_the_longest_name_that_validate_allows_fits_into_a_label():
 
 
 def test_the_start_script_has_room_for_a_long_key():
-    script = timer_script(start.self_destruct(URL), date=2**53, most=10**9, least=300)
+    times = {"date": 2**53, "most": 10**9, "least": 300, "login": 300}
+    script = timer_script(start.self_destruct(URL), self_stop=start.self_stop(URL), **times)
 
     assert len(start.onstart(script, "ssh-rsa " + "A" * 716)) <= start.ONSTART_MAX
 

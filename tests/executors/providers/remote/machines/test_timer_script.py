@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler import ProviderError
 from cluster_reconciler.executors.node.keeper import timer
-from cluster_reconciler.executors.node.keeper.timer import NAME, ORDERS
+from cluster_reconciler.executors.node.keeper.timer import NAME, ORDERS, OWED
 from cluster_reconciler.executors.providers.remote.machines.timer_script import (
     DEADLINE,
     SCRIPT_BYTES_MAX,
@@ -75,6 +75,51 @@ def test_a_keeper_extends_the_deadline_only_up_to_the_limit(tmp_path, monkeypatc
 
     assert seen == [line(1010, 1050, 2), line(1020, 1050, 2), line(1050, 1050, 2)]
     assert orders.read_text() == torn
+
+
+def test_a_result_shortens_the_deadline_only_where_the_timer_can_stop(tmp_path, monkeypatch):
+    orders, mark = tmp_path / "orders", tmp_path / "owed"
+    orders.touch()
+    monkeypatch.setattr(timer, "ORDERS", str(orders))
+    monkeypatch.setattr(timer, "OWED", str(mark))
+    monkeypatch.setattr(timer, "_uptime", lambda: 1000.0)
+
+    def end_after(seconds):
+        timer.renew(HOUR, None, 2)
+        timer.owe(seconds)
+        timer.extend(HOUR)
+        return int(orders.read_text().split()[0]) - 1000
+
+    assert end_after(300) == HOUR
+    mark.touch()
+    assert (end_after(300), end_after(None)) == (300, HOUR)
+
+
+def test_a_keeper_holds_no_machine_that_nothing_limits(tmp_path, monkeypatch):
+    (orders := tmp_path / "orders").touch()
+    monkeypatch.setattr(timer, "ORDERS", str(orders))
+    monkeypatch.setattr(timer, "_uptime", lambda: 1000.0)
+    timer.renew(10, None, 2)
+
+    timer.extend(500, needs_limit=True)
+
+    assert orders.read_text().split()[0] == "1010"
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("is_owed", [True, False])
+def test_a_result_decides_between_stop_and_destroy_and_each_start_gets_a_login(rack, is_owed):
+    ends = {"self_stop": "echo stop >~/end; poweroff", "login": 60, "most": HOUR, "least": 0}
+    box = rack.boot(timer_script("echo destroy >~/end; poweroff", date=2**40, **ends))
+
+    for _ in range(2):
+        left(box)
+        box.run(f"echo 5 >{OWED}" * is_owed + f"\necho {line(1, 1, 0)} >{ORDERS}")
+        wait_until(lambda: not box.is_on, "it ends")
+        box.power_on()
+
+        assert left(box) == about(60)
+        assert box.run("cat ~/end") == ("stop\n" if is_owed else "destroy\n")
 
 
 @pytest.mark.slow

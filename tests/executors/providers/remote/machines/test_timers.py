@@ -10,12 +10,15 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider
+from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider, ProviderError
 from cluster_reconciler.executors.node.keeper.timer import ORDERS
 from cluster_reconciler.executors.providers.remote.agent import link, node, outage_timeout
 from cluster_reconciler.executors.providers.remote.agent.links import Links
+from cluster_reconciler.executors.providers.remote.machines import logins, timers
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers
-from cluster_reconciler.messages.money import Budget
+from cluster_reconciler.executors.renting import Alone
+from cluster_reconciler.messages import AttemptIdentity
+from cluster_reconciler.messages.money import UNTIL_SPENT, Budget
 from tests.kits.clouds import timer_kit
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.timer_kit import Cloud, hand_over
@@ -93,6 +96,40 @@ def test_how_long_a_machine_lasts_at_worst(unattended, keys, seconds):
     provider.close()
 
     assert lasts == timedelta(seconds=seconds)
+
+
+class Stopping(Cloud):
+    traits = replace(Cloud.traits, self_stop="poweroff")
+
+
+@pytest.mark.parametrize(
+    ("machines", "keys", "lasts", "keeps_disk", "after"),
+    [
+        (Stopping, {"time_limit": 9 * HOUR}, 9 * HOUR + 1 + 300, True, 300),
+        (Stopping, {}, UNTIL_SPENT.total_seconds(), True, 300),
+        (Stopping, {"options": {"spot": "true"}}, UNTIL_SPENT.total_seconds(), False, HOUR + 1),
+        (Cloud, {"time_limit": 9 * HOUR}, 10 * HOUR + 2, False, HOUR + 1),
+    ],
+    ids=["a time limit", "only a budget", "spot", "no self_stop"],
+)
+def test_what_becomes_of_the_machine_of_a_job_that_finishes(
+    machines, keys, lasts, keeps_disk, after
+):
+    spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
+    spec = replace(spec, shape=replace(spec.shape, options=keys.get("options", {})))
+
+    with closing(MachinesProvider(machines(), unattended=HOUR, finishes_jobs=True)) as provider:
+        assert provider.ends_after(spec).total_seconds() == lasts
+        assert provider.left_alone(spec) == Alone(True, keeps_disk, timedelta(seconds=after))
+
+
+def test_a_program_cannot_rent_for_a_job_that_nothing_would_end():
+    spec = shape(restart="never").expand()["w-0"]
+
+    provider = MachinesProvider(Stopping(), finishes_jobs=True)
+
+    with closing(provider), pytest.raises(ProviderError, match="or give the group a time_limit"):
+        provider.prepare_lease(AttemptIdentity(1, "w-0", 1), spec, 0)
 
 
 @pytest.mark.parametrize(
@@ -214,6 +251,42 @@ def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(cloud, star
     assert "w-0" in first(cluster, EventKind.WARNING, "its timer cannot be renewed")
     wait_until(lambda: len(cloud.boxes) == 2, "it is replaced long before its time limit")
     assert cloud.destroyed == cloud.boxes[:1]
+
+
+@pytest.mark.proof
+def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_path, monkeypatch):
+    monkeypatch.setattr(timers, "MEASURE_S", 0.2)
+    monkeypatch.setattr(timers, "FETCH_BYTES_PER_S", 1000)
+    keys = {"restart": "never", "outputs": ["model"], "outputs_to": str(tmp_path / "out")}
+    command = f"head -c 2000000 /dev/zero >model; {UNTIL_TOLD}"
+
+    cluster = start(shape(command, Budget(total=10_000.0), **keys))
+
+    def stops_in():
+        return (cluster.status().spend.stops_in or timedelta(0)).total_seconds()
+
+    wait_until(lambda: 7600 < stops_in() < 7700, "the margin has 2000 s more")
+
+
+@pytest.mark.proof
+def test_a_machine_whose_outputs_cannot_be_stored_is_stopped_and_tried_again(
+    cloud, start, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(logins, "TRY_S", 3.0)
+    monkeypatch.setattr(logins, "RESUME_AGAIN_S", 0.2)
+    cloud.keep_disks()
+    blocker = tmp_path / "out"
+    keys = {"restart": "on-failure", "outputs": ["model"], "outputs_to": f"{blocker}/a"}
+    wanted = shape("echo 1 >>model", time_limit=HOUR, fetch_timeout=1, **keys)
+    blocker.touch()
+
+    cluster = start(wanted, finishes_jobs=True)
+
+    assert "nothing has arrived from it" in first(cluster, EventKind.WARNING, "stopped machine")
+    wait_until(lambda: not cloud.boxes[0].is_on, "it is stopped")
+    blocker.unlink()
+    wait_until(lambda: cloud.destroyed, "it is started, fetched from and destroyed")
+    assert ((blocker / "a/w-0/model").read_text(), len(cloud.boxes)) == ("1\n", 1)
 
 
 @slow

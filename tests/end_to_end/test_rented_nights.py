@@ -1,0 +1,396 @@
+"""A night with `unattended = "finish"` at both clouds' stand-ins, through the command line.
+
+With `lost_after = "2s"` a machine stops 5 s after its job, in place of five minutes.
+"""
+
+import json
+import os
+import re
+import signal
+import time
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from tests.kits.clouds.ec2_kit import project_at_ec2
+from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.process.process_kit import wait_until
+
+slow, proof = pytest.mark.slow, pytest.mark.proof
+pytestmark = pytest.mark.timeout(300)
+CLOUDS = pytest.mark.parametrize("cloud", ["vast", "ec2"], indirect=True)
+STATED_S, LATE_S = 5, 10
+"""The second is for a loaded machine.  Without the stop, a machine would bill for 15 minutes."""
+BUDGET = "budget = { total = 5.00 }"
+JOB = (
+    "command = '''trap 'echo saved >>model; exit 1' TERM; echo ran >>model; echo began\n"
+    "until test -s /tmp/code; do sleep 0.1; done; echo ended; exit $(cat /tmp/code)'''\n"
+    "stop_time = '2s'\n"
+)
+OUTPUTS = "outputs = ['model']\n"
+RETRIES = f"restart = 'on-failure'\n{OUTPUTS}"
+
+
+class Vast:
+    def __init__(self, project):
+        self.project, self.fake = project, project.fake
+
+    def write(self, top, keys):
+        self.project.write(f"image = 'pytorch/pytorch'\n{keys}", top, "lost_after = '2s'")
+
+    def machines(self):
+        return [*self.fake.rentals.values()]
+
+    def left(self):
+        return self.fake.existing()
+
+    def stops(self):
+        return [at for at, status in self.machines()[0].history if status == "exited"]
+
+    def is_stopped(self):
+        return self.machines()[0].status == "exited"
+
+    def cost(self):
+        return self.fake.cost()
+
+    def set_price(self, per_hour):
+        for offer in self.fake.offers:
+            offer["dph_base"] = per_hour
+
+
+class Ec2:
+    def __init__(self, project):
+        self.project, self.fake = project, project.cloud
+        project.settings += "\nlost_after = '2s'"
+
+    def write(self, top, keys):
+        self.project.write(f"name = 'train'\n{top}\n[groups.worker]\n{keys}")
+
+    def machines(self):
+        return [*self.fake.instances.values()]
+
+    def left(self):
+        return self.fake.billing()
+
+    def stops(self):
+        return [at for at, _ in self.machines()[0].stops]
+
+    def is_stopped(self):
+        return self.machines()[0].state == "stopped"
+
+    def cost(self):
+        return self.fake.bill()
+
+    def set_price(self, per_hour):
+        self.fake.prices["m5.large"] = per_hour
+
+
+@pytest.fixture
+def cloud(request, tmp_path):
+    if request.param == "ec2":
+        with project_at_ec2(tmp_path) as project:
+            yield Ec2(project)
+            end_reconciler(project)
+    else:
+        with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
+            yield Vast(project)
+            end_reconciler(project)
+
+
+def end_reconciler(project):
+    """One in the background would outlive a test that has failed."""
+    for path in project.folder.parent.glob("state/cluster-reconciler/runs/*"):
+        if pid := RunFolder(path).pid():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+def start(cloud, keys=RETRIES, top=BUDGET, job=JOB):
+    """The box on which the job runs."""
+    cloud.write(f"unattended = 'finish'\n{top}", job + keys)
+    cloud.project.up()
+    cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
+    return cloud.machines()[0].box
+
+
+def leave(cloud, how):
+    cloud.project.process.send_signal(signal.SIGKILL if how == "killed" else signal.SIGSTOP)
+    if how == "killed":
+        cloud.project.process.wait()
+
+
+def end_and_stop(cloud, box, code=0):
+    box.run(f"echo {code} >/tmp/code")
+    ended_at = time.time()
+    wait_until(cloud.is_stopped, "the machine stops")
+    assert cloud.stops()[0] - ended_at < STATED_S + LATE_S
+
+
+def morning(cloud, how):
+    """The exit code and the output of what collects the result."""
+    project = cloud.project
+    if how != "frozen":
+        return project.run(how)
+    project.process.send_signal(signal.SIGCONT)
+    return project.process.wait(90), project.said()
+
+
+def model(cloud):
+    return (cloud.project.folder / "outputs/worker-0/model").read_text().split()
+
+
+def assert_collected(cloud, lines=("ran",)):
+    assert (model(cloud), len(cloud.machines()), cloud.left()) == ([*lines], 1, [])
+
+
+@contextmanager
+def slow_link(box):
+    """1 MB/s from the machine, which must be on at the start.  The limit outlasts its stops."""
+    box.run("tc qdisc add dev eth0 root tbf rate 8mbit burst 32kb latency 400ms")
+    yield
+    box.run_outside("tc qdisc delete dev eth0 root")
+
+
+@pytest.mark.parametrize(
+    ("cloud", "how"),
+    [
+        pytest.param(cloud, how, marks=slow if is_quick else proof)
+        for cloud, quick in (("vast", "frozen"), ("ec2", "up"))
+        for how in ("frozen", "up", "wait", "down")
+        for is_quick in [how == quick]
+    ],
+    indirect=["cloud"],
+)
+def test_in_the_morning_the_model_is_there_and_was_made_once(cloud, how):
+    box = start(cloud)
+    assert "5s later its machine stops, and keeps the results" in cloud.project.said()
+    leave(cloud, "frozen" if how == "frozen" else "killed")
+
+    end_and_stop(cloud, box)
+    code, said = morning(cloud, how)
+
+    assert code == 0, said
+    assert_collected(cloud)
+    assert len(cloud.stops()) == 1
+    assert how == "frozen" or "rents 1 machine" not in said, said
+
+
+@proof
+@CLOUDS
+def test_a_long_night_is_shown_and_estimated_at_the_price_of_the_disk(cloud):
+    cloud.set_price(36.0)  # A cent a second.
+    box, project = start(cloud), cloud.project
+    leave(cloud, "killed")
+    left_at = time.time()
+    wait_until(lambda: time.time() > left_at + 3 * STATED_S, "the job outlasts its timer")
+    end_and_stop(cloud, box)
+
+    shown = [project.run(verb)[1] for verb in ("ps", "status")]
+    project.run("gc", "cluster.toml", "--yes")
+    wait_until(lambda: time.time() > cloud.stops()[0] + 30, "the night is over")
+    code, said = project.run("up")
+
+    assert all(re.search(r"its disk costs \$0\.\d+ a day", " ".join(x.split())) for x in shown)
+    assert code == 0, said
+    assert_collected(cloud)
+    estimate = float(re.findall(r"about \$([\d.]+) of", said)[-1])
+    assert estimate == pytest.approx(cloud.cost(), abs=0.1)
+
+
+@proof
+@CLOUDS
+@pytest.mark.parametrize("outputs", [OUTPUTS, ""], ids=["outputs", "none"])
+def test_a_failure_waits_too_and_is_told_with_its_exit_code(cloud, outputs):
+    box = start(cloud, f"restart = 'never'\ntime_limit = '1h'\n{outputs}", top="")
+    leave(cloud, "killed")
+
+    end_and_stop(cloud, box, 3)
+    code, said = cloud.project.run("up")
+
+    assert (code, "exited with code 3" in said) == (5, True), said
+    assert (len(cloud.machines()), cloud.left()) == (1, [])
+    assert not outputs or model(cloud) == ["ran"]
+
+
+@proof
+@CLOUDS
+def test_a_hanging_job_saves_before_the_budget_ends_and_its_checkpoint_waits(cloud):
+    cloud.set_price(36.0)
+    start(cloud, top="budget = { total = 0.30 }")
+    leave(cloud, "killed")
+
+    wait_until(cloud.is_stopped, "the machine stops", 60)
+    assert cloud.cost() < 0.30 + 0.03
+    code, said = cloud.project.run("up")
+
+    assert code == 6, said
+    assert_collected(cloud, ["ran", "saved"])
+
+
+@proof
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_a_machine_without_its_gpus_outlasts_fetch_timeout(cloud):
+    box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
+    (rental,) = cloud.machines()
+    leave(cloud, "killed")
+    end_and_stop(cloud, box)
+    cloud.fake.gpus_taken.add(rental.id)
+
+    project.up()
+    project.until(lambda: rental.status == "scheduling", "its start is asked for")
+    asked_at = time.time()
+    project.until(lambda: time.time() > asked_at + 8, "fetch_timeout is long over")
+    leave(cloud, "killed")
+    assert "It is kept until that is fetched, and its disk costs $0.12 a day" in project.said()
+    cloud.fake.free_gpus(rental.id)
+    project.up()
+
+    assert project.process.wait(60) == 0
+    assert_collected(cloud)
+
+
+@proof
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("outputs", [OUTPUTS, ""], ids=["outputs", "none"])
+def test_the_user_can_give_up_a_machine_that_does_not_start(cloud, outputs):
+    box = start(cloud, f"restart = 'on-failure'\n{outputs}")
+    leave(cloud, "killed")
+    end_and_stop(cloud, box)
+    cloud.fake.gpus_taken.add(cloud.machines()[0].id)
+
+    code, said = cloud.project.run("down", "--abandon-outputs")
+
+    assert (code, cloud.left()) == (0, []), said
+
+
+LARGE_JOB = JOB.replace("trap", "head -c 60000000 /dev/urandom >weights; trap")
+LARGE_OUTPUTS = "restart = 'on-failure'\noutputs = ['model', 'weights']\n"
+
+
+def arrived(cloud):
+    """The bytes in the folder of outputs, also of a fetch under way."""
+    files = (cloud.project.folder / "outputs").rglob("*")
+    return sum(one.stat().st_blocks * 512 for one in files if one.is_file())
+
+
+@proof
+@CLOUDS
+def test_a_started_machine_stays_for_a_long_fetch_and_stops_when_that_is_left(cloud):
+    box, project = start(cloud, LARGE_OUTPUTS, job=LARGE_JOB), cloud.project
+    leave(cloud, "killed")
+    with slow_link(box):
+        end_and_stop(cloud, box)
+        project.up()
+        project.until(lambda: arrived(cloud) > 2 * STATED_S * 10**6, "the fetch outlasts the timer")
+        assert len(cloud.stops()) == 1
+        leave(cloud, "killed")
+        wait_until(cloud.is_stopped, "the machine stops again")
+
+    code, said = project.run("up")
+
+    assert code == 0, said
+    assert_collected(cloud)
+    assert (project.folder / "outputs/worker-0/weights").stat().st_size == 60_000_000
+
+
+@proof
+@CLOUDS
+def test_a_budget_that_ends_during_a_fetch_stops_the_machine_until_down(cloud):
+    cloud.set_price(36.0)
+    top = "budget = { total = 0.30, margin = '10s' }"
+    box, project = start(cloud, LARGE_OUTPUTS, top, LARGE_JOB), cloud.project
+
+    with slow_link(box):
+        project.until(lambda: "budget.total is reached" in project.said(), "the fetch is paused")
+        wait_until(cloud.is_stopped, "the machine stops")
+        assert cloud.cost() < 0.30 + 0.05
+        leave(cloud, "killed")  # In place of the drain's two minutes.
+    code, said = project.run("down")
+
+    assert code == 0, said
+    assert_collected(cloud, ["ran", "saved"])
+
+
+@proof
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_without_finish_the_whole_files_of_a_fetch_outlast_the_budget(cloud):
+    cloud.set_price(36.0)
+    cloud.write("budget = { total = 0.25, margin = '10s' }", LARGE_JOB + LARGE_OUTPUTS)
+    cloud.project.up()
+    cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
+
+    with slow_link(cloud.machines()[0].box):
+        assert cloud.project.process.wait(60) == 6
+
+    kept = cloud.project.folder / "outputs/incomplete/worker-0"
+    assert ([one.name for one in kept.iterdir()], cloud.left()) == (["model"], [])
+    assert f"arrived whole are in {kept}" in cloud.project.said()
+
+
+@proof
+@CLOUDS
+def test_a_silent_job_is_not_given_up_and_its_result_is_read_after_its_stop(cloud):
+    box, project = start(cloud), cloud.project
+    box.run("kill -STOP $(pidof sshd sshd-session)")
+    project.until(lambda: "its job may still run" in project.run("status")[1], "it is silent")
+
+    end_and_stop(cloud, box)
+
+    assert project.process.wait(90) == 0
+    assert_collected(cloud)
+
+
+@proof
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("how", ["frozen", "up"])
+def test_without_finish_the_quote_is_true_and_a_loss_is_put_down_to_the_timer(cloud, how):
+    project = cloud.project
+    cloud.write("unattended = '3s'", f"{JOB}restart = 'never'\ntime_limit = '8h'\n{OUTPUTS}")
+    said = project.run("up", "-d")[1]
+    pid = json.loads(project.run("status", "--json")[1])["run"]["pid"]
+    os.kill(pid, signal.SIGSTOP if how == "frozen" else signal.SIGKILL)
+    try:
+        cloud.machines()[0].box.run("echo 0 >/tmp/code")
+        wait_until(lambda: not cloud.left(), "it destroys itself")
+    finally:
+        if how == "frozen":
+            os.kill(pid, signal.SIGCONT)
+    told = project.run("wait" if how == "frozen" else "up", seconds=200)[1]
+
+    assert "runs to its end; 5s later its machine destroys itself, with all outputs" in said
+    assert 'set unattended = "finish"' in said
+    assert "its timer has probably destroyed it" in told
+
+
+@proof
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.parametrize("unattended", ["finish", "1h"])
+def test_after_the_key_has_expired_the_timer_ends_the_machine_and_the_estimate(cloud, unattended):
+    cloud.set_price(36.0)
+    project = cloud.project
+    cloud.write(f"unattended = '{unattended}'\n{BUDGET}", JOB + RETRIES)
+    project.up()
+    project.until(lambda: "| began" in project.said(), "the job runs")
+    cloud.fake.key = "another"
+
+    cloud.machines()[0].box.run("echo 0 >/tmp/code")
+    wait_until(lambda: not cloud.left(), "it destroys itself", 40)
+
+    def estimate():
+        return json.loads(project.run("status", "--json")[1])["run"]["spend"]["total"]
+
+    wait_until(lambda: abs(estimate() - estimate()) < 0.0005, "at most the disk still counts")
+    assert (model(cloud), cloud.machines()[0].destroyed_by) == (["ran"], "itself")
+    assert estimate() == pytest.approx(cloud.cost(), abs=0.1)
+
+
+@slow
+@pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+def test_a_job_without_any_limit_is_refused(cloud):
+    cloud.write("unattended = 'finish'\nbudget = { per_hour = 1.00 }", JOB + RETRIES)
+
+    code, said = cloud.project.run("up")
+
+    assert (code, cloud.machines()) == (2, [])
+    assert "set budget.total, or give the group a time_limit" in " ".join(said.split())
