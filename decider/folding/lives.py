@@ -136,6 +136,8 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if end is not None and end.life == life.number and _corrects(node, life.end, end):
         uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
+        if life.end.cause is EndCause.LOST and not end.is_last:  # It ended before its machine.
+            uncounted = replace(uncounted, was_preempted=False)
         life = _with_end(node, uncounted, end, now)
     return replace(node, life=replace(_caught_up(life, end), may_run=False, stuck_since=None))
 

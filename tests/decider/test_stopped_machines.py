@@ -11,6 +11,7 @@ from cluster_reconciler.messages import (
     NodeLost,
     NodeObserved,
     OutputsAbandoned,
+    Saved,
 )
 from cluster_reconciler.messages.money import KEEPS_DISK
 from tests.kits.decider.lives_kit import World, gang, job, service
@@ -186,6 +187,18 @@ def test_a_kept_failure_has_its_own_cause():
     machine.starts_after(5)
 
     assert (world.states, world.node("g-0").life.end.exit_code) == ({"g-0": "failed"}, 3)
+
+
+@pytest.mark.parametrize(("code", "starts"), [(3, 1), (None, 2)])
+def test_a_kept_failure_after_a_copy_is_no_preemption(code, starts):
+    world = keeping(job(retries=0, outputs=MODEL, checkpoints=MODEL))
+    machine = Machine(world, code)
+    world.cluster.observe("g-0", 1, Saved(1, "/copy"))
+
+    machine.is_lost()
+    machine.starts_after(5)
+
+    assert len(world.commands()) == starts
 
 
 @pytest.mark.parametrize("outputs", [(), MODEL])
