@@ -90,6 +90,10 @@ PROOFS = {
         "tests.proofs.simulation --budget --kills --seeds 5000 --first SEED --workers N",
         "tests.proofs.simulation --budget --kills --seeds 60",
     ),
+    "nights": Proof(
+        "the same with a reconciler that is away for hours, stopped machines and checkpoints",
+        "tests.proofs.simulation --nights --kills --seeds 10000 --first SEED --workers N",
+    ),
     "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
     "tick": Proof(
         "the safety tick finds plans that are out of date",

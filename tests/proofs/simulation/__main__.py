@@ -26,6 +26,8 @@ from tests.proofs.simulation.faults import every_kind
 from tests.proofs.simulation.jobs import world as jobs_world
 from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
 from tests.proofs.simulation.kills import KILL, with_kills
+from tests.proofs.simulation.nights.laws import SEEN
+from tests.proofs.simulation.nights.schedule import Night, draw_night
 from tests.proofs.simulation.running import Mode, run, shrink
 from tests.proofs.simulation.schedule import draw
 
@@ -37,7 +39,7 @@ FAILURES_SHOWN = 5
 
 def main(arguments=None):
     asked = _parser().parse_args(arguments)
-    asked.jobs |= asked.budget
+    asked.jobs |= asked.budget or asked.nights
     logger.disable("cluster_reconciler")  # Thousands of scripted failures, each with a traceback.
     modes = [Mode(asked.mode)] if asked.mode else [Mode.LIVENESS] if asked.jobs else list(Mode)
     if asked.seed is not None:
@@ -76,6 +78,7 @@ def _parser():
     add("--kills", action="store_true", help="the reconciler is killed and started again")
     add("--jobs", action="store_true", help="groups with a lifecycle; by default in liveness mode")
     add("--budget", action="store_true", help="as --jobs, on rented machines under a budget")
+    add("--nights", action="store_true", help="as --jobs, with long absences and checkpoints")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -97,14 +100,14 @@ def _live(asked, keep, seed_and_mode):
     if not asked.jobs:
         life = draw(seed, asked.nodes)
     else:
-        life = (draw_rented if asked.budget else draw_jobs)(seed)
+        life = (draw_rented if asked.budget else draw_night if asked.nights else draw_jobs)(seed)
         life = replace(life, traced=life.traced and not asked.digest)  # A cluster has one sink.
     return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
 
 
 def _report(asked, outcomes, keep=None):
     totals, begun, interrupted = (
-        Totals(jobs=asked.jobs, budget=asked.budget),
+        Totals(jobs=asked.jobs, laws=LAWS if asked.budget else SEEN if asked.nights else ()),
         time.monotonic(),
         False,
     )
@@ -127,8 +130,8 @@ def _report(asked, outcomes, keep=None):
 
 
 class Totals:
-    def __init__(self, *, jobs=False, budget=False):
-        self._jobs, self._budget = jobs, budget
+    def __init__(self, *, jobs=False, laws=()):
+        self._jobs, self._laws = jobs, laws
         self.lives, self.counts, self.claims = Counter(), Counter(), Counter()
         self.failed, self.found, self.digests = [], [], []
         self.moves = self.messages = self.virtual_seconds = 0
@@ -154,10 +157,8 @@ class Totals:
         """The kinds of faults and moves that were never seen in many lives."""
         if min(self.lives.values(), default=0) < ENOUGH:
             return []
-        if (
-            self._budget
-        ):  # Most of its lives end too early for the rare faults, which `--jobs` meets.
-            return [law for law in LAWS if self.counts[law] == 0]
+        if self._laws:  # The rare faults are left to `--jobs`.
+            return [law for law in self._laws if self.counts[law] == 0]
         kinds, moves = (jobs_world.every_kind(), KINDS) if self._jobs else (every_kind(), ACTS)
         moves = [f"move: {kind}" for kind in dict.fromkeys(moves)]
         return [kind for kind in (*kinds, *moves) if self.counts[kind] == 0]
@@ -184,7 +185,9 @@ class Totals:
 def replay_command(outcome, keep=None, nodes=None):
     """The command that replays exactly this."""
     size = f" --nodes {nodes}" if nodes is not None else ""
-    size += {Scenario: " --jobs", Rented: " --budget"}.get(type(outcome.life), "")
+    size += {Scenario: " --jobs", Rented: " --budget", Night: " --nights"}.get(
+        type(outcome.life), ""
+    )
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"

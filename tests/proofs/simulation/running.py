@@ -24,6 +24,8 @@ from tests.proofs.simulation.jobs.oracle import JobsOracle
 from tests.proofs.simulation.jobs.schedule import Scenario
 from tests.proofs.simulation.jobs.world import JobsWorld
 from tests.proofs.simulation.kills import KILL, KilledWorld
+from tests.proofs.simulation.nights.schedule import Night
+from tests.proofs.simulation.nights.world import NightOracle, NightWorld
 from tests.proofs.simulation.oracle import Oracle
 from tests.proofs.simulation.schedule import Life
 from tests.proofs.simulation.world import SimulatedWorld
@@ -110,6 +112,8 @@ def _parts(life):
     """Its world, its oracle, and what shows its liveness."""
     if isinstance(life, budget.Rented):
         return budget.RentedWorld, JobsOracle, budget.show
+    if isinstance(life, Night):
+        return NightWorld, NightOracle, jobs_liveness.show
     if isinstance(life, Scenario):
         return JobsWorld, JobsOracle, jobs_liveness.show
     is_killed = any(move.kind == KILL for move in life.moves)

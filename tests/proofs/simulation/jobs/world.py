@@ -40,11 +40,11 @@ def _exit(world, nth, code):
 
 
 class JobsWorld(StoredWorld):
-    call_faults, provider_type = CALL_FAULTS, JobsProvider
+    call_faults, provider_type, laws_type = CALL_FAULTS, JobsProvider, Laws
     acts = ACTS | {"order": _order, "abandon": to_a_node(_abandon), "exit": _exit}
 
     def __init__(self, life, keep=None, **options):
-        self.laws = Laws(self, life.shape)
+        self.laws = self.laws_type(self, life.shape)
         self._lasting = {}
         """By call and attempt: a fault that lasts, and until when."""
         self._folder = self._trace = None

@@ -1,0 +1,69 @@
+"""A short form of the simulated nights, and the planted faults that their laws must find."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.store import run_record
+from cluster_reconciler.decider.folding import lives
+from cluster_reconciler.decider.lives import groups, rules
+from tests.proofs.simulation.kills import with_kills
+from tests.proofs.simulation.nights.schedule import draw_night
+from tests.proofs.simulation.running import Mode, run
+
+pytestmark = [pytest.mark.usefixtures("quiet_log"), pytest.mark.slow]
+
+
+def give_up_a_stopped_machine(put):
+    put(lives, "keeps_disk", lambda _node: False)
+
+
+def trust_a_cut_fetch(put):
+    def wrong(node, life, fetched, right=lives._choose):
+        return right(node, life, replace(fetched, is_cut=False))
+
+    put(lives, "_choose", wrong)
+
+
+def mix_up_two_nodes(put):
+    put(lives, "outputs_folder", lambda node: f"/results/{node.record.group_id}-0")
+
+
+def store_no_copy(put):
+    right = run_record._lasting
+    put(run_record, "_lasting", lambda life: replace(right(life), saved_to=""))
+
+
+def share_nothing(put):
+    put(rules.LifeRules, "shared", lambda _self, _group: ())
+
+
+def excuse_every_preemption(put):
+    for module in (groups, rules):
+        put(module, "is_excused", lambda _node, life: life.was_preempted)
+
+
+FAULTS = {
+    give_up_a_stopped_machine: ("is destroyed with its result", 82),
+    trust_a_cut_fetch: ("gets a torn checkpoint", 17),
+    mix_up_two_nodes: ("gets the checkpoints of another node", 6),
+    store_no_copy: ("gets an older checkpoint", 4),
+    share_nothing: ("gets an older checkpoint", 17),
+    excuse_every_preemption: ("gets a try too many", 3),
+}
+"""What the law says of each, and a seed that is known to find it. If it does not, others follow."""
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_a_night_with_kills_keeps_all_laws_and_finishes(seed):
+    assert run(with_kills(draw_night(seed)), Mode.LIVENESS).failure is None
+
+
+@pytest.mark.parametrize("plant", FAULTS)
+def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monkeypatch):
+    said, first = FAULTS[plant]
+    plant(monkeypatch.setattr)
+
+    nights = (with_kills(draw_night(seed)) for seed in range(first, first + 300))
+    outcomes = (run(night, Mode.LIVENESS, plans_alone=True) for night in nights)
+
+    assert any(said in outcome.failure.text for outcome in outcomes if outcome.failure)
