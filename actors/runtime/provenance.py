@@ -186,7 +186,8 @@ class Provenance:
         for name, member in [*self._state().nodes.items()]:
             if (life := member.life) and member.record.group_id == node.record.group_id:
                 for folder in {life.resumes, life.goes_on_from}.intersection(folders):
-                    fetch = self._own_fetch_in(folder, member) or life.origin
+                    known = "" if folder == life.saved_to else life.origin  # That is a fetch's.
+                    fetch = self._own_fetch_in(folder, member) or known
                     if os.path.lexists(folder):
                         yield from filter(None, [self._place(folder, name, fetch, member)])
 
