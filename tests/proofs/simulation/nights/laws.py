@@ -113,9 +113,11 @@ class NightLaws(Laws):
         self.seen["machine: destroys itself"] += 1
         self._check_result(identity)
 
-    def destroyed(self, identity):
-        if identity in self._ahead and not self._world.provider.machines[identity].answers:
+    def stop_unanswered(self, identity):
+        if identity in self._ahead:
             self._strangers.add(identity)
+
+    def destroyed(self, identity):
         self._check_result(identity)
         super().destroyed(identity)
 

@@ -206,7 +206,8 @@ class NightProvider(JobsProvider):
             raise ProviderError("its machine does not answer", how)
         if kind not in (CallKind.STOP_COMMAND, CallKind.FETCH_OUTPUTS):
             return effect()
-        is_stop = kind is CallKind.STOP_COMMAND
+        if is_stop := kind is CallKind.STOP_COMMAND:
+            self._laws.stop_unanswered(machine.identity)
         if machine.is_given_up:
             return None if is_stop else msg.NotFetched("its host does not answer")
         if machine.is_offline:
