@@ -160,7 +160,7 @@ class Disks:
     def fetch(self, identity, folder, answer):
         """A process repeats its answer.  The next one fetches again."""
         if (files := self._machines.get(identity)) is None:
-            return answer
+            return answer if identity in self._world.provider.lives._latest else msg.Fetched(0)
         if identity not in self.answers:
             life, earlier = self._world.provider.lives._latest[identity], ""
             if (before := self.home.get(folder)) is not None:
