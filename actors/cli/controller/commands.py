@@ -7,7 +7,7 @@ import os
 import shlex
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -22,7 +22,7 @@ from cluster_reconciler.actors.cli.controller.dial import connected
 from cluster_reconciler.actors.cli.controller.link import Link
 from cluster_reconciler.actors.cli.controller.relay import forward
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
 
 if TYPE_CHECKING:
@@ -66,23 +66,58 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
     if files or (verb in _READS_FILE and run.file):
         project = _to_change((files or [run.file])[0], run, options)
     with _link_to(project.run if project else run, output) as link:
+        lacks = ""
+        if not run.saved_at and verb in {*_READS_FILE, "wait", "down", "fetch"}:
+            runs[0], lacks = _without_record(link, run, name, options)
         if verb in _READS_FILE and run.file and not files:
-            chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
-            if chosen.file != run.file:  # Another file was applied since.
-                project = _to_change(chosen.file, run, options)
+            file = requests.ask(link, requests.Ask(name), requests.Chosen).file
+            project = project if file == run.file else _applied_since(file, run, options)
         if project is not None:
-            _mirror(link, project, output)
+            _mirror(link, project)
             runs = [project.run, *runs[1:]]
             if run.is_open:
-                _save(project.run)
+                with _recording():
+                    project.run.save()
         for one in runs if verb in {*_READS_FILE, "wait", "down"} else ():
             _hand_over(link, one)
         if verb == "fetch":
-            return _bring_home(link, runs, options, output)
+            return _bring_home(link, runs, options, output, lacks=lacks)
         code = forward(link, words, output, options=given, paths=paths)
         if verb in {"wait", "down"} and code != _INTERRUPTED:
-            code = _bring_home(link, runs, options, output, code)
+            code = _bring_home(link, runs, options, output, code, lacks=lacks)
         return code
+
+
+def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
+    """The host has named the file, so it is read only if the user has named it too."""
+    if file not in run.applied and options.verb == "apply":
+        raise _refusal(f"the run now has the file {file!r}; name that or another one to apply")
+    return _to_change(file, run, options) if file in run.applied else None
+
+
+def _without_record(
+    link: Link, run: Controlled, name: str | None, options: Options
+) -> tuple[Controlled, str]:
+    """What a record would have, and why the outputs cannot come to this machine, if so."""
+    from cluster_reconciler.actors.control.errors import ControlError
+
+    try:
+        chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
+    except ControlError:  # The verb reports it.
+        return run, ""
+    if run.name and chosen.name != run.name:
+        cause = f"the run of this path on {run.host} is {chosen.name}, not {run.name}"
+        raise _refusal(f"{cause}; if it is yours, put that `name` back into {run.file}")
+    kept = f"the outputs are kept on {run.host}"
+    if chosen.file != run.file and options.verb != "apply":
+        cause = f"run {chosen.name} was started as {chosen.file}"
+        if options.verb in _READS_FILE:
+            raise _refusal(f"{cause}; repeat the command in that folder")
+        return run, f"{cause}, so {kept}; `fetch` in that folder brings them home"
+    try:
+        return _project(run.file, None, starts=False).run, ""
+    except ControlError as error:
+        return run, f"{error}\n{kept}; correct that, and `fetch` brings them home"
 
 
 def _is_of_project(run: Controlled) -> bool:
@@ -168,16 +203,33 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _start(project: "Project", work: "partial[int]", options: Options, output: Output) -> int:
+    from cluster_reconciler.actors.cli.controller.outputs import look
+
     starts, run = options.verb in {"up", "run"}, project.run
-    with _link_to(run, output) as link:
-        _mirror(link, project, output)
+    with _link_to(run, output) as link, ExitStack() as held:
+        is_named = starts and getattr(options, "run", None)
+        if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
+            _refuse_unless_own(run)
+        _mirror(link, project)
         _hand_over(link, run)
-        if starts:
-            _save(run := replace(run, is_open=True))
+        with _recording():
+            if starts and (why := held.enter_context(run.starting())):
+                raise _refusal(why)
         code = work(link, output=output)
+        held.close()
         if starts and code != _INTERRUPTED and (code or not options.detach):
             code = _bring_home(link, [run], options, output, code)
         return code
+
+
+def _refuse_unless_own(run: Controlled) -> None:
+    """Two machines may have different projects at one path, which then share a mirror."""
+    if not any(one.is_open and run.file in {one.file, *one.applied} for one in controlled_runs()):
+        raise _refusal(
+            f"{run.host} has a run of {run.file} that was started from another machine or state "
+            f"directory, see `ps -H {run.host}`; if it is yours, `up -d --run NAME` takes it over, "
+            "and otherwise move this project to another path"
+        )
 
 
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
@@ -210,9 +262,10 @@ def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project
     return project_of(loaded, loading.files, replace(new, python=loaded.controller_python))
 
 
-def _save(run: Controlled) -> None:
+@contextmanager
+def _recording() -> Iterator[None]:
     try:
-        run.save()
+        yield
     except OSError as error:
         cause = f"the run cannot be recorded on this machine: {error}"
         raise _refusal(f"{cause}; make room, or set XDG_STATE_HOME") from None
@@ -225,29 +278,19 @@ def _hand_over(link: Link, run: Controlled) -> None:
         requests.begin(link, secrets_of(run))
 
 
-def _mirror(link: Link, project: "Project", output: Output) -> None:
+def _mirror(link: Link, project: "Project") -> None:
     from tempfile import TemporaryDirectory
 
-    from cluster_reconciler.actors.cli.controller.outputs import bring_home
     from cluster_reconciler.actors.cli.controller.trees import send_tree
-    from cluster_reconciler.actors.control.errors import ControlError
     from cluster_reconciler.executors.node.trees.listing import BadStream
     from cluster_reconciler.executors.node.trees.stream import Reader
     from cluster_reconciler.executors.provider import ProviderError
 
     run, error = project.run, ""
-    if any(
-        f"{top}/".startswith(f"{one}/")
-        for top in project.data | project.code
-        for one in run.outputs
-    ):
-        # An input among the outputs must not replace a result that only the host has.
-        for text in bring_home(link, run, output.tell, again=False).errors:
-            raise ControlError(text)
     try:
         with TemporaryDirectory(prefix="cluster-reconciler-") as scratch:
             for path, tree in project.trees(scratch):
-                with requests.begin(link, requests.Mirror(path)) as stream:
+                with requests.begin(link, requests.Mirror(path, path in project.data)) as stream:
                     if error := send_tree(tree, Reader(stream.pieces()), stream.write):
                         error = f"{path}: {error}"
                         break
@@ -261,26 +304,27 @@ def _mirror(link: Link, project: "Project", output: Output) -> None:
 
 
 def _bring_home(
-    link: Link, runs: list[Controlled], options: Options, output: Output, code: int = 0
+    link: Link,
+    runs: list[Controlled],
+    options: Options,
+    output: Output,
+    code: int = 0,
+    *,
+    lacks: str = "",
 ) -> int:
     """Closes the record of a run that has ended, once all its outputs are here.  `code`: that of
     the verb, which goes before a failure here."""
-    from cluster_reconciler.actors.cli.controller.outputs import bring_home
+    from cluster_reconciler.actors.cli.controller.outputs import bring_home, is_over
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.cli.running.command import tell_fetched
 
-    is_asked, folders, errors = options.verb == "fetch", list[str](), list[str]()
+    is_asked, folders, errors = options.verb == "fetch", list[str](), lacks.splitlines()
     say = (lambda _: None) if options.quiet else output.tell
     for run in runs:
-        if not run.saved_at and not run.is_open and run.file:  # Another machine has started it.
-            with suppress(Exception):
-                run = _project(run.file, None, starts=False).run  # noqa: PLW2901
         with logging_to(output):
             brought = bring_home(link, run, say, again=is_asked)
         folders, errors = folders + brought.folders, errors + brought.errors
-        if run.is_open and not brought.is_up and not brought.errors:
-            with suppress(OSError):
-                replace(run, is_open=False).save()
+        run.close_if(partial(is_over, link))
         if brought.errors:
             again = shlex.join(["fetch", "-r", run.name])
             errors.append(f"the outputs are kept on {run.host}; `{again}` goes on")

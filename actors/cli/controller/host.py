@@ -3,7 +3,6 @@
 STATE/controller/releases/NAME/   see `installer`
 STATE/controller/mirror/PATH      what the laptop has at PATH, so relative paths stay valid
 STATE/controller/trees/HASH/      what each mirrored folder has brought
-STATE/controller/home/KEY         this result has been home
 """
 
 # ruff: noqa: PLC0415  # a command pays only for its own requests
@@ -66,8 +65,8 @@ class _Host:
 
     def _serve(self, request: requests.Request, stream: Stream) -> None:
         match request:
-            case requests.Mirror(path):
-                self._receive(path, stream)
+            case requests.Mirror(path, is_data):
+                self._receive(path, stream, is_data=is_data)
             case requests.Runs():
                 from cluster_reconciler.actors.control.client.all_runs import list_runs
 
@@ -78,12 +77,6 @@ class _Host:
                 from cluster_reconciler.actors.cli.controller.outputs import send_folder
 
                 send_folder(self.mirror.of(folder), stream)
-            case requests.AtHome(keys):
-                with suppress(OSError):  # Then it is only compared once more.
-                    os.makedirs(f"{self._folder}/home", exist_ok=True)
-                    for key in keys:
-                        Path(self._folder, "home", key).touch()
-                send(stream, Reply())
             case requests.Ask():
                 self._ask(request, stream)
             case requests.Serve(run):
@@ -95,9 +88,10 @@ class _Host:
         text = json.dumps(msgspec.to_builtins(value))
         return json.loads(text.replace(json.dumps(self.mirror.root)[1:-1], ""))
 
-    def _receive(self, path: str, stream: Stream) -> None:
+    def _receive(self, path: str, stream: Stream, *, is_data: bool) -> None:
         from hashlib import sha256
 
+        from cluster_reconciler.actors.cli.controller.outputs import spare_results
         from cluster_reconciler.actors.cli.controller.trees import receive_tree
         from cluster_reconciler.executors.node.trees.stream import Reader
 
@@ -106,7 +100,8 @@ class _Host:
             if above.is_relative_to(self.mirror.root) and above.is_symlink():
                 above.unlink()  # An earlier tree has brought it, and it may lead anywhere.
         records = f"{self._folder}/trees/{sha256(os.fsencode(path)).hexdigest()[:16]}"
-        receive_tree(records, str(work), Reader(stream.pieces()), stream.write)
+        spare = partial(spare_results, records, str(work), is_data=is_data)
+        receive_tree(records, str(work), Reader(stream.pieces()), stream.write, before=spare)
 
     def _look(self, request: requests.Look) -> requests.Found:
         from cluster_reconciler.actors.cli.controller.outputs import folders_in, key_of
@@ -115,16 +110,15 @@ class _Host:
         def is_meant(folder: RunFolder) -> bool:
             origin = folder.origin()
             if not origin.own_file:  # It is starting, or damaged.
-                return not origin.directory
+                return bool(request.names) and not origin.directory
             files = {origin.own_file, origin.first_file, origin.file}
             return origin.name in request.names or self.mirror.of(request.file) in files
 
         is_up, results = any(map(is_meant, run_folders())), []
         for folder in (one for top in request.outputs for one in folders_in(self.mirror.of(top))):
             key, origin = key_of(folder), self._shown(origins.read(folder))
-            was_home = os.path.exists(f"{self._folder}/home/{key}")
             record = origin if isinstance(origin, dict) else None
-            results.append(requests.Result(folder[len(self.mirror.root) :], key, record, was_home))
+            results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
         return requests.Found(is_up, results)
 
     def _ask(self, ask: requests.Ask, stream: Stream) -> None:

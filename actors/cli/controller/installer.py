@@ -5,6 +5,7 @@ The release becomes a virtual environment, made without `venv` or pip.  `bin/rea
 
 import json
 import os
+import select
 import shutil
 import subprocess
 import sys
@@ -19,6 +20,8 @@ from cluster_reconciler.executors.node.trees.stream import Reader
 from cluster_reconciler.executors.synced import sync_files
 
 UNUSED_S = 7 * 24 * 3600
+SILENCE_S = 240.0
+"""The laptop may download libraries first.  It waits longer than this for the lock."""
 
 
 def facts() -> dict[str, str]:
@@ -45,11 +48,15 @@ def main() -> None:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
 
+    def read() -> bytes:
+        """A laptop that has vanished must not keep the lock from its next try."""
+        return os.read(0, 2**18) if select.select([0], [], [], SILENCE_S)[0] else b""
+
     os.umask(0o077)
     _remove_unused(folder)
     write(json.dumps(facts()).encode() + b"\n")
-    reader = Reader(iter(partial(os.read, 0, 2**18), b""))
-    receive_tree(folder, site, reader, write, partial(_finish, folder, site))
+    reader = Reader(iter(read, b""))
+    receive_tree(folder, site, reader, write, after=partial(_finish, folder, site))
 
 
 def _finish(folder: str, site: str, tree: Tree) -> None:

@@ -116,7 +116,7 @@ class Stream:
 
 
 class Link:
-    """The laptop opens the streams, and the host shows that it is still there."""
+    """The laptop opens the streams, and each side shows that it is still there."""
 
     def __init__(
         self, source: int, sink: int, *, is_host: bool, broken: Callable[[], object]
@@ -128,8 +128,7 @@ class Link:
         self._source, self._sink, self._is_host, self._broken = source, sink, is_host, broken
         self._numbers, self._writing = count(1), threading.Lock()
         self.reader = in_background(self._read)
-        if is_host:
-            in_background(self._beat)
+        in_background(self._beat)
 
     def open(self) -> Stream:
         """Raises Broken."""
@@ -176,7 +175,7 @@ class Link:
         while len(data) < size:
             piece = b""
             with suppress(OSError):
-                if select.select([self._source], [], [], None if self._is_host else SILENCE_S)[0]:
+                if select.select([self._source], [], [], SILENCE_S)[0]:
                     piece = os.read(self._source, size - len(data))
             if not piece:
                 raise Broken

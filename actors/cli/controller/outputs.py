@@ -1,13 +1,17 @@
 """Brings the folders that the host has fetched to the same places on the laptop.
 
-The host keeps its copies, which `after` and `up --failed` need, and a list of those that were home.
+The host keeps its copies, which `after` and `up --failed` need.  Each laptop notes what it has had.
 """
 
 import os
 import re
+import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
 
 import msgspec
 from msgspec import Struct
@@ -15,10 +19,13 @@ from msgspec import Struct
 from cluster_reconciler.actors.cli.controller import requests
 from cluster_reconciler.actors.cli.controller.link import Link, Stream
 from cluster_reconciler.actors.cli.controller.requests import Found, Result
+from cluster_reconciler.actors.cli.controller.trees import write_blocks
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled
 from cluster_reconciler.executors import copied_files, origins
-from cluster_reconciler.executors.node.trees.listing import Lister, packed, unpacked
+from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.trees.delivery import CODE, brought
+from cluster_reconciler.executors.node.trees.listing import Lister, Tree, packed, unpacked
 from cluster_reconciler.executors.node.trees.stream import (
     Progress,
     Reader,
@@ -31,10 +38,12 @@ from cluster_reconciler.executors.node.trees.stream import (
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import INCOMPLETE, Transfer
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
 AT_ONCE = 8
 _HOLDERS = {origins.EARLIER, INCOMPLETE, "rescued"}
+_CHECKPOINT = re.compile(rf"/{CHECKPOINTS}/[^/]+-\d+/\d{{8}}[^/]*$")
 
 
 def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
@@ -62,6 +71,29 @@ def _is_hidden(name: str) -> bool:
     return name.startswith(".fetching-") or (name[0] == "." and not re.search(r"-\d+$", name))
 
 
+def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
+    """On the host: keep a delivery out of the folders that a reconciler has fetched there.
+
+    The tree may have an older copy of one, as when another shape file names it.  Raises OSError.
+    """
+
+    @cache
+    def is_in_result(path: str) -> bool:
+        is_result = origins.read(path) or (_CHECKPOINT.search(path) and os.path.isdir(path))
+        return path != "/" and bool(is_result or is_in_result(os.path.dirname(path)))
+
+    for entry in tree.entries if is_data else ():
+        if entry.size and is_in_result(full := f"{work}/{entry.path}"):
+            about = os.lstat(full) if os.path.lexists(full) else None
+            is_same = about and stat.S_ISREG(about.st_mode) and about.st_size == entry.size
+            if not (about and is_same and abs(about.st_mtime - entry.mtime) <= 2):  # As FAT rounds.
+                advice = "`fetch` brings that home; to use yours, copy it to another folder"
+                raise OSError(f"{entry.path} is part of a result that differs there ({advice})")
+    tree.entries[:] = [one for one in tree.entries if not is_in_result(f"{work}/{one.path}")]
+    kept = (path for path in brought(records, CODE) if not is_in_result(f"{work}/{path}"))
+    write_anew(f"{records}/{CODE}.list", os.fsencode("".join(f"{path}\0" for path in kept)))
+
+
 def send_folder(folder: str, stream: Stream) -> None:
     """On the host.  Raises OSError, BadStream and Broken."""
     lister, reader = Lister(checks_ctime=False), Reader(stream.pieces())
@@ -69,9 +101,11 @@ def send_folder(folder: str, stream: Stream) -> None:
         lister.add(path, f"{folder}/{path}", os.lstat(f"{folder}/{path}"))
     entries = lister.tree.entries
     requests.send(stream, requests.Reply(key_of(folder)))
-    _write(section(packed(entries)), stream)
-    _write(digests(lister.tree, wanted_in(reader.section(), entries)), stream)
-    _write(content(lister.tree, wanted_in(reader.section(), entries), Progress()), stream)
+    write_blocks(section(packed(entries)), stream.write)
+    write_blocks(digests(lister.tree, wanted_in(reader.section(), entries)), stream.write)
+    write_blocks(
+        content(lister.tree, wanted_in(reader.section(), entries), Progress()), stream.write
+    )
 
 
 def key_of(folder: str) -> str:
@@ -80,23 +114,33 @@ def key_of(folder: str) -> str:
     return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
 
 
-def _write(blocks: Iterable[bytes], stream: Stream) -> None:
-    for block in blocks:
-        stream.write(block)
-
-
 class Brought(Struct, frozen=True):
     """The outcome for one record."""
 
-    is_up: bool
     folders: list[str]
     errors: list[str]
 
 
+def look(link: Link, run: Controlled) -> Found:
+    """Raises ControlError and Broken."""
+    found: Found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
+    return found
+
+
+def is_over(link: Link, run: Controlled) -> bool:
+    """Whether the run has ended, and all its results have been home."""
+    found = look(link, run)
+    return not found.is_up and all(_note_of(one).exists() for one in found.results)
+
+
+def _note_of(result: Result) -> Path:
+    return default_state_dir() / "controllers/home" / sha256(ascii(result.key).encode()).hexdigest()
+
+
 def bring_home(link: Link, run: Controlled, say: Callable[[str], None], *, again: bool) -> Brought:
     """`again`: also what was home before, and is gone.  Raises ControlError and Broken."""
-    found: Found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
-    wanted = [one for one in found.results if not one.was_home or (again and _is_gone(one))]
+    results = look(link, run).results
+    wanted = [one for one in results if not _note_of(one).exists() or (again and _is_gone(one))]
     for result in wanted:
         is_inside = any(result.folder.startswith(f"{one}/") for one in run.outputs)
         if not is_inside or os.path.normpath(result.folder) != result.folder:
@@ -114,7 +158,7 @@ def bring_home(link: Link, run: Controlled, say: Callable[[str], None], *, again
                 transfer.cancelled.set()
             raise
     folders = [one.folder for one, error in zip(wanted, errors, strict=True) if not error]
-    return Brought(found.is_up, folders, [*dict.fromkeys(filter(None, errors))])
+    return Brought(folders, [*dict.fromkeys(filter(None, errors))])
 
 
 def _is_gone(result: Result) -> bool:
@@ -130,7 +174,7 @@ class _Sender(Struct):
     reader: Reader
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
-        _write(naming(indexes), self.stream)
+        write_blocks(naming(indexes), self.stream.write)
         return self.reader.section()
 
     def keep_waiting(self) -> None:
@@ -156,7 +200,7 @@ def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
             entries, sender = unpacked(reader.section()), _Sender(stream, reader)
             with transfer.listed(entries, {}, {}, sender=sender) as receiver:
                 if receiver is not None:
-                    _write(receiver.request(), stream)
+                    write_blocks(receiver.request(), stream.write)
                     receiver.receive(reader.section())
                     for index, why in receiver.failed.items():
                         raise ControlError(f"{result.folder}/{entries[index].path}: {why}")
@@ -164,7 +208,9 @@ def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
 
     try:
         transfer.run(receive)
-        requests.ask(link, requests.AtHome([result.key]))
     except (ProviderError, ControlError) as error:
         return str(error)
+    with suppress(OSError):  # Then it is only compared once more.
+        _note_of(result).parent.mkdir(0o700, parents=True, exist_ok=True)
+        _note_of(result).touch()
     return ""

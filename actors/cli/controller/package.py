@@ -149,15 +149,14 @@ def _download(wanted: Sequence[str], host: Facts, folder: str) -> None:
     pip = ["install", "--no-compile", "--no-user", *(f"--platform={one}" for one in of_pip)]
     # `uv tool` and pipx make environments without pip.  Python itself may have one in a wheel.
     bundled = glob(f"{escape(sysconfig.get_path('stdlib'))}/ensurepip/_bundled/pip-*.whl")
-    ways = [[sys.executable, "-P", "-m", "pip", *pip]] if find_spec("pip") else []
-    if uv := shutil.which("uv"):
-        ways.append(
-            [uv, "pip", "install", f"--python={sys.executable}", f"--python-platform={of_uv}"]
-        )
-    ways += [[sys.executable, f"{wheel}/pip", *pip] for wheel in bundled]
-    ways += [[found, *pip] for found in map(shutil.which, ["pip3"]) if found]
+    if find_spec("pip"):
+        words = [sys.executable, "-P", "-m", "pip", *pip]
+    elif uv := shutil.which("uv"):
+        words = [uv, "pip", "install", f"--python={sys.executable}", f"--python-platform={of_uv}"]
+    else:
+        words = [sys.executable, f"{bundled[0]}/pip", *pip] if bundled else ["pip3", *pip]
     said = "neither pip nor uv is installed"
-    for words in ways[:1]:
+    with suppress(FileNotFoundError):
         done = subprocess.run([*words, *common], input=b"", capture_output=True, check=False)
         if not done.returncode:
             return

@@ -17,10 +17,14 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.cli.controller.requests import Secrets
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.runtime.commits import commit_in
-from cluster_reconciler.actors.shapes.checks.controller import is_rooted, texts_in
+from cluster_reconciler.actors.shapes.checks.controller import (
+    is_rooted,
+    paths_of_controller,
+    texts_in,
+)
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors import copied_files, kinds, named_inputs
@@ -51,7 +55,8 @@ class Project(Struct, frozen=True):
     def trees(self, scratch: str) -> Iterator[tuple[str, Tree]]:
         """Each with its path, the outer ones first.  Raises OSError and ProviderError."""
         barred = set()
-        for path in (*self.accounts, *self.run.secret_files):
+        secrets = (path for run in (self.run, *controlled_runs()) for path in run.secret_files)
+        for path in (*self.accounts, *secrets):  # Also those of the project's other files.
             with suppress(OSError):
                 barred.add(os.stat(path)[1:3])
         for top in sorted(self.code | self.data):
@@ -95,21 +100,28 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
     """`files`: see `Loading`.  Without `run.file`, all paths are the laptop's.  Raises
     RequestRefused."""
     file = full_name(loaded.file)
-    texts = [text for _, text in texts_in(read_document(file).tree)]
+    tree = read_document(file).tree
+    texts = [text for _, text in texts_in(tree)]
 
     def full(path: str) -> str:
         return os.path.normpath(full_path(file, path))
 
     referred = [text[5:] for text in texts if text[:5] == "file:" and is_read(text)]
     written = {full(one): one for one in referred + texts * bool(run.file) if is_rooted(one)}
-    sources = (text.partition(":")[0] for text in texts)  # As in a mount.
-    of_host = {full(one) for one in (*texts, *sources) if is_rooted(one)} if run.file else set()
+    rooted = [text for _, text in paths_of_controller(tree) if run.file]
+    of_host = {full(one) for text in rooted for one in (text, text.partition(":")[0])}  # A mount.
     code, data = {run.directory} if _runs_a_command(loaded) and not run.file else set(), {*files}
     secret_files = {*map(full, referred)}
     outputs, extras, plug_ins = set[str](), {*run.extras}, set[str]()
     for group in loaded.shape.groups:
-        code |= {group.shape.options.get(key, "") for key in ("copy", "workdir")}
-        data |= {mount.host_path for mount in group.boot.mounts if mount.host_path[:1] == "/"}
+        code.add(group.shape.options.get("copy", ""))
+        for mount in (one for one in group.boot.mounts if one.host_path[:1] == "/"):
+            data.add(mount.host_path)
+            if not (mount.readonly or full(mount.host_path) in of_host):
+                raise RequestRefused(
+                    f"what {group.group_id} writes in the mount {mount.container_path} would never "
+                    f"come home; add :ro and use outputs, or name an absolute path on {run.host}"
+                )
         secret_files |= {*group.boot.env_file}
         if lifecycle := group.boot.lifecycle:
             data |= {*lifecycle.inputs.values()}
@@ -146,6 +158,7 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
         names=_joined([loaded.name or str(loaded.shape.run_id)], run.names),
         run_ids=tuple({loaded.shape.run_id, *run.run_ids}),
         outputs=_joined(sorted(ours(outputs)), run.outputs),
+        applied=_joined([file] if run.file else [], run.applied),
         variables=_joined(sorted(variables), run.variables),
         secret_files=run.secret_files | {path: written.get(path, "") for path in secret_files},
         extras=tuple(sorted(extras)),

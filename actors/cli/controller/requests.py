@@ -42,6 +42,7 @@ class Mirror(_Request, frozen=True):
     """A tree follows, whose top has the last name of this path."""
 
     path: str
+    is_data: bool
 
 
 class Verb(_Request, frozen=True):
@@ -69,7 +70,7 @@ class Runs(_Request, frozen=True):
 
 
 class Look(_Request, frozen=True):
-    """The answer is a `Found`."""
+    """The answer is a `Found`.  Without `names`, only a run that is surely of `file` counts."""
 
     file: str
     names: tuple[str, ...]
@@ -80,12 +81,6 @@ class Send(_Request, frozen=True):
     """The files of a `Result` follow."""
 
     folder: str
-
-
-class AtHome(_Request, frozen=True):
-    """These results have arrived."""
-
-    keys: list[str]
 
 
 class Ask(_Request, frozen=True):
@@ -105,7 +100,7 @@ class Visit(_Request, frozen=True):
     """A connection to that dashboard follows."""
 
 
-Request = Begin | Secrets | Mirror | Verb | Runs | Look | Send | AtHome | Ask | Serve | Visit
+Request = Begin | Secrets | Mirror | Verb | Runs | Look | Send | Ask | Serve | Visit
 
 
 class Result(Struct, frozen=True):
@@ -114,7 +109,6 @@ class Result(Struct, frozen=True):
     folder: str
     key: str
     origin: dict[str, Any] | None
-    was_home: bool
 
 
 class Found(Struct, frozen=True):

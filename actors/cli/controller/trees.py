@@ -20,11 +20,11 @@ Write = Callable[[bytes], object]
 
 def send_tree(tree: Tree, reader: Reader, write: Write) -> str:
     """Returns why the host could not take it, or nothing.  Raises BadStream and OSError."""
-    _write(section(packed(tree.entries)), write)
+    write_blocks(section(packed(tree.entries)), write)
     if error := _text_in(reader):
         return error
     wanted = wanted_in(reader.section(), tree.entries)
-    _write(content(tree, wanted, Progress()), write)
+    write_blocks(content(tree, wanted, Progress()), write)
     return _text_in(reader)
 
 
@@ -33,11 +33,14 @@ def receive_tree(
     work: str,
     reader: Reader,
     write: Write,
-    finish: Callable[[Tree], object] = bool,
+    *,
+    before: Callable[[Tree], object] = bool,
+    after: Callable[[Tree], object] = bool,
 ) -> None:
     """Make `work` match the tree.  Nothing in it changes until all files have arrived.
 
-    `records`: a folder for this tree alone.  `finish` may raise OSError.  Raises BadStream.
+    `records`: a folder for this tree alone.  `before` and `after` surround the change, and may
+    raise OSError.  Raises BadStream.
     """
     entries, error, files = unpacked(reader.section()), "", f"{records}/cache"
     blocks: Iterable[bytes] = ()
@@ -46,20 +49,22 @@ def receive_tree(
             present = in_place(records, work, CODE)
             arrived = Cache(files, entries, present, is_shared=False)
             receiver = arrived.receiver(Progress())
-            _write([END, *receiver.request()], write)
+            write_blocks([END, *receiver.request()], write)
             receiver.receive(blocks := reader.section())
             for index, why in receiver.failed.items():
                 raise OSError(f"{entries[index].path} could not be read: {why}")
+            before(arrived.tree)
             deliver(arrived.tree, records, work, "whole", make=arrived.make)
-            finish(arrived.tree)
+            after(arrived.tree)
     except OSError as failure:
         error = failure.strerror or str(failure)
         for _ in blocks:  # The sender reads only when it has written all.
             pass
-    _write(section([os.fsencode(error)]), write)
+    write_blocks(section([os.fsencode(error)]), write)
 
 
-def _write(blocks: Iterable[bytes], write: Write) -> None:
+def write_blocks(blocks: Iterable[bytes], write: Write) -> None:
+    """Raises what `write` raises."""
     for block in blocks:
         write(block)
 

@@ -5,15 +5,18 @@ before the start, and is open until its run has ended and the outputs are home. 
 leads `logs` and `status` to that host, for as long as ended runs are kept.
 """
 
+import fcntl
 import json
 import os
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from zlib import adler32, crc32
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -41,6 +44,8 @@ class Controlled(Struct, frozen=True):
     extras: tuple[str, ...] = ("dashboard", "metrics")
     plug_ins: tuple[str, ...] = ()
     clouds: tuple[str, ...] = ()
+    applied: tuple[str, ...] = ()
+    """The shape files that the user has named.  The host cannot have another one read."""
     is_open: bool = False
     saved_at: float = 0.0
 
@@ -64,6 +69,33 @@ class Controlled(Struct, frozen=True):
         write_synced(new, os.O_CREAT | os.O_TRUNC, text.encode())
         new.replace(self.path)
         sync_folder(self.path.parent, is_optional=True)
+
+    @contextmanager
+    def starting(self) -> Iterator[str | None]:
+        """Opens the record, which nothing closes during the block; or gives `why_not_at`, since
+        another start may have come first.  Raises OSError."""
+        with _locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
+            with _locked(self.path.with_name("lock"), fcntl.LOCK_EX):
+                name = "" if self.name in map(str, self.run_ids) else self.name
+                if not (why := why_not_at(self.host, self.file, name)):
+                    replace(self, is_open=True).save()
+            yield why
+
+    def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
+        """No start overlaps the question, which is asked of the record as it is stored now."""
+        lock = _locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with suppress(OSError), lock:
+            for now in controlled_runs():
+                if now.is_open and (now.path, now.host) == (self.path, self.host) and is_over(now):
+                    replace(now, is_open=False).save()
+
+
+@contextmanager
+def _locked(path: Path, mode: int) -> Iterator[None]:
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    with open(path, "a+b") as file:
+        fcntl.flock(file, mode)
+        yield
 
 
 def _path_for(key: object, suffix: str) -> Path:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from cluster_reconciler.actors.shapes.checks.jobs import folder_of
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
@@ -14,7 +15,7 @@ _PATH_KEYS |= {"ssh_key", "kubeconfig"}
 
 def judge_controller(document: Document, checked: Checked) -> None:
     """A controller is often a login node, on which nothing should run by default."""
-    if not checked.file.controller:
+    if not (host := checked.file.controller):
         if checked.file.controller_python and not document.has_fault(("controller",)):
             remedy = "add one, or remove controller_python"
             document.conflict(("controller_python",), "there is no controller", remedy)
@@ -23,6 +24,11 @@ def judge_controller(document: Document, checked: Checked) -> None:
         if group.provider and (*path, "provider") not in checked.texts["provider"]:
             cause = "this group names no provider, and would run on the controller"
             document.conflict(path, cause, 'name one; if that is meant, write provider = "process"')
+        place, workdir = folder_of("workdir", checked, path)
+        if workdir and not is_rooted(workdir):
+            cause = "with a controller, what a node writes in this folder would never come home"
+            remedy = f"use copy and outputs instead, or begin with ~/ for a folder on {host}"
+            document.conflict(place, cause, remedy)
         if is_rooted(group.of_lifecycle("outputs_to")):
             cause = "outputs_to is a folder of the controller, so the outputs stay there"
             document.notice(path, f"{cause}; to bring them home, write a relative path")
@@ -32,9 +38,15 @@ def judge_on_laptop(document: Document, *, starts: bool) -> None:
     """Nothing starts here.  What was found about the controller's paths is left to that."""
     if starts:
         document.conflict(("controller",), ONLY_BY_UP, "use `up`, or remove this key")
-    for place, text in texts_in(document.tree):
+    for place, _ in paths_of_controller(document.tree):
+        document.forget(place)
+
+
+def paths_of_controller(tree: object) -> Iterator[tuple[Path, str]]:
+    """With their places.  Another key that has the same text says nothing about a path."""
+    for place, text in texts_in(tree):
         if is_rooted(text) and _PATH_KEYS.intersection(place[2:]) and "env" not in place[2:]:
-            document.forget(place)
+            yield place, text
 
 
 def is_rooted(path: str) -> bool:

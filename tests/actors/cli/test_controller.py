@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from cluster_reconciler import Cluster, RequestRefused, RunLocked, StartFailed, connect
+from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.controller import commands, link
 from cluster_reconciler.actors.cli.controller.project import project_of
 from cluster_reconciler.actors.cli.main import main
@@ -45,6 +46,8 @@ def started(file):
         (FAR, "run -H lab1 -- true", "--hosts"),
         (FAR, "ps -H=-oBad", "invalid host"),
         (FAR + "env_fiel = '.env'", "up", "env_file"),
+        (FAR + "workdir = '.'", "up", "would never come home"),
+        (FAR.replace("process", "docker") + "image = 'a'\nmounts = ['.:/a']", "up", "add :ro"),
         (FAR.replace("lab1", "-o x"), "up", "expected a host"),
         (FAR.replace('provider = "process"', ""), "up", "would run on the controller"),
         (FAR.replace("controller", '"\\u0063ontroller"'), "up", "controller"),
@@ -95,6 +98,8 @@ def test_python_neither_starts_nor_reaches_such_a_run(file):
 def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the_host(
     file, tmp_path
 ):
+    Controlled("lab1", file="/other.toml", secret_files={f"{tmp_path}/its.env": ""}).save()
+    (tmp_path / "its.env").write_text("A=1")
     for name in "a.py", ".env", "key", ".aws/credentials", "outputs/w-0/a", "sets/a", "sets/.env":
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("A=1")
@@ -102,12 +107,13 @@ def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the
     (tmp_path / ".gitignore").write_text("sets")
     file.write_text(
         f"{FAR}copy = '.'\nenv_file = ['.env', 'sets/.env']\nenv.K = 'file:~/key'\n"
-        "inputs = { near = 'sets', far = '~/only-there' }\noutputs = ['a']\nrestart = 'never'"
+        "inputs = { near = 'sets', far = '~/only-there' }\noutputs = ['a']\nrestart = 'never'\n"
+        f"env.HERE = '{tmp_path}'\nenv.OUT = '{tmp_path}/outputs'"
     )
     loading = load(str(file))
     project = project_of(loading.loaded, loading.files, Controlled("lab1", file=str(file)))
 
-    (scratch := tmp_path / "state/cluster-reconciler").mkdir(parents=True)
+    scratch = tmp_path / "state/cluster-reconciler"
     files = {
         os.path.relpath(f"{os.path.dirname(top)}/{entry.path}")
         for top, tree in project.trees(scratch)
@@ -116,6 +122,27 @@ def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the
     }
 
     assert files == {"cluster.toml", "a.py", ".gitignore", ".git/mirrored-files", "sets/a"}
+    assert project.run.outputs == (f"{tmp_path}/outputs",)
+
+
+def test_a_start_keeps_its_record_open_and_another_host_out(file):
+    run = Controlled("lab1", file=str(file), names=("train",))
+
+    with run.starting() as why:
+        run.close_if(lambda _: True)
+        with Controlled("lab2", file="/copy.toml", names=("train",)).starting() as why_not:
+            assert why is None and "cannot move" in why_not
+    assert [(one.host, one.is_open) for one in controlled_runs()] == [("lab1", True)]
+
+    run.close_if(lambda _: True)
+    assert [one.is_open for one in controlled_runs()] == [False]
+
+
+def test_a_file_that_only_the_host_names_is_not_read(file):
+    file.write_text(FAR)
+    run = Controlled("lab1", file="/started.toml")
+
+    assert commands._applied_since(str(file), run, Options(verb="restart")) is None
 
 
 def test_a_stream_that_is_not_read_holds_no_other_up_and_a_break_ends_both():

@@ -1,0 +1,200 @@
+"""Results come home and none is lost, also among other files, commands and laptops."""
+
+import getpass
+import json
+import os
+import signal
+
+import pytest
+
+from cluster_reconciler.executors.node.machine import descendants
+from tests.kits.cli.process_kit import until
+from tests.kits.clouds.ec2_kit import project_at_ec2
+from tests.kits.clouds.fake_ec2 import REGION, SECRET
+from tests.kits.ssh.controller import laptop_in
+
+pytestmark = pytest.mark.proof
+
+JOB = """
+name = "train"
+controller = "h0"
+
+[groups.job]
+provider = "process"
+copy = "."
+command = "until [ -e {go} ]; do sleep 0.1; done; cp input result"
+restart = "never"
+outputs = ["result"]
+"""
+
+
+@pytest.fixture
+def go(laptop, tmp_path):
+    """The job ends when this file exists."""
+    laptop.write("cluster.toml", JOB.format(go=tmp_path / "go"))
+    laptop.write("input", "one")
+    return tmp_path / "go"
+
+
+def edit(laptop, old, new):
+    laptop.write("cluster.toml", (laptop.project / "cluster.toml").read_text().replace(old, new))
+
+
+def await_end(laptop):
+    until(lambda: not any(laptop.there.glob("runs/*")))
+
+
+def test_the_mirror_of_another_file_neither_replaces_nor_removes_a_result(laptop, go):
+    # given an old result here, a new one that only the host has, and files that name the old one
+    go.touch()
+    edit(laptop, "outputs =", 'outputs_to = "runs"\noutputs =')
+    laptop("up")
+    laptop.write("input", "second")
+    laptop("up", "-d")
+    await_end(laptop)
+    other = JOB.format(go=go).replace("train", "other")
+    laptop.write("code.toml", other)
+    laptop.write("data.toml", other + 'inputs = { model = "runs/job-0" }')
+
+    laptop("doctor", "code.toml")
+    assert "`fetch` brings that home" in laptop("up", "data.toml", code=2).stderr
+    laptop("doctor")
+    laptop("wait")
+
+    assert (laptop.project / "runs/job-0/result").read_text() == "second"
+    laptop("up", "data.toml")
+
+
+def test_a_second_laptop_with_the_same_path_takes_nothing_away(laptop, go):
+    second = {"XDG_STATE_HOME": f"{laptop.state}-second"}
+    laptop("up", "-d")
+
+    edit(laptop, "train", "other")
+    assert "another machine" in laptop("up", "-d", code=2, **second).stderr
+    assert "is train, not other" in laptop("down", code=2, **second).stderr
+    assert "train" in (laptop.mirror / "cluster.toml").read_text()
+    edit(laptop, "other", "train")
+    go.touch()
+    laptop("wait", **second)
+    (laptop.project / "outputs").rename(laptop.project / "../of-the-second")
+    laptop("wait")
+
+    assert laptop.outputs("result") == {"job-0": "one"}
+
+
+def test_without_a_record_wait_fails_if_the_outputs_cannot_come(laptop, go):
+    lost = {"XDG_STATE_HOME": f"{laptop.state}-lost"}
+    go.touch()
+    laptop("up", "-d")
+    laptop.write("../clone/cluster.toml", JOB.format(go=go))
+
+    said = laptop("wait", "train", cwd=laptop.project / "../clone", code=1, **lost).stderr
+    assert "`fetch` in that folder" in said
+    edit(laptop, "restart", "restrat")
+    assert "are kept on h0" in laptop("wait", code=1, **lost).stderr
+    edit(laptop, "restrat", "restart")
+    laptop("wait", **lost)
+    assert laptop.outputs("result") == {"job-0": "one"}
+
+
+def test_a_run_whose_record_is_lost_is_taken_over_by_its_name(laptop, go):
+    lost = {"XDG_STATE_HOME": f"{laptop.state}-lost"}
+    laptop("up", "-d")
+    laptop.host.power_off()
+    laptop.host.power_on()
+    go.touch()
+    edit(laptop, "never", "on-failure")
+
+    assert "`up -d --run NAME`" in laptop("up", "-d", code=2, **lost).stderr
+    laptop("up", "-d", "--run", "train", **lost)
+    laptop("down", **lost)
+
+
+def test_of_two_starts_at_once_under_two_names_of_a_host_one_is_refused(laptop, go):
+    laptop.write("other.toml", JOB.format(go=go).replace("h0", f"{getpass.getuser()}@h0"))
+
+    starts = [laptop.start("up", "-d", file) for file in ("cluster.toml", "other.toml")]
+
+    assert sorted(one.wait() for one in starts) == [0, 2]
+    assert len([*laptop.there.glob("runs/*")]) == 1
+    assert len([*laptop.state.glob("*/controllers/*.json")]) == 1
+
+
+def test_a_yes_is_not_for_a_file_that_has_changed_since_the_question(laptop, go):
+    laptop("up", "-d")
+    laptop.write("input", "shown")
+    asking = laptop.on_terminal("apply")
+    asking.type_after("[y/N] ")
+    edit(laptop, "cp input result", "echo never shown > result")
+    laptop("doctor")
+
+    asking.type_after("", "y\n")
+    code = asking.process.wait(60)
+    go.touch()
+    laptop("wait")
+
+    assert (code, laptop.outputs("result")) == (2, {"job-0": "one"})
+
+
+def test_a_laptop_that_vanishes_in_a_transfer_holds_up_no_later_one(laptop, go):
+    go.touch()
+    laptop("doctor")
+    (laptop.project / "input").write_bytes(data := os.urandom(1_000_000) * 300)
+    up = laptop.start("up")
+    until(lambda: any(laptop.there.glob("controller/trees/*/cache/*/*")))
+    for pid in up.process.pid, *descendants(up.process.pid):
+        os.kill(pid, signal.SIGSTOP)
+    laptop("up", "-d")
+    up.kill()
+
+    waiting = laptop.start("wait")
+    until(lambda: any(one.is_file() for one in laptop.project.glob("outputs/.fetching-*/*/*")))
+    laptop.host.hang_up()
+    assert waiting.wait() == 1 and laptop.outputs("result") == {}
+    laptop("wait")
+
+    assert (laptop.project / "outputs/job-0/result").read_bytes() == data
+    assert list(laptop.project.glob("outputs/.fetching-*")) == []
+
+
+def test_checkpoints_come_home_and_wait_takes_over_after_a_reboot(laptop, go):
+    # given a job on another host, which is left to finish
+    worker = laptop.lab.host()
+    (laptop.host.home / ".ssh").symlink_to(laptop.lab.folder)
+    edit(laptop, '"process"', '"ssh"\ncheckpoints = ["ckpt"]\nenv.T = "env:TOKEN"')
+    edit(laptop, "until", "mkdir ckpt; echo 7 > ckpt/step; until")
+    ssh = f'unattended = "finish"\n[providers.ssh]\nhosts = ["{worker.name}"]\n[groups'
+    edit(laptop, "[groups", ssh)
+    laptop.env["TOKEN"] = "s3cret"
+    try:
+        laptop("up", "-d")
+        until(lambda: json.loads(laptop("status", "--json").stdout)["nodes"][0].get("checkpoint"))
+        laptop("fetch")
+        steps = laptop.project.glob("outputs/checkpoints/job-0/*/ckpt/step")
+        assert [one.read_text() for one in steps] == ["7\n"]
+
+        laptop.host.power_off()
+        go.touch()
+        laptop.host.power_on()
+
+        assert "a new one takes over" in laptop("wait").stderr
+        assert laptop.outputs("result") == {"job-0": "one"}
+    finally:
+        (laptop.host.home / ".ssh").unlink()
+
+
+def test_the_keys_of_ec2_stay_in_memory(shared_lab, tmp_path):
+    with project_at_ec2(tmp_path / "cloud") as project:
+        known = (f"{k}={v}" for k, v in project.cloud.variables.items() if "ACCESS" not in k)
+        line = f'exec env {" ".join(known)} sh -c "$SSH_ORIGINAL_COMMAND"'
+        with laptop_in(tmp_path, shared_lab, shared_lab.host(f"ForceCommand {line}")) as laptop:
+            text = JOB.format(go="/").replace("h0", laptop.host.name).replace("process", "ec2")
+            table = f"[providers.ec2]\nregion = '{REGION}'\n{project.settings}"
+            laptop.write("cluster.toml", text + table)
+            laptop.write("input", "rented")
+
+            laptop("up", "-y")
+
+            assert laptop.outputs("result") == {"job-0": "rented"}
+            files = (one for one in laptop.host.home.rglob("*") if "releases" not in one.parts)
+            assert [f for f in files if f.is_file() and SECRET.encode() in f.read_bytes()] == []
