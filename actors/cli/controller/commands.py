@@ -103,7 +103,9 @@ def _without_record(
 
     try:
         chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
-    except ControlError:  # The verb reports it.
+    except ControlError:  # The verb reports it.  Outputs may be older than any stored run.
+        with suppress(ControlError):
+            run = _project(run.file, None, starts=False).run
         return run, ""
     if run.name and chosen.name != run.name:
         cause = f"the run of this path on {run.host} is {chosen.name}, not {run.name}"

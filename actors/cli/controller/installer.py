@@ -19,9 +19,7 @@ from cluster_reconciler.executors.node.trees.listing import Tree
 from cluster_reconciler.executors.node.trees.stream import Reader
 from cluster_reconciler.executors.synced import sync_files
 
-UNUSED_S = 7 * 24 * 3600
-SILENCE_S = 240.0
-"""The laptop may download libraries first.  It waits longer than this for the lock."""
+UNUSED_S, SILENCE_S = 7 * 24 * 3600, 60.0
 
 
 def facts() -> dict[str, str]:
@@ -55,6 +53,7 @@ def main() -> None:
     os.umask(0o077)
     _remove_unused(folder)
     write(json.dumps(facts()).encode() + b"\n")
+    select.select([0], [], [])  # The laptop may download libraries first.
     reader = Reader(iter(read, b""))
     receive_tree(folder, site, reader, write, after=partial(_finish, folder, site))
 

@@ -26,7 +26,6 @@ from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
 _REQUIREMENT = re.compile(r"([\w.-]+)\s*(?:\[(.*?)\])?([^;]*);?(.*)")
 _EXTRA = re.compile(r"""extra\s*==\s*['"](.*?)['"]""")
 _BEFORE = re.compile(r"""python_(?:full_)?version\s*<\s*['"]3\.(\d+)""")
-_OLD_NAMES = {"manylinux1": "2.5", "manylinux2010": "2.12", "manylinux2014": "2.17"}
 
 Facts = Mapping[str, str]
 
@@ -113,18 +112,11 @@ def _files_of(distribution: metadata.Distribution, *, is_own: bool) -> Iterator[
 
 def _can_load(distribution: metadata.Distribution, host: Facts) -> bool:
     tags = re.findall(r"(?m)^Tag: \S+-(\S+)", distribution.read_text("WHEEL") or "")
-    if "any" in tags:
-        return True
-    if host["abi"] != facts()["abi"] or host["machine"] != facts()["machine"]:
-        return False
-    for tag in ".".join(tags).split("."):
-        needs = _OLD_NAMES.get(tag.partition("_")[0]) or re.sub(r"_[a-z].*", "", tag)
-        if not tag.startswith(("linux", "manylinux")):
-            return True
-        # Any other was built on this machine, and may need its libraries.
-        if tag.startswith("many") and _numbers(needs) <= _numbers(host["glibc"]):
-            return True
-    return False
+    own = facts()
+    is_alike = all(host[key] == own[key] for key in ("abi", "machine"))
+    is_alike &= _numbers(host["glibc"]) >= _numbers(own["glibc"])
+    # A plain `linux` wheel was built on this machine, and may need its libraries.
+    return "any" in tags or (is_alike and any(not tag.startswith("linux") for tag in tags))
 
 
 def _numbers(text: str) -> list[int]:

@@ -3,6 +3,7 @@
 import getpass
 import json
 import os
+import shutil
 import signal
 
 import pytest
@@ -93,7 +94,8 @@ def test_without_a_record_wait_fails_if_the_outputs_cannot_come(laptop, go):
     edit(laptop, "restart", "restrat")
     assert "are kept on h0" in laptop("wait", code=1, **lost).stderr
     edit(laptop, "restrat", "restart")
-    laptop("wait", **lost)
+    shutil.rmtree(laptop.there / "ended-runs")
+    laptop("fetch", **lost)
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
