@@ -125,9 +125,7 @@ class Assembly:
         self._providers = tuple(providers)
         self._know_exit_codes = by_kind(providers, lambda can: can.exit_codes)
         self._hear_amendments = by_kind(providers, lambda can: can.amendments)
-        self._swarm = swarm
-        self._takeover = takeover
-        self._settings = settings
+        self._swarm, self._takeover, self._settings = swarm, takeover, settings
         self.clock = SystemClock()
         self._wall = WallClock(self.clock)
         resumed, now = takeover.resumed, self.clock.now()

@@ -25,7 +25,7 @@ STATED_S, LATE_S = 5, 10
 BUDGET = "budget = { total = 5.00 }"
 JOB = (
     "command = '''trap 'echo saved >>model; exit 1' TERM; echo ran >>model; echo began\n"
-    "until test -s /tmp/code; do sleep 0.1; done; echo ended; exit $(cat /tmp/code)'''\n"
+    "until test -s /run/code; do sleep 0.1; done; echo ended; exit $(cat /run/code)'''\n"
     "stop_time = '2s'\n"
 )
 OUTPUTS = "outputs = ['model']\n"
@@ -121,7 +121,7 @@ def leave(cloud, how):
 
 
 def end_and_stop(cloud, box, code=0):
-    box.run(f"echo {code} >/tmp/code")
+    box.run(f"echo {code} >/run/code")
     ended_at = time.time()
     wait_until(cloud.is_stopped, "the machine stops")
     assert cloud.stops()[0] - ended_at < STATED_S + LATE_S
@@ -351,7 +351,7 @@ def test_without_finish_the_quote_is_true_and_a_loss_is_put_down_to_the_timer(cl
     pid = json.loads(project.run("status", "--json")[1])["run"]["pid"]
     os.kill(pid, signal.SIGSTOP if how == "frozen" else signal.SIGKILL)
     try:
-        cloud.machines()[0].box.run("echo 0 >/tmp/code")
+        cloud.machines()[0].box.run("echo 0 >/run/code")
         wait_until(lambda: not cloud.left(), "it destroys itself")
     finally:
         if how == "frozen":
@@ -374,7 +374,7 @@ def test_after_the_key_has_expired_the_timer_ends_the_machine_and_the_estimate(c
     project.until(lambda: "| began" in project.said(), "the job runs")
     cloud.fake.key = "another"
 
-    cloud.machines()[0].box.run("echo 0 >/tmp/code")
+    cloud.machines()[0].box.run("echo 0 >/run/code")
     wait_until(lambda: not cloud.left(), "it destroys itself", 40)
 
     def estimate():

@@ -113,11 +113,8 @@ class StoredRun:
         times = unattended, file.unattended, default
         limit = next(each for each in times if isinstance(each, timedelta))
         finishes = file.finishes_jobs if unattended is None else unattended == FINISH
-        stops_jobs = record is not None and record.finishes_jobs and not finishes
-        if record and (stops_jobs or (record.unattended > limit.total_seconds() and not finishes)):
-            before = FINISH if stops_jobs else format_duration(timedelta(seconds=record.unattended))
-            now = format_duration(limit) if limit else "0: the nodes end with this process"
-            say(f"unattended was {before}, and is now {now}")
+        if record is not None and not finishes:
+            _tell_of_shorter_time(record, limit, say)
         self.record = Record(
             3 if finishes else _version_for(Stored(start.shape), stored),
             file.name,
@@ -347,3 +344,10 @@ def _with_earlier_providers(
 def _hidden(cause: str) -> RequestRefused:
     advice = "undo that, or end them with `down` first"
     return RequestRefused(f"{cause}, so the machines of this run might not be found; {advice}")
+
+
+def _tell_of_shorter_time(record: Record, limit: timedelta, say: Callable[[str], None]) -> None:
+    if record.finishes_jobs or record.unattended > limit.total_seconds():
+        before = format_duration(timedelta(seconds=record.unattended))
+        now = format_duration(limit) if limit else "0: the nodes end with this process"
+        say(f"unattended was {FINISH if record.finishes_jobs else before}, and is now {now}")

@@ -1,3 +1,5 @@
+"""Fixtures for the tests of a controller."""
+
 import pytest
 
 from tests.kits.ssh.controller import controller_in, laptop_in

@@ -15,7 +15,13 @@ from cluster_reconciler.decider import (
     NextLife,
     ReconcilePlan,
 )
-from cluster_reconciler.decider.invariants.lives import check_life, check_life_change, check_lives
+from cluster_reconciler.decider.invariants.lives import (
+    _check_next_life,
+    check_life,
+    check_life_change,
+    check_lives,
+    check_put_back,
+)
 from cluster_reconciler.decider.invariants.plan import check_actions
 from cluster_reconciler.decider.steps import destroy, start
 from cluster_reconciler.messages import EndCause, Fetched, NodeIntent, PlannedEffect
@@ -81,7 +87,33 @@ def next_lives(*numbers):
     return lambda _: [NextLife(f"g-{n}", n + 1, 1, number) for n, number in enumerate(numbers)]
 
 
+def saving(together=False, **life):
+    lifecycle = replace(
+        JOB.boot.lifecycle, checkpoints=("c",), together=together, restart_on="new-machine"
+    )
+    spec = node().record.desired
+    spec = replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
+    return replace(node(**life), record=replace(node().record, desired=spec))
+
+
+def begins(**life):
+    def run():
+        member = saving(together=True, **life)
+        _check_next_life(member, member.life, NextLife("g-0", 1, 1, 2), [member])
+
+    return run
+
+
 BROKEN_LIVES = [
+    ("would replace newer files", step(node, lambda: node(resumes="copy"))),
+    ("forgot its copy", step(lambda: saving(saved_to="copy"), saving)),
+    ("progress of an earlier try", step(
+        lambda: node(**STOPPED), lambda: node(number=2, has_progress=True)
+    )),
+    ("not copy", lambda: check_put_back("g-0", node(saved_to="copy").life, node().life)),
+    ("a try back for nothing", begins(tries=1)),
+    ("beside its own old checkpoints", begins(has_run=True)),
+    ("its own are not shared", begins(has_run=False, resumes="copy")),
     ("life None", one(lambda: replace(node(), life=None))),
     ("no life runs", one(lambda: node(**STOPPED))),
     ("ready during its setup", one(lambda: node(is_setup=True))),

@@ -1,0 +1,10 @@
+"""Where the copies of checkpoints go."""
+
+from cluster_reconciler.decider.state import copies_folder, lifecycle_of
+from tests.kits.decider.broken.lives import node
+
+
+def test_each_node_has_its_own_folder_beside_the_outputs():
+    outputs_to = lifecycle_of(node()).outputs_to
+
+    assert copies_folder(node()) == f"{outputs_to}/checkpoints/g-0"
