@@ -26,7 +26,7 @@ from tests.proofs.real_jobs import project_in
 
 LOSSES = 3
 TRAINING = """
-import sys, time
+import os, sys, time
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 from transformers import set_seed
@@ -46,6 +46,7 @@ arguments = TrainingArguments(
     disable_tqdm=True, report_to=[], ddp_find_unused_parameters=False,
 )
 trainer = Trainer(model, arguments, train_dataset=data, callbacks=[Slowly()])
+os.makedirs("ckpt", exist_ok=True)
 last = get_last_checkpoint("ckpt")
 print(f"begins from {last} in a world of {arguments.world_size}", flush=True)
 trainer.train(resume_from_checkpoint=last)
