@@ -12,6 +12,7 @@ from enum import StrEnum, auto
 from msgspec import Struct
 
 from cluster_reconciler.messages import EndCause, FetchAnswer, NotFetched
+from cluster_reconciler.messages.lifecycle import FREE_TRIES
 
 
 class JobResult(StrEnum):
@@ -102,11 +103,18 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """A copy was made since the latest start of the command."""
     was_preempted: bool = False
     """A node with `checkpoints` has lost its machine since that start."""
+    preemptions: int = 0
+    """How many earlier starts have ended so, since the last change or requested restart."""
 
     @property
     def runs(self) -> bool:
         """Whether it has begun or is about to, and no end is known."""
         return self.may_run and self.end is None
+
+    @property
+    def may_be_excused(self) -> bool:
+        """Whether it has lost its machine, and not too often."""
+        return self.was_preempted and self.preemptions < FREE_TRIES
 
     @property
     def is_misplaced(self) -> bool:

@@ -184,6 +184,7 @@ def _apply_to_life(
             shared=action.shared,
             has_progress=life.has_progress and action.is_setup,
             was_preempted=life.was_preempted and action.is_setup,
+            preemptions=life.preemptions + (life.was_preempted and not action.is_setup),
         )
         return replace(node, life=following, addresses=action.addresses, stopped_by=None)
     if type(action) is EndLife:
@@ -219,6 +220,7 @@ def _carried_over(life: Life, *, renews: bool) -> Life:
     if renews:
         return carried
     carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
+    carried = replace(carried, preemptions=life.preemptions)
     return replace(carried, tries=life.tries, size=life.size, code=life.code)
 
 

@@ -19,6 +19,8 @@ CHECKPOINTS = "checkpoints"
 """The folder of their copies in `outputs_to`.  That of a node ends with a number."""
 GATHER_TIMEOUT = timedelta(minutes=15)
 RETRIES = 3
+FREE_TRIES = 100
+"""So many lost machines of a node may use no try.  Its program may never load its checkpoints."""
 ALL_MADE = ".cluster-reconciler-made*"
 """Among the paths of a fetch it stands for the other files that the command has made.  For a
 provider that does not know it, it is a glob that matches nothing.  Followed by `/NAME`, it names an

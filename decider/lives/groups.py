@@ -156,7 +156,7 @@ def is_exhausted(node: ManagedNode, life: Life) -> bool:
 
 def is_excused(node: ManagedNode, life: Life) -> bool:
     """Whether its latest try does not count.  Each such try needs a new copy of its own."""
-    return life.has_progress and life.was_preempted and lifecycle_of(node).restart != "never"
+    return life.has_progress and life.may_be_excused and lifecycle_of(node).restart != "never"
 
 
 class Groups:
@@ -373,7 +373,7 @@ def _conditions(
             and is_exhausted(node, life)
             and life.tries > lifecycle_of(node).tries,
             Condition.HAS_PROGRESS: life.has_progress and lifecycle_of(node).restart != "never",
-            Condition.WAS_PREEMPTED: life.was_preempted,
+            Condition.WAS_PREEMPTED: life.may_be_excused,
             Condition.PREPARED: _is_prepared(node, life, spec, now)
             and not (outdated or must_leave(node, life, desired))
             and not awaited(node, observed, desired),

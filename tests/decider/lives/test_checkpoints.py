@@ -54,6 +54,21 @@ def test_a_job_goes_on_from_its_newest_copy_as_often_as_it_makes_progress():
     assert world.status("g-0").checkpoint == "/new-4"
 
 
+@pytest.mark.parametrize("shape", [job(retries=1, **KEYS), gang(count=2, retries=1, **SHARING)])
+def test_free_tries_have_an_end_and_a_restart_renews_them(shape, monkeypatch):
+    monkeypatch.setattr("cluster_reconciler.decider.life.FREE_TRIES", 2)
+    world = World(shape)
+
+    for _ in range(2):
+        for number in range(2 + 2):
+            save(world, f"/copy-{number}")
+            assert world.running
+            lose(world)
+        assert set(world.states.values()) == {"failed"}
+        world.order("restart", "g-0")
+        world.run(120)
+
+
 @pytest.mark.parametrize(
     ("end", "restart", "goes_on"),
     [
