@@ -1,5 +1,6 @@
 """The optional part of a provider that copies `checkpoints` while their command runs."""
 
+import time
 from collections.abc import Callable
 from threading import Event
 from typing import Protocol, runtime_checkable
@@ -8,6 +9,13 @@ from msgspec import Struct
 
 from cluster_reconciler.messages import AttemptIdentity, Saved
 
+COPY_NAME = r"\d{8}-\d{6}-[0-9a-f]{12}"
+
+
+def name_of_copy(mark: str) -> str:
+    """For twelve hexadecimal digits.  A folder with another name is the user's, and stays."""
+    return f"{time.strftime('%Y%m%d-%H%M%S')}-{mark}"
+
 
 class CopyOrder(Struct, frozen=True):
     """What to copy, and where to."""
@@ -15,7 +23,7 @@ class CopyOrder(Struct, frozen=True):
     life: int
     paths: tuple[str, ...]
     home: str
-    """Each copy is a new folder in it.  Their names sort by time."""
+    """Each copy is a new folder in it, with a `name_of_copy`."""
     last: str
     """The node's newest copy, or empty."""
     patience: float

@@ -7,12 +7,9 @@ from collections.abc import Iterator, Sequence
 from threading import Event
 
 from cluster_reconciler.executors.copied_files import all_in
-from cluster_reconciler.executors.node.checkpoints import is_log
+from cluster_reconciler.executors.node.checkpoints import NUMBERED, is_log
 from cluster_reconciler.executors.node.files import covers, may_match_in
 from cluster_reconciler.executors.node.trees.delivery import is_folder
-
-_NUMBERED = re.compile(r"((?:.*/)?(?:[^/]*(?:checkpoint|ckpt|step|epoch|iter)[-_=]?)?)(\d+)")
-"""Such as `checkpoint-500`, and not `rank1`."""
 
 
 def merged(
@@ -44,7 +41,7 @@ def _incomplete(found: dict[str, str]) -> Iterator[str]:
     content: defaultdict[str, set[str]] = defaultdict(set)
     series: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
     for path, full in found.items():
-        if (match := _NUMBERED.fullmatch(path)) and is_folder(full):
+        if (match := re.fullmatch(NUMBERED, path)) and is_folder(full):
             series[match[1]].append((int(match[2]), path))
         for slash in re.finditer("/", path):
             content[path[: slash.start()]].add(path[slash.end() :])

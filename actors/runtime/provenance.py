@@ -4,7 +4,9 @@ A fetch leaves a record on its folder, and the record's id in the node's life.  
 folders that it puts back or passes on by these ids, because other runs may share `outputs_to`.
 """
 
+import errno
 import os
+import re
 import tempfile
 import threading
 from collections.abc import Callable, Collection, Iterator
@@ -20,6 +22,7 @@ from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.state import copies_folder, lifecycle_of
 from cluster_reconciler.executors import code, origins
+from cluster_reconciler.executors.checkpoints import COPY_NAME
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
 from cluster_reconciler.executors.operations.provisioner import Provisioner
@@ -76,6 +79,8 @@ class Provenance:
             self._clear_copies(node, life)
         if type(command) is StartBootstrap and not command.adopt_only:
             asked = command.session.life
+            if life.number == 1 and not life.goes_on_from and self._is_ours(life):
+                self._set_aside(node)
             if asked is not None and (asked.inputs or asked.resumes or asked.shared):
                 session = replace(command.session, life=self._with_own_folders(node, life, asked))
                 command = replace(command, session=session)
@@ -88,6 +93,9 @@ class Provenance:
         token = origins.STAMP.set(stamp)  # A destroy may rescue files.
         try:
             outcome = provisioner.carry_out(command)
+        except CallFailed as error:
+            self.make_room(node, error, life.saved_to)
+            raise
         finally:
             origins.STAMP.reset(token)
         if type(command) is FetchOutputs and type(outcome) is not Fetching:
@@ -117,6 +125,23 @@ class Provenance:
         attempts = (*stored.attempts, *stored.resting) if stored else ()
         self._remove_copies(node, {*newest, *(one.life.saved_to for one in attempts if one.life)})
 
+    def make_room(self, node: ManagedNode, error: BaseException | None, newest: str) -> None:
+        """After a failed copy or fetch.  On a full disk, that matters more than older copies."""
+        while error and getattr(error, "errno", None) not in {errno.ENOSPC, errno.EDQUOT}:
+            error = error.__cause__ or error.__context__
+        if error and os.path.isdir(newest):
+            self.prune_copies(node, newest)
+
+    def _set_aside(self, node: ManagedNode) -> None:
+        """At a start from scratch.  The newest copy may be all that is left of an earlier run."""
+        for folder in self._copies_of(node)[-1:]:
+            home, name = os.path.split(folder)
+            with suppress(OSError):
+                os.rename(folder, kept := f"{home}/{origins.EARLIER}-{name}")
+                self._remove_copies(node, ())
+                text = "{}: it starts from scratch, and the last run's checkpoints stay in {}"
+                logger.warning(text, node.record.logical_node_id, kept)
+
     def _clear_copies(self, node: ManagedNode, life: Life) -> None:
         """Before its machine goes.  Nothing can go on with a copy that is under way."""
         if not lifecycle_of(node).outputs or not os.path.isdir(home := copies_folder(node)):
@@ -132,15 +157,21 @@ class Provenance:
                 os.rmdir(empty)
 
     def _remove_copies(self, node: ManagedNode, kept: Collection[str]) -> None:
-        """Only this job's own: other runs may share the folder."""
-        home = copies_folder(node)
+        for folder in (one for one in self._copies_of(node) if one not in kept):
+            home, name = os.path.split(folder)
+            with suppress(OSError):
+                origins.drop_file(folder)
+                # A part of it must never have the name of a copy.
+                os.rename(folder, old := f"{home}/{staging.STAGED}{name}")
+                staging.remove(old)
+
+    def _copies_of(self, node: ManagedNode) -> list[str]:
+        """Oldest first.  Only this job's own: other runs and the user may share the folder."""
+        home, names = copies_folder(node), []
         with suppress(OSError):
-            for folder in (f"{home}/{name}" for name in os.listdir(home)):
-                if folder not in kept and self._own_fetch_in(folder, node, is_named=False):
-                    origins.drop_file(folder)
-                    # A part of it must never have the name of a copy.
-                    os.rename(folder, old := f"{home}/{staging.STAGED}{os.path.basename(folder)}")
-                    staging.remove(old)
+            names = sorted(one for one in os.listdir(home) if re.fullmatch(COPY_NAME, one))
+        folders = (f"{home}/{name}" for name in names)
+        return [one for one in folders if self._own_fetch_in(one, node, is_named=False)]
 
     # -- what a start gets ------------------------------------------------------------------------
 
@@ -166,6 +197,14 @@ class Provenance:
             elif is_first:
                 raise CallFailed(EffectError(_why_no_input(maker, folder, place)))
         resumes = asked.resumes
+        if resumes and resumes == life.saved_to and not workdir and not os.path.lexists(resumes):
+            resumes = ["", *self._copies_of(node)][-1]
+            if is_first:
+                then = f"continues from {resumes}" if resumes else "starts from scratch"
+                logger.warning(
+                    "{}: its checkpoints in {} are gone, so it {}", name, asked.resumes, then
+                )
+            asked = replace(asked, resumes=resumes)
         if resumes and not workdir and os.path.lexists(resumes):
             fetch = self._own_fetch_in(resumes, node) or life.origin
             resumes = self._place(resumes, name, fetch, node) or ""

@@ -17,7 +17,7 @@ import stat
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.files import list_outputs
+from cluster_reconciler.executors.node.files import BEGUN, list_outputs
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
@@ -33,9 +33,14 @@ SAVES_MIN, SHARE_OF_PAUSE = 3, 0.6
 """After so many versions of one file, the longest pause so far is one between two saves."""
 HANDLER_S = 0.25
 """What is written so soon after a signal may be the flush of a save that it has interrupted."""
+START_S = 120.0
+"""What a command writes so soon after its start may be only its settings."""
+FULL_BYTES, FULL_FOR_ROOT_BYTES = 2**20, 2**25
 RECORD_FILE = "checkpoints.json"
 _LOG = r"tfevents|\.(log|wandb)$|(^|_)(logs?|metrics)\.(txt|csv|jsonl)$"
 _STEP = r"(checkpoint|ckpt|step|epoch|iter)[-_=]?\d+|\b\d+/"
+NUMBERED = r"((?:.*/)?(?:[^/]*(?:checkpoint|ckpt|step|epoch|iter)[-_=]?)?)(\d+)"
+"""Such as `checkpoint-500`, and not `rank1`."""
 
 
 def is_log(path: str) -> bool:
@@ -56,6 +61,7 @@ class Look:
         self.written, self.newest = 0.0, ""
         """By the ctime, because a file that was put back has the mtime of another machine."""
         self._paths: dict[str, str] = {}
+        self._times: list[float] = []
         for one in (one for one in self.entries if stat.S_ISREG(one.mode)):
             source = outputs.sources.get(one.key)
             full = source.path if source else os.path.realpath(f"{outputs.work}/{one.path}")
@@ -63,6 +69,33 @@ class Look:
             with suppress(FileNotFoundError):
                 at = (source.version[-1] if source else os.stat(full).st_ctime_ns) / 1e9
                 self.written, self.newest = max((self.written, self.newest), (at, one.path))
+                self._times.append(at)
+
+    def empty_save(self) -> str:
+        """A numbered folder that is newer than all files, and has none yet.  A program would try to
+        load it.  Or empty."""
+        entries = self.outputs.entries
+        latest = max((one.mtime_ns for one in self.entries), default=0)
+        for one in (one for one in entries if stat.S_ISDIR(one.mode) and one.mtime_ns >= latest):
+            files = (other for other in entries if not stat.S_ISDIR(other.mode))
+            inside = (other for other in files if other.path.startswith(f"{one.path}/"))
+            if re.fullmatch(NUMBERED, one.path) and not any(inside):
+                return one.path
+        return ""
+
+    def has_save_since(self, folder: str, begun: float) -> bool:
+        """Whether the life that began then has saved.  An earlier one may have left a torn save,
+        which a file of settings beside it must not make look new."""
+        with suppress(FileNotFoundError):
+            first = _time_of(folder, BEGUN)
+            begun += START_S * any(first < one < begun for one in self._times)
+        return self.written > begun
+
+    def is_disk_full(self) -> bool:
+        """Then a save that has failed is closed and quiet too."""
+        disk = os.statvfs(os.path.join(self.outputs.work, os.path.dirname(self.newest)))
+        has_reserve = os.getuid() == 0 and disk.f_bfree * disk.f_frsize > FULL_FOR_ROOT_BYTES
+        return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES and not has_reserve
 
     def open_file(self) -> str:
         """One that a process has open for writing, as far as /proc shows that.  Or empty."""
@@ -97,10 +130,10 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     if not runs(folder, number):
         return ""
     look = Look(work, paths)
-    is_own = look.written > _time_of(folder, LIFE_FILE)
+    is_own = look.has_save_since(folder, _time_of(folder, LIFE_FILE))
     record = {"paths": list(paths), "open": look.mark if is_own and look.open_file() else ""}
     if record != read_record(folder, RECORD_FILE) and runs(folder, number):
-        with suppress(OSError):  # On a full disk, a copy matters all the more.
+        with suppress(OSError):  # As under a quota.
             write_anew(os.path.join(folder, RECORD_FILE), encoded(record))
     return look.mark if is_own else ""
 
@@ -140,9 +173,9 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
     if life is None or (end := life["end"]) is None:
         return True
     look, ended = Look(work, record["paths"]), _time_of(folder, LIFE_FILE)
-    if look.written < life["begun"]:
+    if not look.has_save_since(folder, life["begun"]):
         return True  # An earlier life may have torn them.
-    if end["code"] == 0 or look.mark == record["open"]:
+    if end["code"] == 0 or look.mark == record["open"] or look.is_disk_full() or look.empty_save():
         return end["code"] != 0
     if end["cause"] != "exit" and look.written > ended + HANDLER_S:
         is_over = read_record(folder, STATE_FILE).get("stage") == "ended"

@@ -13,6 +13,7 @@ from cluster_reconciler.executors.node.agent.send_checkpoints import _Held
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.trees.listing import content_of
 from cluster_reconciler.messages import LifeSpec
+from tests.kits.process.process_kit import wait_until
 
 PATHS = ["ckpt"]
 
@@ -73,6 +74,46 @@ def test_a_command_may_have_ended_during_a_save(
     write(tmp_path / STATE_FILE, '{"stage": "ended"}', now + gone)
 
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
+
+
+def test_a_retry_must_do_more_than_begin_beside_the_files_of_the_try_before(tmp_path, monkeypatch):
+    write(tmp_path / "begun", at=time.time() - 60)
+    write(torn := tmp_path / "work/ckpt/model", "half")
+    record_life(tmp_path, begun := torn.stat().st_ctime + 0.001)
+    settings = tmp_path / "work/ckpt/args.json"
+    wait_until(lambda: write(settings) or settings.stat().st_ctime > begun, "the clock moves")
+    assert not probe(tmp_path)
+
+    with monkeypatch.context() as later:
+        later.setattr(checkpoints, "START_S", 0)
+        assert probe(tmp_path)
+    write(torn, "whole")
+    assert probe(tmp_path)
+
+
+@pytest.mark.parametrize(("name", "is_cut"), [("step-2/rank0", True), ("samples", False)])
+def test_an_empty_folder_may_be_the_beginning_of_a_save(tmp_path, name, is_cut):
+    record_life(tmp_path, time.time() - 100)
+    write(tmp_path / "work/ckpt/step-1/model", "whole")
+    probe(tmp_path)
+
+    (tmp_path / "work/ckpt" / name).mkdir(parents=True)
+    record_life(tmp_path, time.time() - 100, {"cause": "exit", "code": 137}, time.time() + 60)
+
+    assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
+
+
+def test_a_copy_lets_go_of_removed_files_when_room_is_short(tmp_path, monkeypatch):
+    monkeypatch.setattr("resource.setrlimit", lambda *_: None)
+    monkeypatch.setattr(f"{_Held.__module__}.free_bytes", lambda _: 100)
+    write(old := tmp_path / "ckpt/a", "x" * 10_000)
+    held = _Held(str(tmp_path), checkpoints.Look(str(tmp_path), PATHS).outputs)
+
+    old.unlink()
+
+    with pytest.raises(OSError, match="no room for a save"):
+        held.make_way()
+    held.freeze([])
 
 
 def test_a_file_that_stays_open_is_named(tmp_path):

@@ -5,6 +5,7 @@ slot for minutes.  All that it needs is in the state, so it goes on after a take
 """
 
 import math
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -82,6 +83,7 @@ class RunCheckpoints:
             lifecycle, now = lifecycle_of(node), time.monotonic()
             every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()
             patience = min(WARN_PERIODS * every, PATIENCE_S_MAX)
+            last = last if os.path.isdir(last) else ""  # The user may have removed it.
             prune = partial(self._provenance.prune_copies, node, last)
             home = copies_folder(node)
             order = CopyOrder(life, lifecycle.checkpoints, home, last, patience, cancelled, prune)
@@ -95,6 +97,7 @@ class RunCheckpoints:
                 origins.STAMP.set(self._provenance.stamp_of(node))
                 saved = provider.copy_checkpoints(identity, order)
             except Exception as error:  # noqa: BLE001 - the next round may work, and costs no try
+                self._provenance.make_room(node, error, last)
                 failed_at, failures = time.monotonic(), failures + 1
                 pause, failing_since = max(pause, min(every, QUIET_S)), min(failing_since, now)
                 is_long = failed_at - failing_since >= min(WARN_PERIODS * every, WARN_S_MAX)

@@ -66,11 +66,14 @@ def send_tree(
     tree: Tree,
     *,
     prepare: Callable[[Iterable[int]], object] = list,
+    go_on: Callable[[], object] = list,
 ) -> None:
-    """`tree` has the sources to read.  `prepare` gets the indexes of the files that are wanted."""
+    """`tree` has the sources to read.  `prepare` gets the indexes of the files that are wanted.
+    `go_on` is called before each block, and may raise."""
 
     def write(blocks: Iterable[bytes]) -> None:
         for block in blocks:
+            go_on()
             peer.write(block)
 
     reader = Reader(peer.pieces())

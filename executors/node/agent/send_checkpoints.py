@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.files import Outputs
 
 WHOLE = b"whole"
-SPARE_DESCRIPTORS = 64
+SPARE_DESCRIPTORS, ROOM_S = 64, 0.5
 
 
 def send_checkpoints(
@@ -40,9 +40,19 @@ def send_checkpoints(
     look = at_rest(work, request["paths"], request["patience"], request["quiet"], check)
     for path, why in look.outputs.unreadable.items():
         raise OSError(f"{path[:200]!r} cannot be read: {why}")
-    held = _Held(folder, look.outputs)
+    if look.is_disk_full():
+        raise OSError(
+            f"its disk is full, so {look.newest[:200]!r} may be cut short; make room there"
+        )
+    outputs = look.outputs
+    if empty := look.empty_save():
+        others = (one for one in outputs.entries if not f"{one.path}/".startswith(f"{empty}/"))
+        outputs = outputs._replace(entries=list(others))
+    held = _Held(folder, outputs)
     about = {"mark": look.mark, "ago": max(0.0, time.time() - look.written)}
-    send_tree(peer, request, about, look.outputs, look.at, held.tree, prepare=held.freeze)
+    send_tree(
+        peer, request, about, outputs, look.at, held.tree, prepare=held.freeze, go_on=held.make_way
+    )
     check()
     peer.say([WHOLE])
 
@@ -53,6 +63,7 @@ class _Held:
     def __init__(self, folder: str, outputs: Outputs) -> None:
         self._folder, self.tree = folder, Tree(outputs.entries, {})
         self._descriptors: dict[str, int] = {}
+        self._look_at = 0.0
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -68,6 +79,16 @@ class _Held:
         source.check(descriptor)
         self._descriptors[key] = descriptor
         self.tree.sources[key] = Source(f"/proc/self/fd/{descriptor}", source.version)
+
+    def make_way(self) -> None:
+        """Raises OSError if files that only this process keeps take the room of the next save."""
+        if (now := time.monotonic()) < self._look_at:
+            return
+        found = map(os.fstat, self._descriptors.values())
+        kept = sum(512 * one.st_blocks for one in found if not one.st_nlink)
+        if kept and kept > free_bytes(self._folder):
+            raise OSError("its disk has no room for a save beside this copy; give it a larger one")
+        self._look_at = now + max(ROOM_S, 10 * (time.monotonic() - now))
 
     def freeze(self, indexes: Iterable[int]) -> None:
         """Unless that would leave the command too little room for two more saves."""

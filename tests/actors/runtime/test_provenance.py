@@ -1,13 +1,14 @@
-"""Which folders the start of a gang's member gets."""
+"""Which copies of checkpoints a start gets, and which are removed."""
 
+import errno
 from datetime import UTC, datetime
 
 import pytest
 
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.executors import origins
-from cluster_reconciler.messages import Fetched, Saved
-from tests.kits.decider.lives_kit import World, gang
+from cluster_reconciler.messages import Fetched, LifeSpec, Saved
+from tests.kits.decider.lives_kit import World, gang, job
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -33,3 +34,48 @@ def test_a_run_without_a_name_shares_a_copy_that_a_cut_fetch_has_followed(tmp_pa
 
     provenance = Provenance(lambda: world.cluster.state, None, NOW)
     assert [*provenance._of_members(world.node("g-1"), [copy])] == [copy]
+
+
+@pytest.fixture
+def saved(tmp_path):
+    """A node, its provenance, and three copies of which it has reported the last."""
+    world = World(job(outputs=("ckpt",), checkpoints=("ckpt",), outputs_to=str(tmp_path)))
+    provenance = Provenance(lambda: world.cluster.state, None, NOW)
+    provenance._secrets["g-0"] = frozenset
+    copies = [tmp_path / f"checkpoints/g-0/20300101-00000{n}-{'a' * 12}" for n in range(3)]
+    for copy in copies:
+        copy.mkdir(parents=True)
+        provenance.stamp_of(world.node("g-0")).put(str(copy))
+    world.cluster.observe("g-0", 1, Saved(1, str(copies[-1])))
+    world.settle()
+    return world.node("g-0"), provenance, copies
+
+
+@pytest.mark.parametrize("removed", [1, 3])
+def test_the_copy_before_serves_if_the_user_has_removed_the_newest(saved, removed):
+    node, provenance, copies = saved
+    for copy in copies[-removed:]:
+        copy.rmdir()
+
+    given = provenance._with_own_folders(node, node.life, LifeSpec(2, resumes=str(copies[-1])))
+
+    assert given.resumes == (str(copies[1]) if removed == 1 else "")
+
+
+def test_the_newest_copy_of_an_earlier_run_is_set_aside(saved):
+    node, provenance, copies = saved
+
+    provenance._set_aside(node)
+    provenance.prune_copies(node)
+
+    assert [one.name for one in copies[0].parent.glob("[2e]*")] == [f"earlier-{copies[-1].name}"]
+
+
+@pytest.mark.parametrize(("code", "left"), [(errno.ENOSPC, 2), (errno.ECONNRESET, 3)])
+def test_only_a_full_disk_costs_older_copies_and_never_one_that_was_renamed(saved, code, left):
+    node, provenance, copies = saved
+    best = copies[0].rename(copies[0].with_name("best"))
+
+    provenance.make_room(node, OSError(code, ""), str(copies[-1]))
+
+    assert best.exists() and copies[-1].exists() and len([*best.parent.glob("[2b]*")]) == left

@@ -24,11 +24,16 @@ class SlowLine:
     def sent(self):
         return sum(map(int, self._counts.read_text().split()))
 
+    @property
+    def received(self):
+        return sum(map(int, self._counts.with_suffix(".sent-back").read_text().split()))
+
 
 def _relay(address, port, rate, counts):
     def back():
-        with suppress(OSError):
+        with open(f"{counts}-back", "ab", 0) as noted, suppress(OSError):
             while data := line.recv(65536):
+                noted.write(b"%d\n" % len(data))
                 sys.stdout.buffer.write(data)
                 sys.stdout.buffer.flush()
                 time.sleep(len(data) / int(rate))

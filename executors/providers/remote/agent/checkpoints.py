@@ -14,20 +14,21 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster_reconciler.executors.checkpoints import CopyOrder
+from cluster_reconciler.executors.checkpoints import CopyOrder, name_of_copy
 from cluster_reconciler.executors.node.agent.send_checkpoints import WHOLE
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.executors.node.trees.stream import Reader
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import Transfer
+from cluster_reconciler.executors.providers.common.staging import remove
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
 from cluster_reconciler.executors.providers.remote.agent.download import About, receive_tree
 from cluster_reconciler.executors.providers.remote.agent.link import Unreachable
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
-from cluster_reconciler.messages import Saved
+from cluster_reconciler.messages import Fetched, Saved
 
 
 class _Found(Struct, frozen=True):
@@ -66,11 +67,13 @@ def copy(node: Node, order: CopyOrder, quiet: float = QUIET_S) -> Saved:
                 raise ProviderError(f"{path[:200]!r} cannot be read: {error}")
             if [*itertools.islice(reader.section(), 2)] != [WHOLE]:
                 raise ProviderError("its machine has not confirmed the copy")
-        transfer.folder = f"{order.home}/{time.strftime('%Y%m%d-%H%M%S')}-{found.mark}"
+        transfer.folder = f"{order.home}/{name_of_copy(found.mark)}"
         return ()
 
     try:
-        transfer.run(bring)
+        if not isinstance(fetched := transfer.run(bring), Fetched) or not fetched.files:
+            remove(transfer.folder)
+            raise ProviderError(f"{node.link.name}: it has sent no file")
     except (Fault, OSError, msgspec.MsgspecError) as error:
         raise ProviderError(f"{node.link.name}: {error}") from error
     if not order.cancelled.is_set():  # The next life may have made a copy by now.

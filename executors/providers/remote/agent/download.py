@@ -9,6 +9,7 @@ from time import monotonic
 
 import msgspec
 from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
@@ -16,6 +17,7 @@ from cluster_reconciler.executors.node.files import has_room, may_be_mistyped
 from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
 from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, naming, wanted_in
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, Bulk, open_bulk
 from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link
@@ -77,8 +79,16 @@ class Download:
     """One fetch.  It runs on the thread of that fetch, and only reads the link's state."""
 
     def __init__(
-        self, link: Link, directory: str, paths: Sequence[str], *, smallest_first: bool = False
+        self,
+        link: Link,
+        directory: str,
+        paths: Sequence[str],
+        *,
+        smallest_first: bool = False,
+        copied: Base | None = None,
     ) -> None:
+        """`copied`: the latest copy of its checkpoints, whose files need not be sent again."""
+        self._copied = copied and replace(copied, links=False)
         self._link, self._directory, self._paths = link, directory, paths
         self._smallest_first = smallest_first
 
@@ -91,7 +101,7 @@ class Download:
         link, tries, most = self._link, 0, 0
         if link.settings.shares_hosts or link.settings.shares_disk:
             transfer.kept_on = link.name
-        transfer.base = transfer.base or transfer.own_base()
+        transfer.base = transfer.base or self._copied or transfer.own_base()
         while True:
             try:
                 return transfer.until_steady(lambda as_it_is: self._try(transfer, as_it_is))

@@ -265,7 +265,8 @@ class Runner:
         if node is None or refusal is not None:
             self.fetches.pause(identity)  # The machine may be started again.
             return refusal or NotFetched("its machine is gone")
-        answer = Download(node.link, node.name, paths).poll(self.fetches, identity, folder)
+        download = Download(node.link, node.name, paths, copied=node.copied)
+        answer = download.poll(self.fetches, identity, folder)
         if isinstance(answer, Fetched):
             self.links.run(node.note_fetched(paths))
             is_kept = _keeps_files(node)
