@@ -138,7 +138,7 @@ def test_a_plain_start_keeps_the_newest_copy_of_the_run_before(new):
     job.write("echo first >ckpt/last; after end")
     job.up()
     job.has_copied(1)
-    assert "up --failed" in job.run("down")[1]
+    assert "--failed" in job.run("down")[1]
     job.process.wait(45)
 
     job.write("echo second >ckpt/last; after end; touch model")

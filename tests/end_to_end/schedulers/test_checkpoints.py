@@ -1,0 +1,54 @@
+"""A job whose machine a real Slurm or Kubernetes, or the fake EC2, takes away during a save."""
+
+import pytest
+
+from tests.kits.clouds.ec2_kit import project_at_ec2
+from tests.kits.process.process_kit import wait_until
+from tests.kits.schedulers.alice import CLUSTERS, alice_on
+
+pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+
+JOB = """
+[groups.job]
+restart = "on-failure"
+retries = 0
+outputs = ["model"]
+checkpoints = ["ckpt"]
+command = '''
+test -f ckpt && exec cp ckpt model
+echo whole >ckpt; until test -f go; do sleep 0.1; done
+exec 3>ckpt; echo saving; sleep 1000
+'''
+"""
+
+
+@pytest.mark.parametrize("kind", CLUSTERS)
+def test_on_a_scheduler(kind, tmp_path):
+    with alice_on(kind, tmp_path) as alice:
+        alice.write(f"{JOB}provider = 'cluster'")
+        up = alice.up("--logs")
+        wait_until(lambda: "copied its checkpoints" in alice.log.read_text(), "a copy", 120)
+        alice("exec job-0 -- touch go")
+        wait_until(lambda: "| saving" in alice.log.read_text(), "it saves")
+
+        remove = ["scancel"] if alice.is_slurm else ["kubectl", "delete", "--wait=false", "pod"]
+        alice.run(*remove, *alice.machines())
+
+        assert up.outer.wait(120) == 0
+        assert (alice.folder / "outputs/job-0/model").read_text() == "whole\n"
+        assert not alice.left()
+
+
+def test_on_ec2(tmp_path):
+    with project_at_ec2(tmp_path) as project:
+        project.write(f"{JOB}spot = true")
+        project.up()
+        project.until(lambda: "copied its checkpoints" in project.said(), "a copy")
+        assert project.run("exec", "job-0", "--", "touch", "go")[0] == 0
+        project.until(lambda: "| saving" in project.said(), "it saves")
+
+        project.cloud.preempt(*project.cloud.instances)
+
+        assert project.process.wait(120) == 0
+        assert (project.folder / "outputs/job-0/model").read_text() == "whole\n"
+        assert not project.cloud.billing()
