@@ -47,6 +47,12 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     """False while its create is in flight or in doubt.  If that made nothing, it costs nothing."""
     fetch_s: int = 0
     """See `RateObserved`."""
+    doubt: float = 0.0
+    """The part of its cost for time in which it may have been stopped, until it has told."""
+
+    def doubted(self, amount: float) -> "Bill":
+        """With so much more `doubt`."""
+        return replace(self, doubt=self.doubt + amount) if amount else self
 
     def cost(self, now: datetime) -> float:
         """So far."""
@@ -104,6 +110,8 @@ class Account(Struct, frozen=True, gc=False):
     go on."""
     fetch_s: int = 0
     """Of all bills, because their fetches share this computer's link."""
+    doubt: float = 0.0
+    """That of all bills, while it decides whether `total` is reached; see `with_doubt`."""
 
     def spent(self, now: datetime) -> float:
         """The estimate."""

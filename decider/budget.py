@@ -25,9 +25,11 @@ FETCH_SHARE = 9 / 10
 _HOURS_MAX = 1_000_000.0
 
 
-def price_asked(action: NodeAction, node: ManagedNode | None, shape: ClusterShape) -> float:
-    """What the action would add to the sum that `per_hour` limits.  0 without that limit."""
-    if shape.budget is None or shape.budget.per_hour is None or node is None or node.bill:
+def price_asked(
+    action: NodeAction, node: ManagedNode, shape: ClusterShape, account: Account
+) -> float:
+    """What the action would add to the hourly prices.  0: no `Purse` limits that."""
+    if shape.budget is None or (shape.budget.per_hour is None and not account.doubt) or node.bill:
         return 0.0
     command = action.effect.command if type(action) is Dispatch else None
     return command.price_max if type(command) is CreateLease else 0.0
@@ -42,8 +44,8 @@ class Purse:
 
     def __init__(self, account: Account, desired: ExpandedShape) -> None:
         budget = desired.shape.budget
-        assert budget is not None and budget.per_hour is not None, "`price_asked` is 0"  # noqa: PT018
-        self._left = micros(budget.per_hour) - account.prices
+        assert budget is not None, "`price_asked` is 0"
+        self._left = 0 if account.doubt else micros(budget.per_hour or 0.0) - account.prices
         self._shares, self._lives = dict(account.groups), desired.lives
 
     def take(self, group: NodeGroupId, price: float) -> bool:
@@ -88,13 +90,25 @@ def budget_step(
     prices = account.prices / MICRO
     if (stop := account.stop) is None:
         limit = total - prices * (margin_of(shape, prices, account.fetch_s) / HOUR)
-        due = now if total <= account.used_up else _moment_of(limit, account, now)
+        due = now if total <= account.used_up else _moment_of(limit + account.doubt, account, now)
     else:
         # A run that is found beyond its total still gets its margin: its outputs are paid for.
         due = _moment_of(total - prices * (stop.margin * (1 - FETCH_SHARE) / HOUR), account, now)
         due = due and max(due, later(stop.at, stop.margin * FETCH_SHARE))
     step = BudgetStep.STOP if stop is None else BudgetStep.GIVE_UP
     return (step, None) if due is not None and due <= now else (BudgetStep.GO_ON, due)
+
+
+def with_doubt(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
+    """A total that only unwatched time has reached stops no run before the machines have told when
+    they stopped.  Nothing is rented meanwhile.  A machine that is known to work ends the wait."""
+    account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
+    if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
+        return account
+    bills = [(node.bill, is_live(node)) for node in observed.nodes.values() if node.bill]
+    if any(works and not bill.doubt for bill, works in bills):
+        return account
+    return replace(account, doubt=sum(bill.doubt for bill, _ in bills))
 
 
 def stopped_in_time(

@@ -167,7 +167,7 @@ class IncrementalReconciler:
             action = self._decide(node_id, node, spec, observed, desired, now, rules=rules)
             if action is None:
                 continue
-            if node is not None and node.quote and self._queue_purchase(action, node, desired):
+            if node and node.quote and self._queue_purchase(action, node, observed, desired):
                 continue
             if (gate := gate_of(action, node, spec)) is None:
                 actions.append(action)
@@ -393,10 +393,10 @@ class IncrementalReconciler:
         return admitted
 
     def _queue_purchase(
-        self, action: NodeAction, node: ManagedNode, desired: ExpandedShape
+        self, action: NodeAction, node: ManagedNode, observed: ClusterState, desired: ExpandedShape
     ) -> bool:
-        """False: `per_hour` does not limit the action."""
-        if price := price_asked(action, node, desired.shape):
+        """False: the budget does not limit the action."""
+        if price := price_asked(action, node, desired.shape, observed.account):
             queue = self._purchases.setdefault(node.record.group_id, _Heap(self._kept))
             queue.put(purchase_turn(price, node), action.node, self._kept[action.node])
             self.waiting.add(action.node)

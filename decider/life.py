@@ -87,6 +87,8 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """A fetch that begins again makes progress only beyond this size."""
     stuck_since: datetime | None = None
     """Since when the stop has failed, or the fetch has made no progress."""
+    unwatched_s: int = 0
+    """For how long the reconciler has stood still during the node's cleanup."""
     origin: str = ""
     """The id of the fetch that has filled `fetched_to`, or else `resumes`.  It finds the files
     after another run has moved them.  Empty for a fetch of an older release."""

@@ -140,7 +140,8 @@ def _admit(
         if action is None:
             continue
         node = observed.nodes.get(action.node)
-        if node is not None and node.quote and (price := price_asked(action, node, desired.shape)):
+        price = node and node.quote and price_asked(action, node, desired.shape, observed.account)
+        if node is not None and price:
             purchases.append((node.record.group_id, purchase_turn(price, node), price, action))
         elif (gate := gate_of(action, node, desired.nodes.get(action.node))) is None:
             admitted.append(action)

@@ -17,6 +17,7 @@ from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.messages import (
     BootstrapSessionId,
     ClusterShape,
+    EndCause,
     Fetching,
     Lifecycle,
     LogicalNodeId,
@@ -278,12 +279,23 @@ def keeps_disk(node: ManagedNode) -> bool:
     return (lease := node.record.lease) is not None and lease.metadata.stopped_price is not None
 
 
+def may_stop_unseen(node: ManagedNode) -> bool:
+    """Whether its machine may stop by itself, and can tell later what that has saved."""
+    return (lease := node.record.lease) is not None and bool(lease.metadata.stopped_price)
+
+
 def owes_result(node: ManagedNode) -> bool:
     """Whether such a machine may know how its job has ended, and is still to be asked."""
     life = node.life
     if life is None or not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
         return False
     return keeps_disk(node)
+
+
+def is_unread(node: ManagedNode) -> bool:
+    """Whether its job counts as lost only until that machine has been asked."""
+    end = node.life.end if node.life else None
+    return end is not None and end.cause is EndCause.LOST and owes_result(node)
 
 
 def outputs_folder(node: ManagedNode) -> str:

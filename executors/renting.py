@@ -159,6 +159,9 @@ class Spending(Protocol):
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
         """As `costs`, with what else the machine has told."""
 
+    def doubts(self, identity: AttemptIdentity) -> bool:
+        """Whether the estimate waits for `RateObserved.has_told` of this machine."""
+
 
 class NoSpending:
     """The `Spending` of a provider that no cluster uses yet."""
@@ -179,6 +182,10 @@ class NoSpending:
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
         """Does nothing."""
+
+    def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
+        """False."""
+        return False
 
 
 @runtime_checkable

@@ -118,6 +118,8 @@ class RateObserved(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """What it has cost until now, if its own record of its stops corrects the estimate."""
     fetch_s: int | None = None
     """The seconds that a fetch of its outputs would take now, if they have been measured."""
+    has_told: bool = False
+    """The machine has answered, so nothing of its cost is in doubt any more."""
 
 
 @final

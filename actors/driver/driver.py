@@ -63,9 +63,10 @@ from cluster_reconciler.decider import (
     expire,
     transitions,
 )
-from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time
+from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time, with_doubt
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.plan import ALLOCATED, Amend
+from cluster_reconciler.decider.standstill import after_standstill, standstill
 from cluster_reconciler.decider.state import DELETING, keeps_disk, owes_outputs
 from cluster_reconciler.decider.stop_order import NO_ORDER, awaited_until, with_wait_limit
 from cluster_reconciler.messages import (
@@ -134,6 +135,8 @@ class Driver:
         """The time of the message that is being handled."""
         self._outputs: list[Output] = []
         """What is to be done for it."""
+        self._handled_at = self._now
+        """An `offer` does not move it, so that a standstill before one is noticed too."""
         self._guard = InvariantGuard() if check_invariants else None
         self._machines = Machines() if check_machines else None
         self._wake: datetime | None = None
@@ -151,6 +154,7 @@ class Driver:
     def handle(self, message: object, now: datetime) -> list[Output]:
         """Handle one message, or an `Answered`, and return what is to be done, in order.  Never
         raises: if this package has a defect, the last output is a `Defect`."""
+        span, self._handled_at = standstill(self._handled_at, self._wake, now), now
         self._now, self._outputs = now, []
         try:
             if type(message) is Answered:
@@ -158,6 +162,9 @@ class Driver:
                 return self._outputs
             self.touched.clear()
             self.amended.clear()
+            if span:
+                for node_id, node in self.state.nodes.items():
+                    self._put(node_id, after_standstill(node, span))
             if type(message) is RunPass:
                 self._run_pass()
             elif type(message) is ExecutorResult or type(message) is NodeObserved:
@@ -396,7 +403,12 @@ class Driver:
         self._outputs.append(PassDone(plan.observed_generation, converged))
 
     def _keep_total(self) -> None:
-        account, shape, now = self.state.account, self.desired.shape, self._now
+        shape, now = self.desired.shape, self._now
+        if (account := with_doubt(self.state, shape, now)) is not self.state.account:
+            if bool(account.doubt) != bool(self.state.account.doubt):
+                for node_id in self.state.nodes:
+                    self.planning.touch(node_id)
+            self.state = replace(self.state, account=account)
         step, _ = budget_step(account, shape, now)
         if step is BudgetStep.STOP:
             self.state = stopped_in_time(self.state, shape, now, self.draining)

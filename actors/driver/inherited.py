@@ -83,6 +83,8 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
             bill = one.bill.after_absence(
                 now, one.lasts, one.stopped_price, keeps_rate=one.keeps_rate
             )
+            if one.stopped_price:
+                bill = bill.doubted(bill.before - one.bill.before)
             node = replace(node, bill=replace(bill, rate=0.0) if one.costs_nothing else bill)
             account = account.changed(spec.group_id, None, node.bill, now)
         driver.state.nodes[node_id] = node

@@ -35,6 +35,7 @@ from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
     FAILED,
+    is_unread,
 )
 from cluster_reconciler.messages import (
     BootstrapFailed,
@@ -277,6 +278,8 @@ def _failure(old: ManagedNode, new: ManagedNode, at: datetime, restarts: int) ->
         reason = new.record.failed_reason or ""
         if is_end_after_success(reason):
             return News(EventKind.PROGRESS, reason)
+        if is_unread(new):
+            return News(EventKind.PROGRESS, f"{cause_of(reason)}; asking for its result")
         life = new.life
         is_last = life is not None and (life.has_succeeded or is_exhausted(new, life))
         due = None if is_last else new.retry.restart_at

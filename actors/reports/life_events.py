@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.reports.event_kinds import EventKind, News
 from cluster_reconciler.actors.reports.reasons import cause_of, failure_news
 from cluster_reconciler.actors.system.text import counted, listed, size_text
@@ -10,7 +12,7 @@ from cluster_reconciler.decider import JobResult, Life, ManagedNode
 from cluster_reconciler.decider.life import Ending
 from cluster_reconciler.decider.lives.groups import is_exhausted
 from cluster_reconciler.decider.lives.results import result_of
-from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.decider.state import is_live, is_unread, lifecycle_of
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched, Step
 from cluster_reconciler.messages.uncoded import is_wall_time, repeats_cause
@@ -46,6 +48,8 @@ def life_events(
             yield News(EventKind.RESTARTED, f"restarting (restart {restarts})")
     if now.end is not None and now.end != was.end and not _is_told(was.end, now.end):
         yield from _end(node, now, at, restarts)
+    elif now.end and was.may_run and not now.may_run and is_unread(replace(node, life=was)):
+        yield failure_news(now.end.reason, None, at, restarts)  # Its machine knew no better.
     if now.result is not was.result:
         if now.result is JobResult.SUCCEEDED:
             yield News(EventKind.SUCCEEDED, f"succeeded{_after(now.end.ran if now.end else None)}")

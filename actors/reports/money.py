@@ -47,7 +47,9 @@ def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend |
 
 
 def wait_for_budget(node: ManagedNode, account: Account, shape: ClusterShape) -> str | None:
-    """What a node that is held back waits for, if that is `per_hour`."""
+    """What a node that is held back waits for, if that is the budget."""
+    if account.doubt and node.quote is not None:
+        return "stopped machines to tell whether budget.total is spent; raise it to go on now"
     if shape.budget is None or shape.budget.per_hour is None or node.quote is None:
         return None
     left = max(0, micros(shape.budget.per_hour) - account.prices) / MICRO

@@ -192,7 +192,8 @@ def _fate(one: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec 
         return "removed"
     stays = change_between(one.node.spec, wanted) in {SpecChange.NONE, SpecChange.IN_PLACE}
     has_result = one.node.life is not None and one.node.life.result is not None
-    goes_on = has_result or not (one.node.ending or one.has_stopped)
+    keeps_disk = one.lease is not None and one.lease.metadata.stopped_price is not None
+    goes_on = has_result or not (one.node.ending or (one.has_stopped and not keeps_disk))
     return "kept" if stays and goes_on else "replaced"
 
 

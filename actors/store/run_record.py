@@ -216,5 +216,5 @@ class RunRecord:
 def _lasting(life: Life) -> Life:
     """The next process begins its own waits, and its own fetch."""
     fetch = None if type(life.fetch) is Fetching else life.fetch
-    life = replace(life, peers=(), inputs=(), shared=())
+    life = replace(life, peers=(), inputs=(), shared=(), unwatched_s=0)
     return replace(life, next_at=None, fetch=fetch, fetched_most=0, stuck_since=None)

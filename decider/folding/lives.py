@@ -219,7 +219,6 @@ def fold_fetch(
         return node  # They were abandoned while the question was out.
     if answer.done > life.fetched_most:
         life = replace(life, fetched_most=answer.done, stuck_since=now)
-    life = _after_standstill(node, life, now, retry)
     at = deadline_after(now, FETCH_POLL, retry)
     waiting = replace(node, retry=replace(node.retry, next_effect_at=at))
     return _unless_stuck(waiting, replace(life, fetch=answer), "nothing arrives", now)
@@ -248,25 +247,15 @@ def fold_failed_fetch(
     failed = count_failure(node, replace(error, reason=reason), now, retry)
     if error.is_away:
         life = _with_grace(node, life, now)
-    else:
-        life = _after_standstill(node, life, now, retry)
     return _unless_stuck(failed, life, error.reason, now)
-
-
-def _after_standstill(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -> Life:
-    """A reconciler that runs would have given up by now, with any backoff and a call that hangs.
-    So this one was frozen, which says nothing about the machine."""
-    due = later(life.stuck_since or now, lifecycle_of(node).fetch_timeout)
-    for span in (retry.max_delay, retry.max_delay, retry.operation_timeout, AWAY_GRACE):
-        due = later(due, span)
-    return replace(life, stuck_since=now) if now > due else life
 
 
 def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
     """To give up now would free nothing.  It would only have the machine destroyed as soon as it
     can be reached again."""
     timeout = lifecycle_of(node).fetch_timeout
-    if node.bill and now - (node.deleting_since or now) - BILLED_AWAY_MAX >= timeout:
+    watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
+    if node.bill and watched - BILLED_AWAY_MAX >= timeout:
         return life
     since = life.stuck_since or now
     if later(since, timeout) < later(now, AWAY_GRACE):

@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.decider.account import HOUR
 from cluster_reconciler.decider.folding.failures import fail_attempt, fail_progress, progress_is_due
 from cluster_reconciler.decider.folding.lives import abandon_outputs, fold_saved
 from cluster_reconciler.decider.folding.results import fold_failure, fold_success
@@ -23,6 +24,7 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     Missing,
     has_ambiguous_start,
+    may_stop_unseen,
     owes_outputs,
     owes_result,
 )
@@ -78,13 +80,7 @@ def fold(
         assert node.life is not None, "refusal lets it through only if outputs are owed"
         return abandon_outputs(node, node.life, observation.reason)
     if type(observation) is RateObserved:
-        assert node.bill is not None, "refusal lets it through only with a bill"
-        bill = node.bill.at_rate(observation.per_hour, now, observation.unseen)
-        if observation.so_far is not None:
-            bill = replace(bill, before=observation.so_far)
-        if observation.fetch_s is not None:
-            bill = replace(bill, fetch_s=observation.fetch_s)
-        return replace(node, bill=bill)
+        return _fold_rate(node, observation, now)
     if type(observation) is Saved:
         assert node.life is not None, "refusal lets it through only for a life"
         return fold_saved(node, node.life, observation, now)
@@ -95,6 +91,20 @@ def fold(
     if node.active_bootstrap is None and not node.record.ready:
         return _renewed(node, now, retry) if _is_copying(observation) else _keep(node, observation)
     return fold_session(_with_facts(node, now), observation, now, retry)
+
+
+def _fold_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> ManagedNode:
+    assert node.bill is not None, "refusal lets it through only with a bill"
+    bill = node.bill.at_rate(observation.per_hour, now, observation.unseen)
+    if observation.has_told:
+        bill = replace(bill, doubt=0.0)
+    elif may_stop_unseen(node):
+        bill = bill.doubted(node.bill.price * (observation.unseen / HOUR))
+    if observation.so_far is not None:
+        bill = replace(bill, before=observation.so_far)
+    if observation.fetch_s is not None:
+        bill = replace(bill, fetch_s=observation.fetch_s)
+    return replace(node, bill=bill)
 
 
 def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:

@@ -127,9 +127,9 @@ def check_account(state: ClusterState) -> None:
 def check_per_hour(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> set[LogicalNodeId]:
-    """Returns the nodes whose turn `per_hour` decides."""
-    budget, nodes = desired.shape.budget, observed.nodes
-    if budget is None or budget.per_hour is None:
+    """Returns the nodes whose turn the budget decides."""
+    budget, nodes, doubt = desired.shape.budget, observed.nodes, observed.account.doubt
+    if budget is None or (budget.per_hour is None and not doubt):
         return set()
     commands = {a.node: a.effect.command for a in plan.actions if isinstance(a, Dispatch)}
     asked = {
@@ -138,8 +138,9 @@ def check_per_hour(
         if isinstance(command, CreateLease) and command.price_max and not nodes[node_id].bill
     }
     prices = [*asked.values(), *(node.bill.price for node in nodes.values() if node.bill)]
-    assert not asked or sum(map(micros, prices)) <= micros(budget.per_hour), (
-        f"{min(asked)}: rents at {sum(prices):g} per hour in all, the budget is {budget.per_hour:g}"
+    limit = 0.0 if doubt else budget.per_hour or 0.0
+    assert not asked or sum(map(micros, prices)) <= micros(limit), (
+        f"{min(asked)}: rents at {sum(prices):g} per hour in all, the budget is {limit:g}"
     )
     return {*asked, *(n for n in plan.held_back if n in nodes and would_buy(nodes[n], now))}
 

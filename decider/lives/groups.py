@@ -24,11 +24,11 @@ from cluster_reconciler.decider.state import (
     is_asked_to_restart,
     is_evicted,
     is_live,
+    is_unread,
     lifecycle_of,
-    owes_result,
 )
 from cluster_reconciler.decider.steps import due, holds_nothing
-from cluster_reconciler.messages import EndCause, LogicalNodeId, LogicalNodeSpec, NodeGroupId
+from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
@@ -331,8 +331,8 @@ def _conditions(
     concluded = life.result is not None and not outdated
     rests, has_machine = concluded and is_gone, node.pending is not None or not holds_nothing(node)
     # A member whose machine has stopped by itself may just have finished before the others.
-    is_unread = life.end is not None and life.end.cause is EndCause.LOST and owes_result(node)
-    in_step = not outdated and not life.is_setup and (life.runs or life.has_succeeded or is_unread)
+    is_on = life.runs or life.has_succeeded or is_unread(node)
+    in_step = not outdated and not life.is_setup and is_on
     done = life.has_succeeded and not life.may_run
     if spec is None:
         is_settled = is_gone and is_kept(node, desired)

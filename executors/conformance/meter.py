@@ -81,6 +81,10 @@ class Meter:
     def corrects(self, identity: AttemptIdentity, observed: object) -> None:
         """See `Spending`.  The estimate stays on the high side."""
 
+    def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
+        """See `Spending`."""
+        return False
+
     def seconds_left(self) -> float:
         """See `Spending`.  Many laws never log in, so a timer cannot be shortened when the next
         machine comes.  Each is therefore set as if the most machines ran at the highest price."""

@@ -268,6 +268,51 @@ def test_the_default_margin_follows_the_size_of_the_outputs(fetch_s, more_s):
     assert (before - world.status().spend.stops_in).total_seconds() == pytest.approx(more_s, abs=1)
 
 
+def after_a_weekend(how, *others):
+    world = Rented(job(), *others, budget=Budget(total=5))
+    world.node("g-0").record.lease.provider_metadata[KEEPS_DISK] = "0.01"
+    if how == "frozen":
+        world.cluster.clock.advance(60 * HOUR)
+    else:
+        world.cluster.observe("g-0", 1, msg.RateObserved(1.0, unseen=60 * HOUR))
+    world.run(1)
+    return world
+
+
+@pytest.mark.parametrize("how", ["frozen", "asleep"])
+@pytest.mark.parametrize(("so_far", "is_spent"), [(1.6, False), (5.0, True), (None, True)])
+def test_unwatched_time_spends_the_total_only_if_the_machine_says_so(how, so_far, is_spent):
+    world = after_a_weekend(how)
+    world.change(job(count=2), budget=Budget(total=5))
+    assert (world.status().spend.is_spent, len(world.live)) == (False, 1)
+    assert "whether budget.total is spent" in world.status("g-1").waits_for
+
+    world.cluster.observe("g-0", 1, msg.RateObserved(1.0, so_far=so_far, has_told=True))
+    world.run(1)
+
+    assert (world.status().spend.is_spent, "g-1" in world.running) == (is_spent, not is_spent)
+
+
+def test_a_doubt_does_not_let_another_machine_work_beyond_the_total():
+    assert after_a_weekend("frozen", group("other", 1)).status().spend.is_spent
+
+
+def test_a_standstill_is_no_part_of_the_day_for_which_a_service_may_be_away():
+    def is_away(*_):
+        error = ProviderError("no network")
+        error.error = replace(error.error, is_away=True)
+        raise error
+
+    world = Rented(job(outputs=("a",), fetch_timeout=10))
+    world.provider.script.fetch("g-0").play(is_away, None)
+    world.exit("g-0")
+
+    world.cluster.clock.advance(60 * HOUR)
+    world.run(10 * MINUTE)
+
+    assert world.live
+
+
 def test_a_machine_that_tells_of_its_stop_corrects_the_estimate():
     world = Rented(group("g", 1), prices=(2.0,))
     world.run(10 * HOUR)

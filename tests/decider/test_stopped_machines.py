@@ -179,6 +179,19 @@ def test_kept_outputs_outlast_fetch_timeout():
     assert (bool(world.live), world.status("g-0").until) == (True, None)
 
 
+@pytest.mark.parametrize(("code", "failures"), [(0, 0), (3, 1), (None, 1)])
+def test_a_failure_is_told_only_when_the_machine_has_been_asked(code, failures):
+    world = keeping(job(restart="never"))
+    machine = Machine(world, code)
+
+    machine.is_lost()
+    world.run(5)
+    assert (world.told("failed"), world.status("g-0").last_failure) == ([], None)
+    machine.starts_after(0)
+
+    assert len(world.told("failed")) == failures
+
+
 def test_a_kept_failure_has_its_own_cause():
     world = keeping(job(restart="never"))
     machine = Machine(world, 3)

@@ -77,6 +77,11 @@ class RunSpending:
         """See `Spending`."""
         self._observed(identity, observed)
 
+    def doubts(self, identity: AttemptIdentity) -> bool:
+        """See `Spending`."""
+        node = self._state().nodes.get(identity.node)
+        return bool(node and node.attempt == identity.attempt and node.bill and node.bill.doubt)
+
     def note_lag(self, lag: Callable[[], timedelta]) -> None:
         """`lag` tells how far the driver's clock is behind the wall clock.  It stands still while
         this machine sleeps, and rented machines bill meanwhile."""

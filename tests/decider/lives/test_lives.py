@@ -398,14 +398,15 @@ def test_outputs_that_do_not_come_fail_the_job_and_it_is_not_repeated(fault, cau
 
 
 @pytest.mark.parametrize("first_answer", [refuses("the link broke"), lambda *_: Fetching(5)])
-def test_a_reconciler_that_stood_still_during_a_fetch_goes_on_with_it(first_answer):
+@pytest.mark.parametrize("seconds", [101, 300, 8 * 3600])
+def test_a_reconciler_that_stood_still_during_a_fetch_goes_on_with_it(first_answer, seconds):
     world = World(job(outputs=("a",), fetch_timeout=100))
     script = world.provider.script.fetch("g-0")
     script.play(lambda *_: Fetching(5), 1)
     script.play(first_answer, 1)
     world.exit("g-0")
 
-    world.cluster.clock.advance(timedelta(hours=8))
+    world.cluster.clock.advance(timedelta(seconds=seconds))
     world.run(10)
 
     assert world.states == {"g-0": "succeeded"}

@@ -208,7 +208,9 @@ class Records(dict[AttemptIdentity, R]):
     def note(self, record: R, found: Machine) -> None:
         """A listing has it."""
         record.listed, record.was_seen, is_silent = found, True, not record.answers
-        record.can_resume = is_silent and (record.can_resume or found.can_resume)
+        # A disk with a result stays even if its machine cannot start: its user may copy from it.
+        has_disk = record.keeps_disk and not (found.alive or found.is_offline or found.is_over)
+        record.can_resume = is_silent and (record.can_resume or found.can_resume or has_disk)
         is_offline = is_silent and found.is_offline and not found.alive
         record.offline_since = (record.offline_since or monotonic()) if is_offline else None
         self.report_rate(record)

@@ -13,6 +13,7 @@ from datetime import timedelta
 from time import monotonic
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
@@ -246,6 +247,8 @@ class Timers:
         is_exempt = record.keeps_disk and record.was_resumed
         left = math.inf if is_exempt else max(0.0, self._spent_at - now)
         limit, spare = None if left == math.inf else left, min(SPARE_S, kept.grace / 4)
+        # Before the question: an answer from before a sleep would say nothing about that time.
+        is_doubted = record.keeps_disk and self.spending.doubts(record.identity)
         try:
             answer = await link.ask("renew", seconds=kept.grace, limit=limit, spare=spare)
         except Unreachable:
@@ -256,11 +259,12 @@ class Timers:
             ends = "stops" if record.keeps_disk else "destroys itself"
             fault = f"{error}; its machine {ends} unless that ends"
         else:
+            self._correct(kept, answer.get("off") or 0, is_doubted=is_doubted)
             if answer["has_timer"]:
                 seconds = min(kept.grace, left, node.result_waits or math.inf)
                 kept.ends_at, kept.ends_on = now + seconds, time.time() + seconds
                 kept.failing_since = None
-                self._take_stops(node, kept, answer["off"])
+                self._warn_unless_it_stops(node, kept, answer["off"])
                 return
             kept.ends_at = None
             fault = (
@@ -275,7 +279,7 @@ class Timers:
                 fault += f"; it had {format_duration(since)} left at the last renewal"
             self._warn(node, kept, fault)
 
-    def _take_stops(self, node: Node, kept: _Kept, off: int | None) -> None:
+    def _warn_unless_it_stops(self, node: Node, kept: _Kept, off: int | None) -> None:
         """`off`: see `timer.seconds_off`."""
         record, warning = kept.record, None
         if off is None and self.keeps_disk(record.spec):
@@ -284,9 +288,18 @@ class Timers:
                 f"alone, it destroys itself with its outputs {rounded(kept.grace)} after the job"
             )
         self._warn(node, kept, warning)
-        if off and off != kept.off and (cost := record.bill.after_stops(record.listed, off)):
+
+    def _correct(self, kept: _Kept, off: int, *, is_doubted: bool) -> None:
+        record = kept.record
+        if off == kept.off and not is_doubted:
+            return
+        cost = record.bill.after_stops(record.listed, off) if off else None
+        if cost is not None:
             kept.off = off
-            self.spending.corrects(record.identity, cost)
+        elif is_doubted and record.bill.rate is not None:
+            cost = RateObserved(record.bill.rate)
+        if cost is not None:
+            self.spending.corrects(record.identity, replace(cost, has_told=is_doubted))
 
     def _warn(self, node: Node, kept: _Kept, text: str | None) -> None:
         if text != kept.warning:
