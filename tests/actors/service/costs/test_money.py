@@ -158,7 +158,7 @@ def test_the_question_names_the_bid_limit_and_the_time_limit(shop):
     _, shown = shop.asked("up -d", "n")
 
     assert "that lasts about 10h at the bid limit of the spot machines, and longer" in shown
-    assert "raise `unattended` at the top of the file, or give each job a `time_limit`" in shown
+    assert 'to keep the results of jobs, set unattended = "finish" at the top of the file' in shown
 
 
 @slow
