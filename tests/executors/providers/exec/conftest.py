@@ -9,10 +9,11 @@ import pytest
 
 from cluster_reconciler import DesiredNodeShape, DockerProvider, ProcessProvider, SshProvider
 from cluster_reconciler.actors.control.client.exec import ExecSessions
-from cluster_reconciler.actors.control.errors import NodeError, RequestRefused
+from cluster_reconciler.actors.control.errors import ControlError, NodeError, RequestRefused
 from cluster_reconciler.executors.conformance import Subject, clean_up
 from cluster_reconciler.executors.conformance.trial import STAY, Trial
 from cluster_reconciler.executors.inside import Run, Sync, Visit, VisitFailed
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Lifecycle, LifeSpec
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.ssh.hosts import QUICK, Lab
@@ -62,7 +63,10 @@ class Node:
             return provider.open_node(self.lease.identity, request)
         if self.takes_only_tar or not hasattr(provider, "sync_node"):
             raise RequestRefused("not understood")
-        return provider.sync_node(self.lease.identity, request)
+        try:
+            return provider.sync_node(self.lease.identity, request)
+        except ProviderError as error:
+            raise ControlError(str(error)) from error
 
     def put(self, local, path, progress=int):
         return self._copy(ExecSessions(self).upload, local, path, progress)
