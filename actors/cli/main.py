@@ -33,7 +33,6 @@ def main(
     *,
     exit_now: Callable[[int], object] | None = None,
     imported: Callable[[], object] = bool,
-    output: Output | None = None,
     choose: Callable[[Options], Verb | None] | None = None,
 ) -> int:
     """Run the command line and return the exit code.  `exit_now` is called with that code if a kill
@@ -42,7 +41,7 @@ def main(
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
-    output = output or Output(colour="--no-color" not in words)
+    output = Output(colour="--no-color" not in words)
     try:
         code = _run(words, output, imported, choose or partial(verb_for, words))
     except SystemExit:  # argparse has printed the help.

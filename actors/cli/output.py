@@ -142,9 +142,17 @@ def write_all(stream: TextIO, text: str) -> None:
         return
     # A program on the same terminal may have made it non-blocking: long writes would fail.
     os.set_blocking(descriptor, True)
-    left = memoryview(text.encode(stream.encoding, "backslashreplace"))
+    write_bytes(descriptor, text.encode(stream.encoding, "backslashreplace"))
+
+
+def write_bytes(descriptor: int, data: bytes) -> None:
+    """All of it.  Raises OSError."""
+    left = memoryview(data)
     while left:
-        left = left[os.write(descriptor, left) :]
+        try:
+            left = left[os.write(descriptor, left) :]
+        except BlockingIOError:
+            select.select([], [descriptor], [])
 
 
 def harmless(text: str) -> str:

@@ -1,7 +1,11 @@
 """What the verbs for a running cluster raise."""
 
-from cluster_reconciler.actors.control.api.reports import ExecResult, RunStatus
+from typing import TYPE_CHECKING
+
 from cluster_reconciler.executors.picklable import PicklableError
+
+if TYPE_CHECKING:  # Slow, and every command imports this module.
+    from cluster_reconciler.actors.control.api.reports import ExecResult, RunStatus
 
 
 class ControlError(PicklableError):
@@ -23,7 +27,7 @@ class NoAnswer(ControlError):
 class NotReady(ControlError):
     """The time is up, or nodes keep failing.  The reconciler goes on."""
 
-    def __init__(self, text: str, status: RunStatus) -> None:
+    def __init__(self, text: str, status: "RunStatus") -> None:
         super().__init__(text)
         self.status = status
 
@@ -51,6 +55,6 @@ class NodeConnectionLost(NodeError):
 class CommandFailed(ControlError):
     """The command of `exec` has not succeeded, or not within its timeout."""
 
-    def __init__(self, text: str, result: ExecResult) -> None:
+    def __init__(self, text: str, result: "ExecResult") -> None:
         super().__init__(text)
         self.result = result

@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -22,7 +23,12 @@ from cluster_reconciler.actors.cli.controller.dial import connected
 from cluster_reconciler.actors.cli.controller.link import Link
 from cluster_reconciler.actors.cli.controller.relay import forward
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.run_dir.controlled import (
+    Controlled,
+    controlled_runs,
+    why_not_at,
+)
 from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
 
 if TYPE_CHECKING:
@@ -32,12 +38,6 @@ _SESSIONS = {"exec": "commands", "cp": "files", "port-forward": "ports"}
 _READS_FILE = {"apply", "restart", "start", "scale"}
 """The reconciler looks at the project for these."""
 _INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
-
-
-def _refusal(text: str) -> Exception:
-    from cluster_reconciler.actors.control.errors import RequestRefused
-
-    return RequestRefused(text)
 
 
 @contextmanager
@@ -91,7 +91,7 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
     """The host has named the file, so it is read only if the user has named it too."""
     if file not in run.applied and options.verb == "apply":
-        raise _refusal(f"the run now has the file {file!r}; name that or another one to apply")
+        raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
     return _to_change(file, run, options) if file in run.applied else None
 
 
@@ -99,8 +99,6 @@ def _without_record(
     link: Link, run: Controlled, name: str | None, options: Options
 ) -> tuple[Controlled, str]:
     """What a record would have, and why the outputs cannot come to this machine, if so."""
-    from cluster_reconciler.actors.control.errors import ControlError
-
     try:
         chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
     except ControlError:  # The verb reports it.  Outputs may be older than any stored run.
@@ -109,12 +107,12 @@ def _without_record(
         return run, ""
     if run.name and chosen.name != run.name:
         cause = f"the run of this path on {run.host} is {chosen.name}, not {run.name}"
-        raise _refusal(f"{cause}; if it is yours, put that `name` back into {run.file}")
+        raise RequestRefused(f"{cause}; if it is yours, put that `name` back into {run.file}")
     kept = f"the outputs are kept on {run.host}"
     if chosen.file != run.file and options.verb != "apply":
         cause = f"run {chosen.name} was started as {chosen.file}"
         if options.verb in _READS_FILE:
-            raise _refusal(f"{cause}; repeat the command in that folder")
+            raise RequestRefused(f"{cause}; repeat the command in that folder")
         return run, f"{cause}, so {kept}; `fetch` in that folder brings them home"
     try:
         return _project(run.file, None, starts=False).run, ""
@@ -131,8 +129,6 @@ def _is_of_project(run: Controlled) -> bool:
 
 def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
     """Only `apply` needs a file without faults.  Otherwise the run goes on as it was applied."""
-    from cluster_reconciler.actors.control.errors import RequestRefused
-
     with suppress(*(() if options.verb == "apply" else (RequestRefused,))):
         return _project(file, run, starts=False)
     return None
@@ -177,14 +173,14 @@ def of_file(
 
 def _refuse_options(options: Options) -> None:
     if options.watch:
-        raise _refusal("--watch is not possible with a controller; run `apply` after each edit")
+        raise RequestRefused("--watch is not possible with a controller; `apply` each edit")
     if options.service:
-        raise _refusal("--service would keep the reconciler here, not on the controller; use -d")
+        raise RequestRefused("--service would keep the reconciler on this machine; use -d")
     if options.keep and options.once:
-        raise _refusal("--keep with --once: expected one of the two")
+        raise RequestRefused("--keep with --once: expected one of the two")
     for flag, path in ("--trace", options.trace), ("--log", options.log_file):
         if path and not os.path.isabs(path):
-            raise _refusal(f"{flag} names a file on the controller; give its absolute path there")
+            raise RequestRefused(f"{flag} names a file on the controller; give an absolute path")
 
 
 def run(words: list[str], options: Options, output: Output) -> int:
@@ -194,7 +190,7 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
     if not options.hosts:
         cause = "-H names where the reconciler runs, and no job runs there unasked"
-        raise _refusal(f"{cause}; name the machines with --hosts")
+        raise RequestRefused(f"{cause}; name the machines with --hosts")
     with declared(options, output) as (loading, _):
         assert loading.loaded is not None, "its faults were raised"
         shape = json.loads(Path(loading.file).read_bytes())
@@ -216,7 +212,7 @@ def _start(project: "Project", work: "partial[int]", options: Options, output: O
         _hand_over(link, run)
         with _recording():
             if starts and (why := held.enter_context(run.starting())):
-                raise _refusal(why)
+                raise RequestRefused(why)
         code = work(link, output=output)
         held.close()
         if starts and code != _INTERRUPTED and (code or not options.detach):
@@ -227,7 +223,7 @@ def _start(project: "Project", work: "partial[int]", options: Options, output: O
 def _refuse_unless_own(run: Controlled) -> None:
     """Two machines may have different projects at one path, which then share a mirror."""
     if not any(one.is_open and run.file in {one.file, *one.applied} for one in controlled_runs()):
-        raise _refusal(
+        raise RequestRefused(
             f"{run.host} has a run of {run.file} that was started from another machine or state "
             f"directory, see `ps -H {run.host}`; if it is yours, `up -d --run NAME` takes it over, "
             "and otherwise move this project to another path"
@@ -236,27 +232,24 @@ def _refuse_unless_own(run: Controlled) -> None:
 
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
     """A file with faults is not mirrored: a misspelt `env_file` would travel with the code."""
-    import sys
-
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
-    from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
     from cluster_reconciler.actors.shapes.faults import told
     from cluster_reconciler.actors.shapes.shape_file import load
 
     if (loading := load(file)).loaded is None:
-        raise _refusal("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
+        raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     path = full_name(file)
     loaded = (loading := loading if os.path.abspath(file) == path else load(path)).loaded
     assert loaded is not None, "it is the same file"
     if earlier and loaded.controller != earlier.host:
         cause = f"{file} does not name the controller {earlier.host}, and a run cannot move"
-        raise _refusal(why_not_at(loaded.controller, earlier.file, "") or cause)
+        raise RequestRefused(why_not_at(loaded.controller, earlier.file, "") or cause)
     for folder in run_folders() if starts else ():
         origin = folder.origin()
         if Path(path) in origin.files or (loaded.name and loaded.name == origin.name):
-            raise _refusal(
+            raise RequestRefused(
                 f"run {folder.info().name} is up on this machine, and a run cannot move; end it "
                 f"with {hint(folder, 'down', anywhere=True)}, or remove `controller` from {file}"
             )
@@ -270,7 +263,7 @@ def _recording() -> Iterator[None]:
         yield
     except OSError as error:
         cause = f"the run cannot be recorded on this machine: {error}"
-        raise _refusal(f"{cause}; make room, or set XDG_STATE_HOME") from None
+        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
 
 
 def _hand_over(link: Link, run: Controlled) -> None:
@@ -299,7 +292,7 @@ def _mirror(link: Link, project: "Project") -> None:
     except (OSError, ProviderError, BadStream) as failure:
         error = str(failure)
     if error:
-        raise _refusal(
+        raise RequestRefused(
             f"the project cannot be copied to the controller {run.host}: {error}; no run was "
             "changed, so correct that or make room in its ~/.local/state, and repeat the command"
         )
@@ -343,7 +336,6 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
     from cluster_reconciler.actors.cli.running import tables
     from cluster_reconciler.actors.control.api.reports import RunInfo, RunList
     from cluster_reconciler.actors.control.client.all_runs import list_runs
-    from cluster_reconciler.actors.control.errors import ControlError
 
     notes: list[str] = []
 

@@ -24,6 +24,7 @@ import msgspec
 import cluster_reconciler
 from cluster_reconciler.actors.cli.controller.link import Broken, Link, in_background
 from cluster_reconciler.actors.cli.controller.requests import MARK
+from cluster_reconciler.actors.control.errors import NoAnswer
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, login_file
 
 QUICK_S, ANSWER_S = 10.0, 60.0
@@ -108,8 +109,6 @@ def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
             opened.callback(_hang_up, peer)
             yield link
     except Broken:
-        from cluster_reconciler.actors.control.errors import NoAnswer
-
         cause = f"the connection to the controller {run.host} has broken"
         raise NoAnswer(f"{cause}, which stops no run there; repeat the command") from None
 
@@ -120,8 +119,6 @@ def _hang_up(peer: socket.socket) -> None:
 
 
 def _failure(run: Controlled, cause: str) -> Exception:
-    from cluster_reconciler.actors.control.errors import NoAnswer
-
     text = f"the controller {run.host} cannot be used: {cause}"
     if run.is_open:
         forget = shlex.join(["gc", "--forget", run.host])

@@ -163,7 +163,7 @@ def _request_in(stream: Stream) -> requests.Request:
 
 
 def main() -> None:
-    """A verb gets the main thread and the standard streams, so the link has copies of these."""
+    """A verb gets the main thread.  Programs that it starts must not read or write the link."""
     source, sink, nowhere = os.dup(0), os.dup(1), os.open(os.devnull, os.O_RDWR)
     os.write(sink, f"\n{requests.MARK}ready\n".encode())
     for number in range(3):

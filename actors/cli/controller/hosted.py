@@ -2,15 +2,14 @@
 
 # ruff: noqa: PLC0415  # a command pays only for its own verb
 
+import io
 import json
 import os
-import select
 import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from pathlib import Path
@@ -21,7 +20,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options, Verb
 from cluster_reconciler.actors.cli.controller import requests
-from cluster_reconciler.actors.cli.controller.link import PIECE_BYTES, Stream, in_background
+from cluster_reconciler.actors.cli.controller.link import Stream, in_background
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.program import resume_collecting
@@ -47,18 +46,31 @@ class Mirror(Struct, frozen=True):
         return text
 
 
-class _Output(Output):
-    def __init__(self, stream: Stream, mirror: Mirror, *, colour: bool) -> None:
-        super().__init__(colour=colour)
-        self._stream, self._mirror = stream, mirror
+class _Standard(io.TextIOBase):
+    """In place of a standard stream.  The laptop prints the text, and fits it to its terminal."""
 
-    def data(self, text: str, end: str = "\n") -> None:
-        super().data(self._mirror.shown(text), end)
+    encoding = ""
 
-    def say(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
-        super().say(self._mirror.shown(text), end, fit=fit)
-        if not end:  # Only a question leaves its line open.  Other input stays with the shell.
-            self._stream.write(requests.QUESTION)
+    def __init__(self, number: int, verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
+        self._number, self._stream, self._mirror = number, stream, mirror
+        self._is_terminal, self.encoding = verb.terminals[number], verb.encoding
+
+    def isatty(self) -> bool:
+        return self._is_terminal
+
+    def fileno(self) -> int:
+        return super().fileno() if self._number else 0
+
+    def readline(self, _size: int = -1, /) -> str:  # type: ignore[override]
+        return os.read(0, 1024).decode(errors="replace")
+
+    def write(self, text: str) -> int:
+        try:  # Ctrl-C must not leave a part of a message on the link.
+            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            requests.send(self._stream, (self._number, self._mirror.shown(text)))
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        return len(text)
 
 
 def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
@@ -66,8 +78,16 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
     os.environ.update(verb.environment)
     time.tzset()
     OF_THE_LAPTOP.update(verb.local_runs)
-    for text_stream in sys.stdout, sys.stderr:
-        text_stream.reconfigure(encoding=verb.encoding)  # type: ignore[union-attr]
+    sys.stdin, sys.stdout, sys.stderr = (_Standard(n, verb, stream, mirror) for n in range(3))
+    (answers, keyboard), code = os.pipe(), None
+    os.dup2(answers, 0)
+
+    def from_laptop() -> None:
+        for message in stream.pieces():
+            if message != requests.INTERRUPT:
+                os.write(keyboard, message)
+            elif code is None:
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     def choose(options: Options) -> Verb | None:
         vars(options).update(verb.options)
@@ -81,61 +101,12 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
         return _attached if options.verb == "up" and not options.detach else None
 
     with stream:
-        code = exit_codes.after_signal(signal.SIGINT)
-        with _standard_streams(verb, stream), suppress(KeyboardInterrupt):
-            output = _Output(stream, mirror, colour="--no-color" not in verb.words)
-            code = main(verb.words, output=output, choose=choose, imported=resume_collecting)
-        stream.write(requests.EXIT + str(code).encode())
-
-
-@contextmanager
-def _standard_streams(verb: requests.Verb, stream: Stream) -> Iterator[None]:
-    ended, nowhere = threading.Event(), os.dup(0)
-
-    def to_laptop(source: int, tag: bytes) -> None:
-        with suppress(OSError):  # So ends a terminal.
-            # A process that the verb has started may hold the stream open.
-            while (is_ready := select.select([source], [], [], 0.5)[0]) or not ended.is_set():
-                if is_ready:
-                    if not (piece := os.read(source, PIECE_BYTES)):
-                        return
-                    stream.write(tag + piece)
-
-    def from_laptop(keyboard: int | None) -> None:
-        for message in stream.pieces():
-            if message == requests.INTERRUPT and not ended.is_set():
-                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
-            elif keyboard is not None:
-                os.write(keyboard, message.removeprefix(requests.ANSWER))
-
-    in_background(from_laptop, _replace(0, verb.terminals[0]) if verb.terminals[0] else None)
-    relays = [in_background(to_laptop, _replace(1, verb.terminals[1]), requests.OUT)]
-    if verb.is_merged:
-        os.dup2(1, 2)
-    else:
-        relays.append(in_background(to_laptop, _replace(2, verb.terminals[2]), requests.ERRORS))
-    try:
-        yield
-    finally:
-        ended.set()
-        for number in 1, 2:
-            os.dup2(nowhere, number)
-        for relay in relays:
-            relay.join()
-
-
-def _replace(number: int, size: tuple[int, int] | None) -> int:
-    """Make this standard stream a pipe or a terminal, and return the other end."""
-    ours, theirs = os.openpty() if size else os.pipe()
-    if size:
-        import termios
-        import tty
-
-        tty.setraw(theirs)  # The laptop's terminal echoes, and ends the lines.
-        termios.tcsetwinsize(theirs, size)
-    os.dup2(theirs, number)
-    os.close(theirs)
-    return ours
+        try:
+            in_background(from_laptop)
+            code = main(verb.words, choose=choose, imported=resume_collecting)
+        except KeyboardInterrupt:
+            code = exit_codes.after_signal(signal.SIGINT)
+        requests.send(stream, (requests.EXIT, code))
 
 
 def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output) -> int:

@@ -11,6 +11,8 @@ from itertools import count
 from queue import SimpleQueue
 from typing import Self
 
+from cluster_reconciler.actors.cli.output import write_bytes
+
 BEAT_S, SILENCE_S = 5.0, 30.0
 WINDOW_BYTES, PIECE_BYTES, MESSAGE_BYTES_MAX = 4 * 2**20, 2**16, 2**28
 _HEAD = struct.Struct("!BII")
@@ -30,16 +32,6 @@ def in_background(work: Callable[..., object], *arguments: object) -> threading.
 
     (thread := threading.Thread(target=run, name="controller", daemon=True)).start()
     return thread
-
-
-def write_all(descriptor: int, data: bytes) -> None:
-    """Raises OSError."""
-    left = memoryview(data)
-    while left:
-        try:
-            left = left[os.write(descriptor, left) :]
-        except BlockingIOError:
-            select.select([], [descriptor], [])
 
 
 class Stream:
@@ -146,7 +138,7 @@ class Link:
         """For streams.  Raises Broken."""
         with self._writing, suppress(OSError):
             if not self.is_broken.is_set():
-                return write_all(self._sink, _HEAD.pack(kind, number, len(data)) + data)
+                return write_bytes(self._sink, _HEAD.pack(kind, number, len(data)) + data)
         raise Broken
 
     def _beat(self) -> None:

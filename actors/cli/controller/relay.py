@@ -1,5 +1,6 @@
 """Has the host run a command line, and joins it to this machine's standard streams."""
 
+import json
 import os
 import signal
 import sys
@@ -9,7 +10,7 @@ from queue import Empty
 from typing import Any
 
 from cluster_reconciler.actors.cli.controller import requests
-from cluster_reconciler.actors.cli.controller.link import Link, Stream, in_background, write_all
+from cluster_reconciler.actors.cli.controller.link import Link, Stream, in_background
 from cluster_reconciler.actors.cli.output import Output, is_in_background
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -26,14 +27,15 @@ def forward(
     command: dict[str, Any] | None = None,
 ) -> int:
     """Returns the exit code.  The first Ctrl-C goes to the host.  Raises Broken."""
-    terminals = [_size_of(number) for number in range(3)]
-    terminals[0] = None if is_in_background(0) else terminals[0]
+    terminals = [os.isatty(0) and not is_in_background(0), os.isatty(1), os.isatty(2)]
     minutes = time.localtime().tm_gmtoff // 60
     zone = f"<LOC>{'-' if minutes > 0 else '+'}{abs(minutes) // 60}:{abs(minutes) % 60:02}"
     environment = {"TZ": zone, **{name: os.environ.get(name, "") for name in ("TERM", "NO_COLOR")}}
     ids = (path.name.partition("-")[0] for path in default_state_dir().glob("runs/[0-9]*-*"))
-    is_merged, own = os.path.sameopenfile(1, 2), [int(one) for one in ids if one.isdecimal()]
-    facts = terminals, is_merged, environment, sys.stdout.encoding or "utf-8"
+    with suppress(OSError):
+        environment["COLUMNS"], environment["LINES"] = map(str, os.get_terminal_size(1))
+    own = [int(one) for one in ids if one.isdecimal()]
+    facts = terminals, environment, sys.stdout.encoding or "utf-8"
     with requests.begin(link, requests.Verb(words, options, paths, *facts, command, own)) as stream:
 
         def interrupt(*_: object) -> None:
@@ -48,35 +50,21 @@ def forward(
             signal.signal(signal.SIGINT, before)
 
 
-def _size_of(descriptor: int) -> tuple[int, int] | None:
-    with suppress(OSError):
-        columns, rows = os.get_terminal_size(descriptor)
-        return rows or 24, columns or 80
-    return None
-
-
 def _relay(stream: Stream, output: Output) -> int:
     while output.failure is None:
         try:
-            message = stream.read(LOOK_S)
+            number, text = json.loads(stream.read(LOOK_S))
         except Empty:
             output.look_for_reader()
             continue
-        tag, data = message[:1], message[1:]
-        if tag == requests.EXIT:
-            return int(data)
-        if tag == requests.QUESTION:
-            in_background(_answer, stream)
-        elif tag == requests.ERRORS:
-            with suppress(OSError):
-                write_all(2, data)
+        if number == requests.EXIT:
+            return int(text)
+        if number == 1:
+            output.data(text, end="")
         else:
-            try:
-                write_all(1, data)
-            except OSError as error:
-                output.failure = error
-                if not isinstance(error, BrokenPipeError):
-                    output.say(f"stdout takes no more data: {error.strerror}")
+            output.say(text, end="", fit=text.endswith("\n"))
+            if not text.endswith("\n"):  # A question.  Other input stays with the shell.
+                in_background(_answer, stream)
     return 0  # `main` takes the code from the failure.
 
 
@@ -84,4 +72,4 @@ def _answer(stream: Stream) -> None:
     line = b""
     with suppress(OSError):
         line = os.read(0, 1024)
-    stream.write(requests.ANSWER + line.rstrip(b"\n") + b"\n")
+    stream.write(line.rstrip(b"\n") + b"\n")

@@ -7,11 +7,13 @@ import msgspec
 from msgspec import Struct
 
 from cluster_reconciler.actors.cli.controller.link import Link, Stream
+from cluster_reconciler.actors.control import errors
 
 MARK = "cluster-reconciler-controller:"
 """Begins the host's first line.  What comes before it is from a login script."""
-OUT, ERRORS, QUESTION, EXIT, ANSWER, INTERRUPT = b"1", b"2", b"?", b"x", b"a", b"i"
-"""The first byte of a message in the stream of a `Verb`."""
+EXIT, INTERRUPT = 0, b"\x03"
+"""For a `Verb`, the host sends pairs: 1 or 2 with text for that stream, or `EXIT` with the code.
+The laptop sends lines that answer a question, or `INTERRUPT`."""
 
 
 class _Request(Struct, frozen=True, tag=True):
@@ -53,10 +55,8 @@ class Verb(_Request, frozen=True):
     """They replace those of the words."""
     paths: dict[str, str | list[str]]
     """So do these, as paths in the mirror."""
-    terminals: list[tuple[int, int] | None]
-    """For each standard stream that is a terminal, its rows and columns."""
-    is_merged: bool
-    """Standard output and standard error are the same file, so their order counts."""
+    terminals: list[bool]
+    """For each standard stream, whether it is one."""
     environment: dict[str, str]
     encoding: str
     command: dict[str, Any] | None
@@ -134,7 +134,7 @@ class Reply(Struct, frozen=True):
     kind: str = ""
 
 
-def send(stream: Stream, message: Struct) -> None:
+def send(stream: Stream, message: object) -> None:
     """With `json`, which also carries names that are not UTF-8.  Raises Broken."""
     stream.write(json.dumps(msgspec.to_builtins(message)).encode())
 
@@ -147,8 +147,6 @@ def begin(link: Link, request: Request) -> Stream:
 
 def reply_in(stream: Stream, kind: Any) -> Any:  # noqa: ANN401
     """A value of this type.  Raises ControlError and Broken."""
-    from cluster_reconciler.actors.control import errors  # noqa: PLC0415 - slow
-
     reply = msgspec.convert(json.loads(stream.read()), Reply)
     if reply.error:
         known = errors.NotUp, errors.RequestRefused, errors.NoAnswer, errors.NodeError

@@ -9,8 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from cluster_reconciler.actors.cli.arguments import Options, Verb
+from cluster_reconciler.actors.cli.exit_codes import NOT_RUN
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import (
     Controlled,
     controlled_runs,
@@ -20,62 +22,34 @@ from cluster_reconciler.actors.control.run_dir.projects import full_name, projec
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
-_OF_A_RUN = {
-    "status", "logs", "events", "wait", "down", "fetch", "apply", "scale", "restart", "stop",
-    "start", "hosts", "exec", "cp", "port-forward", "dashboard",
-}  # fmt: skip
+_OF_NO_RUN = {"ps", "gc", "doctor", "offers"}
 _SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 
 def verb_for(words: list[str], options: Options) -> Verb | None:
     """None: it is this machine's own business."""
-    if is_controller() or options.verb not in {
-        *_OF_A_RUN,
-        "up",
-        "run",
-        "ps",
-        "gc",
-        "doctor",
-        "offers",
-    }:
+    if is_controller() or not ("run" in options or options.verb in _OF_NO_RUN):
         return None
     try:
-        work = _work(words, options, controlled_runs())
-    except _Refused as refused:
-        return partial(_reported, partial(_refuse, str(refused)))
-    return work and partial(_reported, work)
+        return _work(words, options, controlled_runs())
+    except RequestRefused as refused:
+        return partial(_tell, refused)
 
 
-class _Refused(Exception):
-    pass
+def _tell(error: ControlError, options: Options, output: Output) -> int:
+    from cluster_reconciler.actors.cli.running.reporting import tell_error
 
-
-def _refuse(text: str, *_: object) -> int:
-    from cluster_reconciler.actors.control.errors import RequestRefused
-
-    raise RequestRefused(text)
-
-
-def _reported(work: Verb, options: Options, output: Output) -> int:
-    try:
-        return work(options, output)
-    except Exception as error:  # noqa: BLE001 - it is raised again
-        from cluster_reconciler.actors.cli.exit_codes import NOT_RUN
-        from cluster_reconciler.actors.cli.running.reporting import reported
-
-        def fail(_options: Options, _output: Output, error: Exception = error) -> int:
-            raise error
-
-        failed = NOT_RUN if options.verb == "exec" else None
-        return reported(fail, only=failed)(options, output)
+    return tell_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
 
 
 def _later(name: str, *arguments: object) -> Verb:
     def run(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.controller import commands
 
-        verb: Callable[..., int] = getattr(commands, name)
-        return verb(*arguments, options, output)
+        try:
+            return int(getattr(commands, name)(*arguments, options, output))
+        except ControlError as error:
+            return _tell(error, options, output)
 
     return run
 
@@ -86,22 +60,18 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
         return _later("ps", runs) if is_far else None
     if options.verb == "run":
         if options.name and (why := why_not_at(options.controller or "", "", options.name)):
-            raise _Refused(why)
+            raise RequestRefused(why)
         return _later("run", words) if options.controller else None
     if options.verb == "gc" and {*options.forget} & {run.host for run in runs}:
         return _later("forget", runs)
-    if options.verb in _OF_A_RUN:
-        chosen = _chosen(options, runs)
-        files = (
-            [word for word in options.names if word.lower().endswith(_SUFFIXES)]
-            if options.verb == "apply"
-            else []
-        )
+    if "run" in options and options.verb != "up":
+        chosen, names = _chosen(options, runs), options.names if options.verb == "apply" else []
+        files = [word for word in names if word.lower().endswith(_SUFFIXES)]
         if files and not options.run and len(options.names) == 1:
             own = [run for run in runs if run.file == full_name(files[0]) and run.is_open]
             chosen = own or chosen
         if not chosen and files and _keys_in(files[0])[0]:
-            raise _Refused(
+            raise RequestRefused(
                 f"{files[0]} names a controller, where this machine has started no such run; "
                 "a run cannot move, so end it with `down` if it is up here, and use `up -d`"
             )
@@ -119,9 +89,9 @@ def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Ver
     for file in files:
         host, _, name = _keys_in(file, reads_all=bool(runs))
         if options.verb == "up" and (why := why_not_at(host, full_name(file), name)):
-            raise _Refused(why)
+            raise RequestRefused(why)
         if host and files[1:]:
-            raise _Refused(f"{file} names a controller, which is asked alone; name only that file")
+            raise RequestRefused(f"{file} names a controller, which is asked alone; name only it")
         if host:
             return _later("of_file", words, file, runs)
     return None
@@ -156,7 +126,7 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
         if host and name in {None, own} and not (found and found[0].host == host):
             found = [Controlled(host, python, str(project), names=(own,) * bool(own))]
     if len({run.host for run in found}) > 1:
-        raise _Refused(_several([run.name for run in found]))
+        raise _several(found)
     first = name or "".join(words[:1])
     return found if found and not _is_local(first, name, found, project) else []
 
@@ -193,10 +163,8 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
 def _is_local(first: str, name: str | None, found: list[Controlled], project: Path | None) -> bool:
     """Whether a run of this machine goes before these."""
     run = found[0]
-    is_stray = not (name or project) and os.getcwd() not in {
-        run.directory,
-        os.path.dirname(run.file),
-    }
+    folders = run.directory, os.path.dirname(run.file)
+    is_stray = not (name or project) and os.getcwd() not in folders
     if not _has_local("runs", *(() if run.is_open and not is_stray else ("ended-runs",))):
         return False
     from cluster_reconciler.actors.control.client import selection
@@ -216,8 +184,9 @@ def _is_local(first: str, name: str | None, found: list[Controlled], project: Pa
         return False
     if project and any(project in folder.origin().files for folder in local):
         return True
-    raise _Refused(_several([*(one.name for one in found), *map(selection.unique_name, local)]))
+    raise _several(found, *map(selection.unique_name, local))
 
 
-def _several(names: list[str]) -> str:
-    return f"there are several runs; name one with `-r`: {', '.join(names)}"
+def _several(found: list[Controlled], *local: str) -> RequestRefused:
+    names = ", ".join([*(run.name for run in found), *local])
+    return RequestRefused(f"there are several runs; name one with `-r`: {names}")

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.cli.exec import terminal
 from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, handling, tell_idle, tidy
 from cluster_reconciler.actors.cli.exec.terminal import STDERR, STDIN, STDOUT
 from cluster_reconciler.actors.cli.exit_codes import NOT_RUN, READER_GONE
-from cluster_reconciler.actors.cli.output import Output, as_json, is_in_background
+from cluster_reconciler.actors.cli.output import Output, as_json, is_in_background, write_bytes
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api.protocol import Members
 from cluster_reconciler.actors.control.api.reports import ErrorReport, ExecReport, ExecResult
@@ -163,7 +163,7 @@ class _Lines:
 
 def _write(is_error: bool, data: bytes) -> None:
     try:
-        terminal.write(STDERR if is_error else STDOUT, data)
+        write_bytes(STDERR if is_error else STDOUT, data)
     except OSError as error:
         if not is_error or isinstance(error, BrokenPipeError):
             raise _NotWritten(error.strerror) from error

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import IO
 
 from cluster_reconciler.actors.cli.exec.common import handling
-from cluster_reconciler.actors.cli.output import is_in_background
+from cluster_reconciler.actors.cli.output import is_in_background, write_bytes
 from cluster_reconciler.actors.control.client.exec import PIECE_BYTES, in_background
 from cluster_reconciler.executors.inside import Terminal, Visit
 
@@ -71,16 +71,6 @@ def read_input() -> bytes:
             select.select([STDIN], [], [])
 
 
-def write(descriptor: int, data: bytes) -> None:
-    """All of it.  Raises OSError."""
-    left = memoryview(data)
-    while left:
-        try:
-            left = left[os.write(descriptor, left) :]
-        except BlockingIOError:
-            select.select([], [descriptor], [])
-
-
 def with_escape(keys: Iterable[bytes]) -> Iterator[bytes]:
     """The way out of a node that hangs, as in ssh: `~.` at the start of a line raises HungUp, and
     `~~` there is one tilde."""
@@ -124,7 +114,7 @@ class SharedInput:
             if at == self._size and not self._has_ended:
                 if piece := read_input():
                     self._spool = self._spool or TemporaryFile(buffering=0)  # noqa: SIM115
-                    write(self._spool.fileno(), piece)
+                    write_bytes(self._spool.fileno(), piece)
                 self._size, self._has_ended = self._size + len(piece), not piece
             return at < self._size
 

@@ -42,24 +42,29 @@ def reported(verb: Verb, *, only: int | None = None) -> Verb:
         except BrokenPipeError:
             return exit_codes.DONE  # `main` takes the code from `output.failure`.
         except errors.ControlError as error:
-            code = only or _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
-            status = error.status if isinstance(error, errors.NotReady) else None
-            if isinstance(error, errors.RunFailed) and not options.json:
-                _tell_results(error.status, output)
-            output.tell_lines(str(error))
-            if options.json:
-                output.data(as_json(ErrorReport(str(error), code, status)))
-            elif isinstance(error, errors.OutOfBudget):
-                run = error.status.run
-                again = rerun_command(run.file, background=run.background)
-                output.tell(way_on(again if run.jobs and run.file else None))
-            elif isinstance(error, errors.RunFailed):
-                _tell_rerun(error.status, output)
-            elif status is not None:
-                _tell_late(status, output)
-            return code
+            return tell_error(error, options, output, only)
 
     return run
+
+
+def tell_error(error: Exception, options: Options, output: Output, only: int | None) -> int:
+    """See `reported`."""
+    code = only or _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
+    status = error.status if isinstance(error, errors.NotReady) else None
+    if isinstance(error, errors.RunFailed) and not options.json:
+        _tell_results(error.status, output)
+    output.tell_lines(str(error))
+    if options.json:
+        output.data(as_json(ErrorReport(str(error), code, status)))
+    elif isinstance(error, errors.OutOfBudget):
+        run = error.status.run
+        again = rerun_command(run.file, background=run.background)
+        output.tell(way_on(again if run.jobs and run.file else None))
+    elif isinstance(error, errors.RunFailed):
+        _tell_rerun(error.status, output)
+    elif status is not None:
+        _tell_late(status, output)
+    return code
 
 
 def _tell_results(status: RunStatus, output: Output) -> None:
