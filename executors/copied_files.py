@@ -47,6 +47,8 @@ def paths_in(
         entries = _entries_in(here)
         if asks_git and any(entry.name == ".git" for entry in entries):
             tracked = _Tracked(here, tracked)
+            if os.path.exists(f"{here}/{MIRRORED}"):  # The laptop has chosen, by rules of its own.
+                rules = None
         for entry in entries:
             raise_if_set(stop)
             if entry.name == ".git" or is_left_out(path := above + entry.name):

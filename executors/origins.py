@@ -141,7 +141,7 @@ class Stamp:
     def own(self, folder: str) -> Iterator[str]:
         """The `places` of the folder that hold what this very job has made."""
         for place in places(folder):
-            if (found := read(place)) and _job_of(found) == _job_of(self._describe(self.id)):
+            if (found := read(place)) and job_of(found) == job_of(self._describe(self.id)):
                 yield place
 
     @contextmanager
@@ -163,7 +163,8 @@ class Stamp:
             sync_folder(folder, is_optional=True)
 
 
-def _job_of(origin: Origin) -> object:
+def job_of(origin: Origin) -> object:
+    """Equal for all folders of one job."""
     return _as_text((origin.run, origin.file, origin.run_id, origin.node))
 
 

@@ -10,6 +10,7 @@ codes from the code that has started it.  So process 1 only does that, and `main
 import gc
 import os
 import signal
+import sys
 from typing import NoReturn
 
 if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
@@ -25,6 +26,10 @@ def run() -> int:
     """Run `main` and return its exit code, or end by SIGINT."""
     _leave_process_one()  # Before the slow imports: until then, process 1 hears no signal.
     gc.disable()  # Imports make little garbage.
+    if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:  # `prepare_streams`
+        from cluster_reconciler.actors.cli.controller.login import begin_early  # noqa: PLC0415
+
+        begin_early()
     from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 

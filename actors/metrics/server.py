@@ -18,6 +18,7 @@ from cluster_reconciler.actors.metrics.collector import MetricsCollector, sync_o
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
@@ -30,7 +31,7 @@ POLL_S = 0.25
 
 _ADVICE = {
     errno.EADDRINUSE: "the port is in use; choose another one",
-    errno.EADDRNOTAVAIL: "this machine does not have that address; use 127.0.0.1",
+    errno.EADDRNOTAVAIL: f"{THIS_MACHINE} does not have that address; use 127.0.0.1",
     errno.EACCES: "the port needs privileges; choose one above 1023",
 }
 

@@ -158,12 +158,7 @@ class Provenance:
 
     def _remove_copies(self, node: ManagedNode, kept: Collection[str]) -> None:
         for folder in (one for one in self._copies_of(node) if one not in kept):
-            home, name = os.path.split(folder)
-            with suppress(OSError):
-                origins.drop_file(folder)
-                # A part of it must never have the name of a copy.
-                os.rename(folder, old := f"{home}/{staging.STAGED}{name}")
-                staging.remove(old)
+            staging.remove_copy(folder)
 
     def _copies_of(self, node: ManagedNode) -> list[str]:
         """Oldest first.  Only this job's own: other runs and the user may share the folder."""

@@ -22,6 +22,7 @@ from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.common import resources
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.money import MAX_PRICE, expected_dollars
 
@@ -136,7 +137,7 @@ class CloudKind(MachinesKind):
             line = str(group.short.get("command") or group.boot.start_swactor_command)
             names = (word for word in line.split()[:_WORDS_MAX] if _FILE.fullmatch(word))
             if name := next((n for n in names if os.path.isfile(full_path(findings.file, n))), ""):
-                cause = f"{name} is on this machine, and nothing copies it to the rented one"
+                cause = f"{name} is on {THIS_MACHINE}, and nothing copies it to the rented one"
                 findings.caution(path, f'{cause}; add copy = "." unless the image has it')
 
 

@@ -16,6 +16,7 @@ import weakref
 from pathlib import Path
 from time import monotonic, sleep
 
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import RunId
 
 LINGER_S = 2.0
@@ -129,6 +130,6 @@ def _bound_name(path: Path) -> socket.socket | None:
         bound.close()
         if error.errno != errno.EADDRINUSE:
             raise
-        text = "another process of this machine keeps this run already: end it first"
+        text = f"another process of {THIS_MACHINE} keeps this run already: end it first"
         raise RunHeld(f"{text} (somebody has replaced {path})") from error
     return bound

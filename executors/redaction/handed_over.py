@@ -30,6 +30,10 @@ def is_controller() -> bool:
     return os.path.islink(f"{sys.prefix}/bin/ready")
 
 
+THIS_MACHINE = "the controller" if is_controller() else "this machine"
+"""For a message that may be read on the laptop."""
+
+
 def own_machine() -> str:
     """What a message calls the machine of the reconciler."""
     return "the controller" if is_controller() else "this computer"

@@ -5,8 +5,8 @@ The laptop, which is wherever the user types, and the host always run the same r
 both     link.py has many streams on one connection, requests.py what begins each of them,
          trees.py and outputs.py the two ends of a transfer
 laptop   route.py decides whether a subcommand is forwarded, and commands.py forwards it; dial.py
-         connects, package.py lists the release, project.py what a file needs, relay.py joins the
-         terminal, and sessions.py serves `exec`, `cp`, `port-forward` and `dashboard`
+         and login.py connect, package.py lists the release, project.py what a file needs, relay.py
+         prints, and sessions.py serves `exec`, `cp`, `port-forward` and `dashboard`
 host     installer.py installs the release, host.py answers requests, and hosted.py runs a verb
 
 What `status` needs on the laptop imports little, because that time is added to the login.

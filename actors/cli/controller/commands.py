@@ -73,6 +73,7 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
             file = requests.ask(link, requests.Ask(name), requests.Chosen).file
             project = project if file == run.file else _applied_since(file, run, options)
         if project is not None:
+            _hold(link, project, output)
             _mirror(link, project)
             runs = [project.run, *runs[1:]]
             if run.is_open:
@@ -82,6 +83,9 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
             _hand_over(link, one)
         if verb == "fetch":
             return _bring_home(link, runs, options, output, lacks=lacks)
+        if verb in {"status", "events"} and not options.json:
+            home = "; `fetch` brings home the outputs that are named here"
+            output.tell(f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}")
         code = forward(link, words, output, options=given, paths=paths)
         if verb in {"wait", "down"} and code != _INTERRUPTED:
             code = _bring_home(link, runs, options, output, code, lacks=lacks)
@@ -201,23 +205,31 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _start(project: "Project", work: "partial[int]", options: Options, output: Output) -> int:
-    from cluster_reconciler.actors.cli.controller.outputs import look
+    from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
     starts, run = options.verb in {"up", "run"}, project.run
     with _link_to(run, output) as link, ExitStack() as held:
+        _hold(link, project, output)
         is_named = starts and getattr(options, "run", None)
         if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
             _refuse_unless_own(run)
         _mirror(link, project)
+        if starts and not options.failed and awaits_fetch(link, run):
+            _bring_home(link, [run], options, output)
+            raise RequestRefused(
+                f"run {run.name} had ended on {run.host}, so nothing was started; `wait` shows its "
+                f"results\nonce its outputs are home, a further `{options.verb}` runs all jobs "
+                "again, or with --failed only those that have not succeeded"
+            )
         _hand_over(link, run)
         with _recording():
             if starts and (why := held.enter_context(run.starting())):
                 raise RequestRefused(why)
         code = work(link, output=output)
         held.close()
-        if starts and code != _INTERRUPTED and (code or not options.detach):
-            code = _bring_home(link, [run], options, output, code)
-        return code
+        if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):
+            return code
+        return _bring_home(link, [run], options, output, code)
 
 
 def _refuse_unless_own(run: Controlled) -> None:
@@ -271,6 +283,13 @@ def _hand_over(link: Link, run: Controlled) -> None:
         from cluster_reconciler.actors.cli.controller.project import secrets_of
 
         requests.begin(link, secrets_of(run))
+
+
+def _hold(link: Link, project: "Project", output: Output) -> None:
+    with requests.begin(link, requests.Hold([*project.code, *project.data])) as stream:
+        while path := requests.reply_in(stream, str):
+            cause = f"another command uses {path} on {project.run.host}"
+            output.tell(f"{cause}; this one waits until that is answered or done, or for Ctrl-C")
 
 
 def _mirror(link: Link, project: "Project") -> None:

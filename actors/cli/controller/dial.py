@@ -10,11 +10,10 @@ import json
 import os
 import select
 import shlex
-import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from zlib import adler32, crc32
@@ -23,13 +22,12 @@ import msgspec
 
 import cluster_reconciler
 from cluster_reconciler.actors.cli.controller.link import Broken, Link, in_background
+from cluster_reconciler.actors.cli.controller.login import COMMAND, login_file, repeated
 from cluster_reconciler.actors.cli.controller.requests import MARK
 from cluster_reconciler.actors.control.errors import NoAnswer
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled, login_file
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled
 
 QUICK_S, ANSWER_S = 10.0, 60.0
-_COMMAND = "exec sh -c 'read -r line; eval \"$line\"'"
-"""Every login shell reads this alike.  All that varies comes on standard input."""
 _SCRIPT = """
 exec 2>&1;
 case ${{XDG_STATE_HOME-}} in /*) d=$XDG_STATE_HOME;; *) d=$HOME/.local/state;; esac;
@@ -138,8 +136,8 @@ def _greeted(
     run: Controlled, script: Callable[[], bytes], opened: ExitStack
 ) -> tuple[socket.socket, str]:
     """The connection, and the word after the mark or else why there is none."""
-    with suppress(OSError, ValueError, Broken), ExitStack() as trial:
-        peer = _spawned(json.loads(login_file(run.host).read_bytes()), trial)
+    with suppress(OSError, ValueError, NotImplementedError, Broken), ExitStack() as trial:
+        peer = repeated(run.host, trial)
         peer.sendall(script())
         word = _word_from(peer, QUICK_S, [])
         opened.push(trial.pop_all())
@@ -172,26 +170,6 @@ def _line_from(peer: socket.socket, deadline: float) -> str:
     return line.decode(errors="replace").strip()
 
 
-def _spawned(words: Sequence[str], opened: ExitStack) -> socket.socket:
-    """In a session of its own, so that it gets no Ctrl-C and has no terminal to ask on."""
-    ours, theirs = socket.socketpair()
-    opened.enter_context(ours)
-    streams = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), number) for number in (0, 1)]
-    quiet = os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0
-    environment = {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
-    with theirs, suppress(NotImplementedError):
-        line, actions = [*words, _COMMAND], [*streams, quiet]
-        pid = os.posix_spawnp("ssh", line, environment, file_actions=actions, setsid=True)
-        opened.callback(os.waitpid, pid, 0)
-        opened.callback(_kill, pid)
-    return ours
-
-
-def _kill(group: int) -> None:
-    with suppress(OSError):  # macOS refuses a group that has ended.
-        os.killpg(group, signal.SIGKILL)
-
-
 def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
     import asyncio
     from concurrent.futures import Future
@@ -216,7 +194,7 @@ def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
     async def relay() -> None:
         try:
             dialer = Dialer(parse_host(run.host), None, lambda: None)
-            async with dialer.run(_COMMAND) as channel:
+            async with dialer.run(COMMAND) as channel:
                 login.set_result(await dialer.command_line())
                 ways = [asyncio.create_task(way(channel)) for way in (download, upload)]
                 await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)

@@ -3,6 +3,7 @@
 STATE/controller/releases/NAME/   see `installer`
 STATE/controller/mirror/PATH      what the laptop has at PATH, so relative paths stay valid
 STATE/controller/trees/HASH/      what each mirrored folder has brought
+STATE/controller/locks/HASH       see `requests.Hold`
 """
 
 # ruff: noqa: PLC0415  # a command pays only for its own requests
@@ -12,7 +13,9 @@ import json
 import os
 import signal
 import socket
+import time
 from contextlib import suppress
+from fcntl import LOCK_EX, LOCK_NB, LOCK_SH
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +26,8 @@ from cluster_reconciler.actors.cli.controller.hosted import Mirror, run_verb
 from cluster_reconciler.actors.cli.controller.link import Broken, Link, Stream, in_background
 from cluster_reconciler.actors.cli.controller.requests import Reply, send
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
+from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
+from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, locked
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
@@ -65,6 +70,8 @@ class _Host:
 
     def _serve(self, request: requests.Request, stream: Stream) -> None:
         match request:
+            case requests.Hold(paths):
+                self._hold(paths, stream)
             case requests.Mirror(path, is_data):
                 self._receive(path, stream, is_data=is_data)
             case requests.Runs():
@@ -88,9 +95,26 @@ class _Host:
         text = json.dumps(msgspec.to_builtins(value))
         return json.loads(text.replace(json.dumps(self.mirror.root)[1:-1], ""))
 
-    def _receive(self, path: str, stream: Stream, *, is_data: bool) -> None:
+    def _records(self, kind: str, path: str) -> str:
         from hashlib import sha256
 
+        return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
+
+    def _hold(self, paths: list[str], stream: Stream) -> None:
+        """Projects may lie in each other.  All commands lock in one order, so none deadlock."""
+        above = {str(one) for path in paths for one in Path(path).parents}
+        for path in sorted({*above, *paths}):
+            file, mode = Path(self._records("locks", path)), LOCK_EX if path in paths else LOCK_SH
+            try:
+                MIRROR_LOCKS.enter_context(locked(file, mode | LOCK_NB))
+            except BlockingIOError:
+                send(stream, Reply(path))
+                MIRROR_LOCKS.enter_context(locked(file, mode))
+            except OSError:  # The transfer reports a full disk, with the way out.
+                break
+        send(stream, Reply(""))
+
+    def _receive(self, path: str, stream: Stream, *, is_data: bool) -> None:
         from cluster_reconciler.actors.cli.controller.outputs import spare_results
         from cluster_reconciler.actors.cli.controller.trees import receive_tree
         from cluster_reconciler.executors.node.trees.stream import Reader
@@ -99,7 +123,7 @@ class _Host:
         for above in (*reversed(work.parents), work):
             if above.is_relative_to(self.mirror.root) and above.is_symlink():
                 above.unlink()  # An earlier tree has brought it, and it may lead anywhere.
-        records = f"{self._folder}/trees/{sha256(os.fsencode(path)).hexdigest()[:16]}"
+        records = self._records("trees", path)
         spare = partial(spare_results, records, str(work), is_data=is_data)
         receive_tree(records, str(work), Reader(stream.pieces()), stream.write, before=spare)
 
@@ -119,7 +143,8 @@ class _Host:
             key, origin = key_of(folder), self._shown(origins.read(folder))
             record = origin if isinstance(origin, dict) else None
             results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
-        return requests.Found(is_up, results)
+        ends = (ended_at(one) for one in ended_runs() if is_meant(one) and _has_worked(one))
+        return requests.Found(is_up, results, time.time() - max(ends, default=0))
 
     def _ask(self, ask: requests.Ask, stream: Stream) -> None:
         from cluster_reconciler.actors.control.api import protocol
@@ -157,6 +182,10 @@ class _Host:
         asyncio.run(server.serve(asyncio.Event()))
 
 
+def _has_worked(ended: RunFolder) -> bool:
+    return bool((results := ended.results()) and results.run.succeeded)
+
+
 def _request_in(stream: Stream) -> requests.Request:
     request: requests.Request = msgspec.convert(json.loads(stream.read()), requests.Request)
     return request
@@ -180,6 +209,7 @@ def main() -> None:
                 host.take(request)
             elif isinstance(request, requests.Verb):
                 run_verb(request, stream, host.mirror)
+                MIRROR_LOCKS.close()
             else:
                 gc.enable()  # It is off during imports, which make little garbage.
                 in_background(host.serve, request, stream)

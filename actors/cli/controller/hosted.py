@@ -24,7 +24,7 @@ from cluster_reconciler.actors.cli.controller.link import Stream, in_background
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.program import resume_collecting
-from cluster_reconciler.actors.control.run_dir.controlled import OF_THE_LAPTOP
+from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, OF_THE_LAPTOP
 
 
 class Mirror(Struct, frozen=True):
@@ -94,6 +94,8 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
         for name, paths in verb.paths.items():
             here = mirror.of(paths) if isinstance(paths, str) else [*map(mirror.of, paths)]
             setattr(options, name, here)
+        if options.verb in {"doctor", "offers", "gc"}:  # They change no run, and may take long.
+            MIRROR_LOCKS.close()
         if options.verb == "up":
             options.file = os.path.relpath(options.file)  # Messages repeat it.
         if verb.command is not None:
@@ -144,10 +146,9 @@ def _attached(options: Options, output: Output) -> int:
     from cluster_reconciler.actors.shapes.shape_file import load
 
     began, start, later = time.monotonic(), copy(options), copy(options)
-    start.logs = False
+    start.logs, loaded = False, load(options.file).loaded  # While the mirror is locked.
     if (code := detached.up(start, output)) or output.last_step is not None:
         return code
-    loaded = load(options.file).loaded
     assert loaded is not None, "it has just started"
     vars(later).update(run=folder_of(loaded).path.name, names=[], abandon_outputs=False)
     vars(later).update(tail=None, previous=False, follow=True, timestamps=False, all=False)

@@ -6,6 +6,7 @@ The host keeps its copies, which `after` and `up --failed` need.  Each laptop no
 import os
 import re
 import stat
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -21,8 +22,9 @@ from cluster_reconciler.actors.cli.controller.link import Link, Stream
 from cluster_reconciler.actors.cli.controller.requests import Found, Result
 from cluster_reconciler.actors.cli.controller.trees import write_blocks
 from cluster_reconciler.actors.control.errors import ControlError
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.executors import copied_files, origins
+from cluster_reconciler.executors.checkpoints import COPY_NAME
 from cluster_reconciler.executors.node.keeper.logs import write_anew
 from cluster_reconciler.executors.node.trees.delivery import CODE, brought
 from cluster_reconciler.executors.node.trees.listing import Lister, Tree, packed, unpacked
@@ -36,6 +38,7 @@ from cluster_reconciler.executors.node.trees.stream import (
     wanted_in,
 )
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common import staging
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import INCOMPLETE, Transfer
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
@@ -47,12 +50,13 @@ _CHECKPOINT = re.compile(rf"/{CHECKPOINTS}/[^/]+-\d+/\d{{8}}[^/]*$")
 
 
 def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
-    """On the host: the folders of nodes, and the newest checkpoint of each.  Raises OSError."""
+    """On the host: the folders of nodes, without their older checkpoints.  Raises OSError."""
     for name in _names_in(outputs):
         path = f"{outputs}/{name}"
         if name == CHECKPOINTS and is_top:
-            for node in _names_in(path):
-                yield from (f"{path}/{node}/{at}" for at in _names_in(f"{path}/{node}")[-1:])
+            for home in (f"{path}/{node}" for node in _names_in(path)):
+                older = _copies_in(home)[:-1]
+                yield from (f"{home}/{one}" for one in _names_in(home) if one not in older)
         elif name in _HOLDERS:
             yield from folders_in(path, is_top=False)
         elif not is_top or re.search(r"-\d+$", name) or origins.read(path):
@@ -64,6 +68,11 @@ def _names_in(folder: str) -> list[str]:
         found = (one for one in os.scandir(folder) if one.is_dir(follow_symlinks=False))
         return sorted(one.name for one in found if not _is_hidden(one.name))
     return []
+
+
+def _copies_in(folder: str) -> list[str]:
+    """Of checkpoints, the oldest first.  One that was set aside or renamed is none."""
+    return [name for name in _names_in(folder) if re.fullmatch(COPY_NAME, name)]
 
 
 def _is_hidden(name: str) -> bool:
@@ -133,6 +142,25 @@ def is_over(link: Link, run: Controlled) -> bool:
     return not found.is_up and all(_note_of(one).exists() for one in found.results)
 
 
+def awaits_fetch(link: Link, run: Controlled) -> bool:
+    """Whether the last start of this run has ended with work that a new one would repeat unseen.
+
+    A record is open also after a start that was cut short.  And the host forgets a run after a
+    week, but keeps its outputs.
+    """
+    for last in controlled_runs():
+        if last.is_open and (last.path, last.name) == (run.path, run.name):
+            found = look(link, last)
+            has_worked = found.worked_ago < time.time() - last.saved_at
+            owed = (one for one in found.results if not _note_of(one).exists())
+            return not found.is_up and (has_worked or any(map(_is_success, owed)))
+    return False
+
+
+def _is_success(result: Result) -> bool:
+    return bool(result.origin and result.origin["exit_code"] == 0)
+
+
 def _note_of(result: Result) -> Path:
     return default_state_dir() / "controllers/home" / sha256(ascii(result.key).encode()).hexdigest()
 
@@ -158,7 +186,26 @@ def bring_home(link: Link, run: Controlled, say: Callable[[str], None], *, again
                 transfer.cancelled.set()
             raise
     folders = [one.folder for one, error in zip(wanted, errors, strict=True) if not error]
+    for result in () if any(errors) else wanted:
+        with suppress(OSError):
+            _remove_older_copies(result, {one.key for one in results})
     return Brought(folders, [*dict.fromkeys(filter(None, errors))])
+
+
+def _remove_older_copies(result: Result, kept: set[str]) -> None:
+    """A job's success, or a newer checkpoint, replaces those that the host no longer offers."""
+    above, name = os.path.split(result.folder)
+    home = above if _CHECKPOINT.search(result.folder) else f"{above}/{CHECKPOINTS}/{name}"
+    if not (new := origins.read(result.folder)) or not (home == above or _is_success(result)):
+        return
+    for copy in _copies_in(home):
+        old = origins.read(folder := f"{home}/{copy}")
+        is_own = old and origins.job_of(old) == origins.job_of(new)
+        if old and is_own and old.fetched_at < new.fetched_at and old.ids[0] not in kept:
+            staging.remove_copy(folder)
+    for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
+        with suppress(OSError):
+            os.rmdir(empty)
 
 
 def _is_gone(result: Result) -> bool:

@@ -86,8 +86,7 @@ def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str
     """The mirror has no repository, and would take a tracked file that is ignored for ignored."""
     name = os.path.basename(top)
     lister.tree.entries.append(Entry(f"{name}/.git", stat.S_IFDIR | 0o700))
-    files = (path for path in paths if not stat.S_ISDIR(os.lstat(f"{top}/{path}").st_mode))
-    notes = {copied_files.MIRRORED: os.fsencode("".join(f"{path}\0" for path in files))}
+    notes = {copied_files.MIRRORED: os.fsencode("".join(f"{path}\0" for path in paths))}
     if commit := commit_in(top):
         notes[copied_files.MIRRORED_COMMIT] = msgspec.json.encode(commit)
     for path, content in notes.items():

@@ -40,6 +40,12 @@ class Secrets(_Request, frozen=True):
     """The variables in which a cloud's library looks for its key."""
 
 
+class Hold(_Request, frozen=True):
+    """Lock these parts of the mirror.  Each answer names one that is waited for, the last none."""
+
+    paths: list[str]
+
+
 class Mirror(_Request, frozen=True):
     """A tree follows, whose top has the last name of this path."""
 
@@ -100,7 +106,7 @@ class Visit(_Request, frozen=True):
     """A connection to that dashboard follows."""
 
 
-Request = Begin | Secrets | Mirror | Verb | Runs | Look | Send | Ask | Serve | Visit
+Request = Begin | Secrets | Hold | Mirror | Verb | Runs | Look | Send | Ask | Serve | Visit
 
 
 class Result(Struct, frozen=True):
@@ -116,6 +122,8 @@ class Found(Struct, frozen=True):
 
     is_up: bool
     results: list[Result]
+    worked_ago: float
+    """Seconds since the end of the last run in which a job has succeeded."""
 
 
 class Chosen(Struct, frozen=True):

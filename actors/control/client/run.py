@@ -47,7 +47,7 @@ from cluster_reconciler.actors.control.errors import (
     NodeError,
     RequestRefused,
 )
-from cluster_reconciler.actors.control.run_dir.controlled import controlled_runs
+from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, controlled_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
@@ -435,6 +435,7 @@ class Run:
         self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = waiting.WAIT
     ) -> RunStatus:
         """Wait as a change does, with the events from an earlier moment."""
+        MIRROR_LOCKS.close()
         return waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:

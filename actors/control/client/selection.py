@@ -26,6 +26,7 @@ from cluster_reconciler.actors.control.run_dir.projects import (
     project_file,
     project_of,
 )
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 
 def current_directory() -> Path | None:
@@ -190,7 +191,7 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
     elif folders:
         cause = "the run of this directory has ended; `up -d FILE` starts it again"
     else:
-        cause = "there is no run on this machine; `up -d FILE` starts one"
+        cause = f"there is no run on {THIS_MACHINE}; `up -d FILE` starts one"
     if last and (way := way_to_continue(last)):
         cause += f"\na plain `up` runs all jobs anew; {way}"
     if past:

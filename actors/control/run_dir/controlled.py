@@ -10,7 +10,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from zlib import adler32, crc32
 
@@ -23,6 +23,8 @@ from cluster_reconciler.executors.providers.state_dir import default_state_dir
 CLOSED_S = 7 * 24 * 3600
 OF_THE_LAPTOP: set[int] = set()
 """On a controller: the ids of the runs that the caller's own machine keeps."""
+MIRROR_LOCKS = ExitStack()
+"""On a controller: they keep the project as it is until the reconciler has read it."""
 
 
 class Controlled(Struct, frozen=True):
@@ -52,7 +54,8 @@ class Controlled(Struct, frozen=True):
     @property
     def path(self) -> Path:
         """Where it is stored."""
-        return _path_for(self.file or (self.names, self.directory), ".json")
+        text = ascii(self.file or (self.names, self.directory)).encode()
+        return default_state_dir() / "controllers" / f"{crc32(text):08x}{adler32(text):08x}.json"
 
     @property
     def name(self) -> str:
@@ -74,8 +77,8 @@ class Controlled(Struct, frozen=True):
     def starting(self) -> Iterator[str | None]:
         """Opens the record, which nothing closes during the block; or gives `why_not_at`, since
         another start may have come first.  Raises OSError."""
-        with _locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
-            with _locked(self.path.with_name("lock"), fcntl.LOCK_EX):
+        with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
+            with locked(self.path.with_name("lock"), fcntl.LOCK_EX):
                 name = "" if self.name in map(str, self.run_ids) else self.name
                 if not (why := why_not_at(self.host, self.file, name)):
                     replace(self, is_open=True).save()
@@ -83,7 +86,7 @@ class Controlled(Struct, frozen=True):
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
         """No start overlaps the question, which is asked of the record as it is stored now."""
-        lock = _locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
             for now in controlled_runs():
                 if now.is_open and (now.path, now.host) == (self.path, self.host) and is_over(now):
@@ -91,21 +94,12 @@ class Controlled(Struct, frozen=True):
 
 
 @contextmanager
-def _locked(path: Path, mode: int) -> Iterator[None]:
+def locked(path: Path, mode: int) -> Iterator[None]:
+    """With this mode of `flock`.  Raises OSError."""
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with open(path, "a+b") as file:
         fcntl.flock(file, mode)
         yield
-
-
-def _path_for(key: object, suffix: str) -> Path:
-    text = ascii(key).encode()
-    return default_state_dir() / "controllers" / f"{crc32(text):08x}{adler32(text):08x}{suffix}"
-
-
-def login_file(host: str) -> Path:
-    """It has the command line with which `ssh` has last reached this host."""
-    return _path_for(host, ".ssh")
 
 
 def controlled_runs() -> list[Controlled]:

@@ -7,6 +7,7 @@ from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.redaction.secret_references import LITERAL
 from cluster_reconciler.executors.text import nearest, quoted
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
@@ -96,6 +97,6 @@ def _why_out_of_reach(checked: Checked, node: str, named: GroupTable, naming: Gr
     if not (is_elsewhere and there.local_address() and "address" not in there.settings):
         return ""
     return (
-        f"{node} runs on this machine, so nodes of {naming.provider} get 127.0.0.1; "
-        f'set address = "HOST" in [providers.{named.provider}] to where they reach this machine'
+        f"{node} runs on {THIS_MACHINE}, so nodes of {naming.provider} get 127.0.0.1; "
+        f'set address = "HOST" in [providers.{named.provider}] to where they reach {THIS_MACHINE}'
     )

@@ -7,6 +7,7 @@ from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import HOME
+from cluster_reconciler.executors.text import quoted
 
 ONLY_BY_UP = "only the command line can start a run on a controller"
 _PATH_KEYS = {"copy", "workdir", "inputs", "outputs_to", "mounts", "ssh_config", "hosts_file"}
@@ -27,7 +28,11 @@ def judge_controller(document: Document, checked: Checked) -> None:
         place, workdir = folder_of("workdir", checked, path)
         if workdir and not is_rooted(workdir):
             cause = "with a controller, what a node writes in this folder would never come home"
-            remedy = f"use copy and outputs instead, or begin with ~/ for a folder on {host}"
+            remedy = (
+                f"write copy = {quoted(workdir)} in its place, and name the results, as in "
+                f'outputs = ["model.pt"]; or begin with ~/ for a folder on {host}'
+            )
+            document.forget(place)  # A kind without this key has said less.
             document.conflict(place, cause, remedy)
         if is_rooted(group.of_lifecycle("outputs_to")):
             cause = "outputs_to is a folder of the controller, so the outputs stay there"

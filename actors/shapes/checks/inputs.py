@@ -15,6 +15,7 @@ from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
     read_env_file,
@@ -88,7 +89,7 @@ def _usable(document: Document, checked: Checked, path: Path) -> Iterator[tuple[
 
 
 def _of_source(document: Document, place: Path, source: str) -> Iterator[_Problem]:
-    full, wanted = full_path(document.file, source), "a file or folder on this machine"
+    full, wanted = full_path(document.file, source), f"a file or folder on {THIS_MACHINE}"
     if "://" in source:
         yield place, wanted, "a URL", "download it in setup"
     elif not source or not (os.path.isdir(full) or os.path.isfile(full)):

@@ -9,6 +9,7 @@ from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.boot import PORT_MAX, ReadyCheck, port_of, signs_of
@@ -45,7 +46,7 @@ def judge_readiness(document: Document, checked: Checked) -> None:
                 document.caution(place, f"{text}; {_OWN_PORT}")
             continue
         if group.at_once > 1 and not step:
-            text = f"{group.at_once} nodes on this machine cannot all have port {port}"
+            text = f"{group.at_once} nodes on {THIS_MACHINE} cannot all have port {port}"
             document.caution(place, f"{text}; {_OWN_PORT}")
         elif clash := next(_clashes(group, ports, local), None):
             document.caution(place, f"{clash}; choose another one")
@@ -59,7 +60,7 @@ def _clashes(
         both = (port for port in ports[:PORT_MAX] if port in its)
         take_turns = other.group_id in group.after or group.group_id in other.after
         if not take_turns and (port := next(both, None)):
-            yield f"group {quoted(other.group_id)} has port {port} on this machine too"
+            yield f"group {quoted(other.group_id)} has port {port} on {THIS_MACHINE} too"
 
 
 def _judge_keys(document: Document, place: Path, ready: ReadyCheck) -> None:

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from functools import cache
 
+from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node.files import parts_of
 from cluster_reconciler.executors.node.machine import boot_id
 from cluster_reconciler.executors.node.trees.delivery import (
@@ -202,6 +203,15 @@ def remove(path: str) -> None:
                 with suppress(OSError):
                     os.chmod(folder, 0o700)
         shutil.rmtree(path, ignore_errors=True)
+
+
+def remove_copy(folder: str) -> None:
+    """Of checkpoints, as far as possible.  A part of it must never have the name of a copy."""
+    home, name = os.path.split(folder)
+    with suppress(OSError):
+        origins.drop_file(folder)
+        os.rename(folder, old := f"{home}/{STAGED}{name}")
+        remove(old)
 
 
 def remove_unless_held(path: str) -> None:

@@ -10,6 +10,7 @@ from cluster_reconciler.executors.node.gpus.ledger import Ledger
 from cluster_reconciler.executors.node.gpus.nvidia_smi import failed
 from cluster_reconciler.executors.node.gpus.records import Claim, Reservation, Survey
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 FRESH_S = 1.0
 """A survey is not repeated sooner, or sooner than it took."""
@@ -47,7 +48,7 @@ Capacities = Sequence[tuple[Site, int | None]]
 class ThisMachine:
     """See `Site`."""
 
-    name = "this machine"
+    name = THIS_MACHINE
 
     def __init__(self) -> None:
         self._ledger = Ledger()

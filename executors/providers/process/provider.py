@@ -66,6 +66,7 @@ from cluster_reconciler.executors.providers.process.working_folder import (
 )
 from cluster_reconciler.executors.providers.run_lock import RunLock
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED, default_state_dir, expanded
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.renting import Finding
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
@@ -94,7 +95,6 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.addresses import LOOPBACK, is_host
 from cluster_reconciler.messages.uncoded import split_cause
 
-_HERE = "this machine"
 _OPEN_INSTANCES: set[str] = set()
 """The providers of this process that are not closed."""
 _FREE_MIN = 100_000_000
@@ -386,9 +386,9 @@ class ProcessProvider:
             parts = self._leases.processes(path)
             keeper = parts.get("keeper") or parts.get("agent")  # Its name in version 0.1.0.
             by_folder[str(path)], keepers[str(path)] = identity, keeper[0] if keeper else None
-        answer = measure(keepers, self._gpu_timeout.seconds(_HERE), is_alone=False)
+        answer = measure(keepers, self._gpu_timeout.seconds(THIS_MACHINE), is_alone=False)
         if answer.get("hangs"):
-            self._gpu_timeout.note_hang(_HERE)
+            self._gpu_timeout.note_hang(THIS_MACHINE)
         return {by_folder[folder]: reading for folder, reading in readings_in(answer).items()}
 
     def _created(self, path: Path) -> LeaseCreated:

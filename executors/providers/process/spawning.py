@@ -38,6 +38,7 @@ from cluster_reconciler.executors.providers.process.fork_client import (
     await_fork,
     inheritance,
 )
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 PROBE_SECONDS = 10
 WRITE_SECONDS = 30.0
@@ -182,7 +183,7 @@ class Launcher:
         """`containment`: None is the best that the machine allows.  Raises ProviderError."""
         if not sys.platform.startswith("linux"):
             raise ProviderError(
-                "nodes on this machine need Linux; give each group a provider of another kind, "
+                f"nodes on {THIS_MACHINE} need Linux; give each group a provider of another kind, "
                 "such as docker, ssh, vast or ec2"
             )
         self._containment = containment and Containment(containment)
@@ -333,7 +334,7 @@ def _prefix_for(containment: Containment | None) -> tuple[str, ...]:
         return unshare_command() or ()
     if prefix := unshare_command() or unshare_command(own_proc=False):
         return prefix
-    raise OSError('this machine allows no pid namespace; set containment = "subreaper"')
+    raise OSError(f'{THIS_MACHINE} allows no pid namespace; set containment = "subreaper"')
 
 
 def _described(prefix: tuple[str, ...]) -> str:

@@ -22,6 +22,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
 from cluster_reconciler.executors.providers.common.outputs import EARLIER, INCOMPLETE, Transfer
 from cluster_reconciler.executors.providers.common.staging import STAGED
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
@@ -87,7 +88,7 @@ class WorkingFolder:
 
     def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
         """See `Fetches.poll`.  A large file that goes with the lease is linked, not copied."""
-        transfer.kept_on = "this machine"
+        transfer.kept_on = THIS_MACHINE
         return transfer.until_steady(lambda as_it_is: self._copy_out(paths, transfer, as_it_is))
 
     def _copy_out(self, paths: Sequence[str], transfer: Transfer, as_it_is: bool) -> Sequence[str]:

@@ -12,6 +12,7 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
     NotRun,
     Programs,
 )
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import Disposition
 
 FULL_S, AWAY_S = 30.0, 10.0
@@ -68,7 +69,7 @@ class Clients:
     """For any thread.  Methods raise ProviderError."""
 
     def __init__(self, login: SshAddress | None, python: str, ssh_config: str | None) -> None:
-        self.login, self.place = login, login.host if login else "this machine"
+        self.login, self.place = login, login.host if login else THIS_MACHINE
         # The temporary folder of the job that we run in exists only there.
         is_in_job = login is None and "SLURM_JOB_ID" in os.environ
         self._unset = f"{_UNSET}|TMPDIR" if is_in_job else _UNSET

@@ -46,7 +46,7 @@ def started(file):
         (FAR, "run -H lab1 -- true", "--hosts"),
         (FAR, "ps -H=-oBad", "invalid host"),
         (FAR + "env_fiel = '.env'", "up", "env_file"),
-        (FAR + "workdir = '.'", "up", "would never come home"),
+        (FAR + "workdir = '.'", "up", 'write copy = "." in its place'),
         (FAR.replace("process", "docker") + "image = 'a'\nmounts = ['.:/a']", "up", "add :ro"),
         (FAR.replace("lab1", "-o x"), "up", "expected a host"),
         (FAR.replace('provider = "process"', ""), "up", "would run on the controller"),

@@ -9,8 +9,9 @@ import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
 from tests.kits.cli.process_kit import until
-
-pytestmark = pytest.mark.slow
+from tests.kits.clouds.fake_vast import KEY
+from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.webhook import webhook
 
 SWEEP = """
 name = "sweep"
@@ -41,6 +42,7 @@ echo "$(cat data/set tracked.bin) $(echo "$TOKEN $KEY $PASSWORD" | rev)" > resul
 SECRETS = "s3cret-of-variable", "s3cret-of-file", "s3cret-of-dotenv"
 
 
+@pytest.mark.slow
 def test_a_sweep_goes_on_without_the_laptop_and_wait_brings_all_outputs_home(laptop, tmp_path):
     # given a sweep with data and three kinds of secrets, in a repository
     (notes := tmp_path / "notes").mkdir()
@@ -90,3 +92,54 @@ def test_a_sweep_goes_on_without_the_laptop_and_wait_brings_all_outputs_home(lap
     kept = (path for path in files if path.is_file() and "releases" not in path.parts)
     assert [path for path in kept if b"s3cret" in path.read_bytes()] == []
     assert {path.name for path in Path(laptop.mirror).iterdir()}.isdisjoint({".env", "ignored.bin"})
+
+
+RENTED = """
+name = "train"
+controller = "h0"
+budget = {{ total = 0.30, margin = "10s" }}
+notify = ["env:HOOK", "sh tell.sh"]
+
+[providers.vast]
+{table}
+[groups.job]
+provider = "vast"
+image = "pytorch/pytorch"
+command = "trap 'echo saved > model; exit 1' TERM; while :; do sleep 0.1; done"
+stop_time = "2s"
+restart = "on-failure"
+outputs = ["model"]
+"""
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(300)
+def test_the_budget_stops_a_rented_job_and_says_so_without_the_laptop(laptop, tmp_path):
+    (folder := tmp_path / "cloud").mkdir()
+    with project_at_vast(folder, speed=20, load=0.1, lag=0.1) as project, webhook() as hook:
+        # given a job that never ends, at a cent for each second
+        for offer in (fake := project.fake).offers:
+            offer["dph_base"] = 36.0
+        laptop.write("cluster.toml", RENTED.format(table=fake.table()))
+        laptop.write("tell.sh", f"echo $CLUSTER_RECONCILER_EVENT >> {tmp_path}/told")
+
+        # when no process of the laptop is left
+        laptop("up", "-d", "-y", VAST_API_KEY=KEY, HOOK=hook.url)
+        assert fake.existing() and files_with(laptop, KEY, hook.url) == []
+        lines = b"".join(read(pid, "cmdline") for pid in laptop.host.processes())
+        until(lambda: not fake.existing() and "budget_spent" in hook.events, lambda: hook.events)
+        until(lambda: any(laptop.there.glob("ended-runs/*")))
+
+    assert fake.cost() < 0.30 and len(fake.rentals) == 1
+    told = (tmp_path / "told").read_text().split()
+    assert hook.events == told == ["budget_low", "budget_spent", "stopped"]
+    laptop("wait", code=6)
+    assert laptop.outputs("model") == {"job-0": "saved"}
+    assert KEY.encode() not in lines and files_with(laptop, KEY, hook.url) == []
+
+
+def files_with(laptop, *secrets):
+    """On the host, and in the laptop's state."""
+    files = (path for top in (laptop.host.home, laptop.state) for path in top.rglob("*"))
+    texts = ((path, path.read_bytes()) for path in files if path.is_file())
+    return [path for path, text in texts if any(one.encode() in text for one in secrets)]

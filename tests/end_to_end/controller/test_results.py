@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 
 import pytest
 
@@ -51,7 +52,9 @@ def test_the_mirror_of_another_file_neither_replaces_nor_removes_a_result(laptop
     edit(laptop, "outputs =", 'outputs_to = "runs"\noutputs =')
     laptop("up")
     laptop.write("input", "second")
+    go.unlink()
     laptop("up", "-d")
+    go.touch()
     await_end(laptop)
     other = JOB.format(go=go).replace("train", "other")
     laptop.write("code.toml", other)
@@ -122,20 +125,89 @@ def test_of_two_starts_at_once_under_two_names_of_a_host_one_is_refused(laptop, 
     assert len([*laptop.state.glob("*/controllers/*.json")]) == 1
 
 
-def test_a_yes_is_not_for_a_file_that_has_changed_since_the_question(laptop, go):
+@pytest.mark.parametrize("case", ["plain", "no outputs", "after a week"])
+def test_up_brings_the_results_of_an_ended_run_home_and_repeats_nothing(laptop, go, case):
+    starts = go.with_name("starts")
+    edit(laptop, "until", f"echo >> {starts}; until")
+    if case == "no outputs":
+        edit(laptop, 'outputs = ["result"]', "")
+    laptop("up", "-d")
+    go.touch()
+    await_end(laptop)
+    if case == "after a week":
+        (laptop.there / "ended-runs").rename(laptop.there / "forgotten")
+
+    said = laptop("up", "-d", code=2).stderr
+
+    assert "nothing was started" in said and "a further `up` runs all jobs again" in said
+    assert laptop.outputs("result") == ({} if case == "no outputs" else {"job-0": "one"})
+    assert starts.read_text() == "\n"
+    laptop("up")
+    assert starts.read_text() == "\n\n"
+
+
+def test_up_starts_at_once_after_a_run_in_which_nothing_has_succeeded(laptop, go):
+    edit(laptop, "cp input", "cp typo")
+    laptop("up", "-d")
+    go.touch()
+    await_end(laptop)
+    edit(laptop, "cp typo", "cp input")
+
+    laptop("up")
+
+    assert laptop.outputs("result") == {"job-0": "one"}
+
+
+def test_up_fetches_the_results_of_an_end_that_it_completes(laptop, go):
+    # given a reboot after the job's end, while its notification holds up the run's
+    told = go.with_name("told")
+    edit(laptop, "[groups", f'notify = "mkdir {told} && sleep 600"\n[groups')
+    laptop("up", "-d")
+    go.touch()
+    until(told.exists)
+    laptop.host.power_off()
+    laptop.host.power_on()
+    assert any(laptop.there.glob("runs/*"))
+
+    assert "nothing runs now" in laptop("up", "-d").stderr
+
+    assert laptop.outputs("result") == {"job-0": "one"}
+
+
+def test_the_mirror_stays_as_it_is_until_a_change_is_accepted(laptop, go):
+    # given an `apply` at its question, which adds a node that is not ready yet
     laptop("up", "-d")
     laptop.write("input", "shown")
+    late = f'provider = "process"\ncommand = "sleep 600"\nready.command = "test -e {go}"'
+    edit(laptop, "[groups", f"[groups.late]\n{late}\n[groups")
     asking = laptop.on_terminal("apply")
     asking.type_after("[y/N] ")
-    edit(laptop, "cp input result", "echo never shown > result")
-    laptop("doctor")
 
+    # when another version is sent, and another project
+    laptop.write("input", "never shown")
+    doctor = laptop.start("doctor")
+    until(lambda: "another command uses" in doctor.errors, lambda: doctor.errors)
+    laptop.write("../other/cluster.toml", JOB.format(go=go).replace("train", "other"))
+    laptop("doctor", cwd=laptop.project / "../other")
+    assert (laptop.mirror / "input").read_text() == "shown"
     asking.type_after("", "y\n")
-    code = asking.process.wait(60)
+
+    # then it arrives while `apply` still waits for the node
+    assert doctor.wait() == 0 and asking.process.poll() is None
     go.touch()
     laptop("wait")
+    assert laptop.outputs("result") == {"job-0": "shown"}
 
-    assert (code, laptop.outputs("result")) == (2, {"job-0": "one"})
+
+def test_a_file_that_git_excludes_on_the_laptop_is_in_no_copy_and_no_notice(laptop, go):
+    subprocess.run(["git", "init", "-q"], cwd=laptop.project, check=True)
+    laptop.write(".git/info/exclude", "cluster.toml\n")
+    (laptop.project / "empty").mkdir()
+    edit(laptop, "cp input result", "echo * > result")
+    go.touch()
+
+    assert "git" not in laptop("up").said.replace(str(laptop.project), "")
+    assert laptop.outputs("result") == {"job-0": "empty input"}
 
 
 def test_a_laptop_that_vanishes_in_a_transfer_holds_up_no_later_one(laptop, go):
@@ -171,6 +243,7 @@ def test_checkpoints_come_home_and_wait_takes_over_after_a_reboot(laptop, go):
     try:
         laptop("up", "-d")
         until(lambda: json.loads(laptop("status", "--json").stdout)["nodes"][0].get("checkpoint"))
+        assert "on the controller h0; `fetch` brings home" in laptop("status").stderr
         laptop("fetch")
         steps = laptop.project.glob("outputs/checkpoints/job-0/*/ckpt/step")
         assert [one.read_text() for one in steps] == ["7\n"]
@@ -181,6 +254,7 @@ def test_checkpoints_come_home_and_wait_takes_over_after_a_reboot(laptop, go):
 
         assert "a new one takes over" in laptop("wait").stderr
         assert laptop.outputs("result") == {"job-0": "one"}
+        assert not (laptop.project / "outputs/checkpoints").exists()
     finally:
         (laptop.host.home / ".ssh").unlink()
 

@@ -21,6 +21,7 @@ from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.remote.transport.channel import Channel, Fault, Phase
 from cluster_reconciler.executors.providers.remote.transport.ssh_program import by_ssh, plain_line
 from cluster_reconciler.executors.providers.remote.transport.ssh_target import Dialog, Target
+from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 LOOK_S = 0.25
 
@@ -59,7 +60,7 @@ class Dialer:
                 try:
                     channel = await opened.enter_async_context(_open(target, command))
                 except OSError as error:  # Of this machine, such as a full disk.
-                    text = f"no login can be started: {error}; correct that on this machine"
+                    text = f"no login can be started: {error}; correct that on {THIS_MACHINE}"
                     raise Fault(Phase.CONNECTION, text) from error
                 finally:
                     known.host_key, known.dialog = known.host_key or target.host_key, target.dialog

@@ -5,9 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from datetime import UTC, datetime, timedelta
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -22,63 +20,19 @@ from cluster_reconciler.actors.service.notify.delivery import Failure, deliver
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
 from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import JOB, SERVICE, shop  # noqa: F401  # a fixture
+from tests.kits.webhook import TOKEN, webhook
 
 slow = pytest.mark.slow
-TOKEN = "T0-letmein"
 TO_FILE = 'notify = "cat >> notifications"'
 QUICK = 'command = "true"\nrestart = "never"'
 
 
-class Hook(ThreadingHTTPServer):
-    """It gives the `answers` in turn, and then 200."""
-
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.url = f"http://127.0.0.1:{self.server_port}/{TOKEN}"
-        self.answers, self.got, self.headers = [], [], []
-        self.hung_up = threading.Event()
-
-    @property
-    def events(self):
-        return [notification["event"] for notification in self.got]
-
-
-class _Handler(BaseHTTPRequestHandler):
-    def do_POST(self):
-        hook = self.server
-        body = self.rfile.read(int(self.headers["Content-Length"] or 0))
-        answer = hook.answers.pop(0) if hook.answers else 200
-        hook.headers.append(self.headers)
-        hook.got.append(json.loads(body or "null"))
-        if answer == "drips":
-            return self._drip()
-        self.send_response(answer, f"no {self.path} here")
-        self.send_header("Location", f"{hook.url}/moved")
-        return self.end_headers()
-
-    do_GET = do_POST  # noqa: N815
-
-    def _drip(self):
-        try:
-            self.wfile.write(b"HTTP/1.1 200 OK\r\nX-Slow: ")
-            while not self.server.hung_up.wait(0.05):
-                self.wfile.write(b"x")
-        except OSError:
-            self.server.hung_up.set()
-
-    def log_message(self, *_):
-        pass
-
-
 @pytest.fixture
 def hook(monkeypatch):
-    with Hook() as server:
-        threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+    with webhook() as server:
         monkeypatch.setenv("HOOK", server.url)
         monkeypatch.setenv("no_proxy", "*")
         yield server
-        server.hung_up.set()
-        server.shutdown()
 
 
 @pytest.fixture(autouse=True)
