@@ -20,7 +20,6 @@ from cluster_reconciler.executors.providers.remote.machines.listing import Liste
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.executors.providers.remote.machines.timers import job_time
 from cluster_reconciler.executors.providers.remote.pacing import in_background
-from cluster_reconciler.executors.renting import BY_ITS_TIMER
 from cluster_reconciler.messages import (
     AttemptIdentity,
     Disposition,
@@ -306,7 +305,6 @@ class Cloud:
         """Fail its node, unless its machine answers."""
         if not record.is_ending and not record.answers:
             record.has_died = True
-            if not record.can_resume and self.leases.timers.has_run_out(record.node):
-                reason += f"; {BY_ITS_TIMER}"
+            reason = self.leases.timers.explain(record, reason)
             if (node := record.node) is not None:
                 self._runner.links.run(node.machine_has_stopped(reason))

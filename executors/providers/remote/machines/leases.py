@@ -351,7 +351,9 @@ class Leases(Generic[R]):
             answer = disk.fetch(record, machine, paths, folder, fetch) if disk else fetch()
         if isinstance(answer, Fetching):
             self._resumptions.note_progress(record, answer.done)
-        return (lost_outputs(record) or answer) if isinstance(answer, NotFetched) else answer
+        if isinstance(answer, NotFetched):
+            return lost_outputs(record) or NotFetched(self.timers.explain(record, answer.reason))
+        return answer
 
     def _fetch_from_machine(
         self, record: R, machine: str, paths: Sequence[str], folder: str

@@ -27,7 +27,7 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import rounded
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord
 from cluster_reconciler.executors.providers.remote.machines.timer_script import timer_script
-from cluster_reconciler.executors.renting import Alone, NoSpending, Spending
+from cluster_reconciler.executors.renting import BY_ITS_TIMER, Alone, NoSpending, Spending
 from cluster_reconciler.messages import DEFAULT_STOP_TIME, LogicalNodeSpec, RateObserved
 from cluster_reconciler.messages.money import UNTIL_SPENT
 
@@ -120,10 +120,12 @@ class Timers:
         if node.is_removed:
             self._links.run(self._release(node, ended))
 
-    def has_run_out(self, node: Node | None) -> bool:
-        """Whether the last deadline that this process has given its machine has passed."""
-        kept = self._kept.get(node) if node else None
-        return kept is not None and time.time() > kept.ends_on
+    def explain(self, record: LeaseRecord, loss: str) -> str:
+        """Names the timer, if the last deadline that this process has given it has passed."""
+        kept = self._kept.get(record.node) if record.node else None
+        has_run_out = kept is not None and time.time() > kept.ends_on
+        is_gone = has_run_out and not (record.can_resume or record.answers)
+        return f"{loss}; {BY_ITS_TIMER}" if is_gone else loss
 
     def is_spent(self) -> bool:
         """Whether the timers end the machines now, because of the budget."""
