@@ -177,6 +177,29 @@ def test_in_the_morning_the_model_is_there_and_was_made_once(cloud, how):
 
 @proof
 @CLOUDS
+@pytest.mark.parametrize("limit", ["", "time_limit = '25s'"], ids=["budget", "time_limit"])
+def test_a_keeper_that_stalls_holds_its_machine_until_its_deadline(cloud, limit):
+    box = start(cloud, f"restart = 'never'\n{OUTPUTS}{limit}")
+    leave(cloud, "killed")
+    found = box.run("""grep -rhos '"keeper": *[0-9]*' --include state.json ~ /home""")
+    keeper = found.split(":")[-1]
+    box.run(f"kill -STOP {keeper}")
+    stalled_at = time.time()
+
+    wait_until(lambda: time.time() > stalled_at + 3 * STATED_S, "its last renewal is long over")
+    assert not cloud.is_stopped()
+
+    if limit:
+        wait_until(cloud.is_stopped, "the deadline has come", 60)
+    else:
+        box.run(f"kill -CONT {keeper}")
+        end_and_stop(cloud, box)
+        assert cloud.project.run("up")[0] == 0
+        assert_collected(cloud)
+
+
+@proof
+@CLOUDS
 def test_a_long_night_is_shown_and_estimated_at_the_price_of_the_disk(cloud):
     cloud.set_price(36.0)  # A cent a second.
     box, project = start(cloud), cloud.project

@@ -33,7 +33,7 @@ from cluster_reconciler.executors.node.keeper.readiness import Readiness
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
 from cluster_reconciler.executors.node.keeper.streams import DRAINED_MAX, Lines, Mask, Tail
 from cluster_reconciler.executors.node.keeper.swarm_client import SwarmClient
-from cluster_reconciler.executors.node.keeper.timer import extend
+from cluster_reconciler.executors.node.keeper.timer import extend, note_job
 from cluster_reconciler.executors.node.keeper.wall_time import REASON, WallTime
 from cluster_reconciler.executors.node.loop import FOREVER, NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
@@ -181,6 +181,7 @@ class Keeper:
         if line := self._spec["command"]:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
         self._overdue_at = time.monotonic() + self._spec.get("time_limit", NEVER)
+        self._hold_at = 0.0  # A timer gets that time at once.
         self._enter("running")
 
     def _await_readiness(self) -> None:
@@ -418,6 +419,8 @@ class Keeper:
         if self._holds_machine() and now >= self._hold_at:
             seconds, needs_limit = self.attachment.hold, "time_limit" not in self._spec
             self._paid_until = now + extend(seconds + HOLD_AGAIN_S, needs_limit=needs_limit)
+            killed_at = self._overdue_at + self._spec["stop_time"]
+            note_job((self._paid_until if needs_limit else killed_at) - now)
             self._hold_at = now + HOLD_AGAIN_S
         ahead = [at for at in (self._orphaned_at(), self._overdue_at, self._hold_at) if at > now]
         return min([self._save_at, *ahead]) - now

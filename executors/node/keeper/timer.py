@@ -12,6 +12,10 @@ the clock matters.  SPARE is the least time after a reboot.  The repetition show
 A timer that can stop its machine also makes `OWED`, on the disk.  While that has a number, the
 machine holds a job's result: it stops at END and keeps its disk, and END is at most so many seconds
 ahead.  `OFF` gets a line for each boot, with the seconds for which the machine was off.
+
+That is too short for a keeper that stalls, as on a machine that swaps.  So such a timer also makes
+`JOB`, in the format of `ORDERS`, with a keeper's pid and a time.  While that process lives, an END
+counts only from that time, or from LIMIT.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ if TYPE_CHECKING:
 
 ORDERS, NAME = "/dev/shm/.cluster-reconciler-timer", "cr-timer"  # noqa: S108 - only root makes it
 DEADLINE = "/var/lib/cluster-reconciler-timer"
-OWED, OFF = f"{DEADLINE}.owed", f"{DEADLINE}.off"
+OWED, OFF, JOB = f"{DEADLINE}.owed", f"{DEADLINE}.off", f"{ORDERS}.job"
 LINE_BYTES = 80
 NO_LIMIT = 999_999_999
 
@@ -63,6 +67,13 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
             _write(orders, math.ceil(wanted), latest, spare)
             return latest - now
     return math.inf
+
+
+def note_job(seconds: float) -> None:
+    """For a keeper: its job may run for so long.  See `JOB`."""
+    if 0 < seconds < math.inf:
+        with suppress(OSError), opened(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
+            _put(job, int(os.readlink("/proc/self")), int(_uptime() + seconds), 0)
 
 
 def owe(seconds: float | None) -> None:
@@ -102,9 +113,12 @@ def _orders() -> Iterator[int]:
 
 
 def _write(orders: int, end: int, latest: int, spare: int) -> None:
-    end = min(end, latest)
-    line = f"{end} {latest} {spare} {spare}:{latest}:{end}".ljust(LINE_BYTES - 1)
-    os.pwrite(orders, f"{line}\n".encode(), 0)
+    _put(orders, min(end, latest), latest, spare)
+
+
+def _put(file: int, first: int, second: int, third: int) -> None:
+    line = f"{first} {second} {third} {third}:{second}:{first}".ljust(LINE_BYTES - 1)
+    os.pwrite(file, f"{line}\n".encode(), 0)
 
 
 def _uptime() -> float:

@@ -7,8 +7,10 @@ clock that is ahead leaves the spare time for a login, but only once for each re
 machine that its timer has stopped always gets the time for a login at its next start.
 """
 
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.keeper.timer import (
     DEADLINE,
+    JOB,
     LINE_BYTES,
     NAME,
     OFF,
@@ -54,13 +56,18 @@ offer
 while :; do command eval tick; command eval sleep 1; done"""
 
 _PUT, _BOOT = "put $D", "get $D ||"
+# A keeper works in its node's folder.  A zombie does not, nor another process with its pid.
+_JOB_RUNS = f"get $J && [ $u -lt $b -a $u -lt $k -a -e /proc/$a/cwd/{LIFE_FILE} ]"
 # Z destroys the machine and Y stops it; W is the time for a login.
 _STOPPING_TIMER = _TIMER.replace(
-    _PUT, f"X=$Z; [ -s $O ] && X=$Y\n[ $l = 0 ] && k=$((e+W)) s=$W\n{_PUT}"
+    _PUT,
+    f"[ $l = 0 ] && {_JOB_RUNS} && l=1\n"
+    f"X=$Z; [ -s $O ] && X=$Y\n[ $l = 0 ] && k=$((e+W)) s=$W\n{_PUT}",
 ).replace(
     _BOOT,
-    f"Z=$4 Y=$5 W=$6 O=$D{OWED.removeprefix(DEADLINE)} F=$D{OFF.removeprefix(DEADLINE)}\n"
-    f"now; get $D && echo $((t-a+b)) >>$F\ntouch $O $F; chmod 666 $O; chmod 644 $F\n{_BOOT}",
+    f"Z=$4 Y=$5 W=$6 O=$D{OWED.removeprefix(DEADLINE)} F=$D{OFF.removeprefix(DEADLINE)} "
+    f"J=$M{JOB.removeprefix(ORDERS)}\nnow; get $D && echo $((t-a+b)) >>$F\n"
+    f"touch $O $F; true >$J; chmod 666 $O $J; chmod 644 $F\n{_BOOT}",
 )
 
 
