@@ -48,9 +48,15 @@ def with_details(cause: str, command: str, last_lines: Iterable[str]) -> str:
     return f"{cause}{DETAILS}{shortened(command)!r}; {said}"
 
 
-def printed_nothing(command: str) -> str:
-    """Stands for the last words of a command without output."""
-    return f"`{command}` printed nothing"
+def has_words(line: str) -> bool:
+    """A line without letters or digits is no cause.  `torchrun` ends its report with a rule."""
+    return any(map(str.isalnum, line))
+
+
+def last_words_in(lines: list[str], command: str) -> str:
+    """Of the last lines of a command, as a terminal shows them."""
+    silence = f"`{command}` printed {'no words at its end' if any(lines) else 'nothing'}"
+    return next(filter(has_words, reversed(lines)), silence)
 
 
 def exited(code: int, ran: float, last_words: str) -> str:

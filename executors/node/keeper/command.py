@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import signal
 import subprocess
@@ -11,7 +12,13 @@ from collections import deque
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.containment import Processes
-from cluster_reconciler.executors.node.keeper.streams import Lines, Mask, Pipe, as_terminal_shows
+from cluster_reconciler.executors.node.keeper.streams import (
+    ESCAPE,
+    Lines,
+    Mask,
+    Pipe,
+    as_terminal_shows,
+)
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
     descendants,
@@ -24,7 +31,8 @@ from cluster_reconciler.executors.node.reasons import (
     LAST_LINES,
     QUOTED_MAX,
     exited,
-    printed_nothing,
+    has_words,
+    last_words_in,
     shortened,
     with_details,
 )
@@ -94,7 +102,9 @@ class Command:
         self._last.extend(text.rsplit("\n", LAST_LINES)[-LAST_LINES:])
 
     def _note_error(self, text: str) -> None:
-        self._last_error = text.rstrip().rpartition("\n")[2] or self._last_error
+        lines = reversed(text.rstrip().rsplit("\n", LAST_LINES)[-LAST_LINES:])
+        said = (line for line in lines if has_words(re.sub(ESCAPE, "", line)))
+        self._last_error = next(said, self._last_error)
 
     def _note_end(self, code: int) -> None:
         self.code, self._ended = code, time.monotonic()
@@ -138,8 +148,8 @@ class Command:
         """The last line of standard error, or else of standard output.  Paths in the node's folder
         are relative, as the command has them."""
         self.drain()
-        lines = (as_terminal_shows(text) for text in (self._last_error, *reversed(self._last)))
-        line = next(filter(None, map(str.strip, lines)), printed_nothing(self._line))
+        lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
+        line = last_words_in(lines, self._line)
         words = shortened(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words

@@ -218,8 +218,8 @@ class Session(Reporter):
         return [line for stream in Stream for line in self.output.last[stream].copy()]
 
     def _last_words(self, stage: str) -> str:
-        lines = self._last_lines() or [reasons.printed_nothing(self._command(stage))]
-        return self._quoted(lines[-1])
+        lines = [*map(self._shown, self._last_lines())]
+        return self._quoted(reasons.last_words_in(lines, self._command(stage)))
 
     def with_details(self, cause: str, stage: str = "running") -> str:
         """The cause, then the command of this stage and its last output."""

@@ -283,6 +283,20 @@ def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_gr
     assert printed(node.reports) == ["crash", "tick"]
 
 
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        ("printf 'crash\\n\\033[31m====\\n' >&2; echo bye", ": crash"),
+        ("echo crash; echo ==== >&2", ": crash"),
+        ("echo ====", "printed no words at its end"),
+    ],
+)
+def test_a_line_without_letters_or_digits_is_no_cause(host, script, cause):
+    node = host.start(f"{script}; exit 1", life=JOB)
+
+    assert node.until(stage="stopping")["end"]["reason"].partition(DETAILS)[0].endswith(cause)
+
+
 @pytest.mark.parametrize("spec", [{}, {"life": JOB, "is_setup": True}])
 def test_a_service_or_setup_that_leaves_a_daemon_gets_neither_grace_nor_warning(host, spec):
     node = host.start("sleep 99 &", **spec)
