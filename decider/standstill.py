@@ -22,6 +22,8 @@ def after_standstill(node: ManagedNode, span: timedelta) -> ManagedNode:
     """The same object if nothing of it depends on that time."""
     if (life := node.life) is None or node.record.lease is None:
         return node
+    if life.runs and (wait := node.progress) is not None:  # Its command may have begun meanwhile.
+        node = replace(node, progress=replace(wait, deadline=later(wait.deadline, span)))
     if life.stuck_since is not None:
         life = replace(life, stuck_since=later(life.stuck_since, span))
     if node.bill is not None and node.deleting_since is not None and owes_outputs(node):

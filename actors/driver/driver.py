@@ -136,7 +136,7 @@ class Driver:
         self._outputs: list[Output] = []
         """What is to be done for it."""
         self._handled_at = self._now
-        """An `offer` does not move it, so that a standstill before one is noticed too."""
+        """No `offer` or `Answered` moves it, so that a standstill before one is noticed too."""
         self._guard = InvariantGuard() if check_invariants else None
         self._machines = Machines() if check_machines else None
         self._wake: datetime | None = None
@@ -154,7 +154,6 @@ class Driver:
     def handle(self, message: object, now: datetime) -> list[Output]:
         """Handle one message, or an `Answered`, and return what is to be done, in order.  Never
         raises: if this package has a defect, the last output is a `Defect`."""
-        span, self._handled_at = standstill(self._handled_at, self._wake, now), now
         self._now, self._outputs = now, []
         try:
             if type(message) is Answered:
@@ -162,6 +161,7 @@ class Driver:
                 return self._outputs
             self.touched.clear()
             self.amended.clear()
+            span, self._handled_at = standstill(self._handled_at, self._wake, now), now
             if span:
                 for node_id, node in self.state.nodes.items():
                     self._put(node_id, after_standstill(node, span))

@@ -135,7 +135,7 @@ def test_a_job_outlasts_the_end_of_its_reconciler(night, kind, number, morning):
     night.works_for(12 if (kind, number) == ("ssh", signal.SIGKILL) else OUTLAST_S[kind])
     night.let_it_end()
 
-    assert "jobs that have started run to their end" in night("status", code=1).out
+    assert "jobs that have started run to their end; " in night("status", code=1).out
     night(morning)
     assert night.has_the_model_made_once()
     assert not [*run_folders()]
@@ -273,3 +273,30 @@ def test_a_silent_job_starts_elsewhere_only_when_the_user_says_so(night, returns
         silent.plug(is_in=True)
         night.let_it_end()
         second.wait(90)
+
+
+@pytest.mark.parametrize("kind", [*proofs("ssh")])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_host_that_falls_silent_during_a_start_keeps_its_job(night, is_killed):
+    # given a host that falls silent before it can tell that the job's command has begun
+    night.hosts = [silent := night.lab.isolated_host()]
+    check = f"touch {night.seen}/checks; until test -f {night.seen}/cut; do sleep 0.1; done"
+    night.write(f"{FINISH}\nretry.join_timeout = 8", f"verify = ['{check}']\nverify_time = 4")
+    with night.starts("up", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as up:
+        until((night.seen / "checks").exists, seconds=60)
+        silent.plug(is_in=False)
+        (night.seen / "cut").touch()
+
+        # when it returns long after join_timeout
+        night.works_for(16)
+        if is_killed:
+            up.kill()
+            up.wait()
+            up = night.up()  # noqa: PLW2901 - its successor
+        silent.plug(is_in=True)
+        until(lambda: night.info()["running"] == 1, seconds=60)
+        night.let_it_end()
+
+        # then
+        assert up.wait(60) == 0
+    assert night.has_the_model_made_once()

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.outputs import Answered, Retire
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group
 from cluster_reconciler.decider import EndLife, transitions
 from cluster_reconciler.executors.provider import ProviderError
@@ -22,6 +23,7 @@ from cluster_reconciler.messages import (
     NodeStage,
     NotFetched,
     OutputsAbandoned,
+    Trigger,
 )
 from tests.kits.decider.lives_kit import World, job, refuses, service
 
@@ -395,6 +397,23 @@ def test_outputs_that_do_not_come_fail_the_job_and_it_is_not_repeated(fault, cau
 
     assert world.status().failure.endswith(cause) and not world.live
     assert world.commands() == [(1, "run")]
+
+
+@pytest.mark.parametrize("is_amid_outputs", [False, True])
+def test_a_reconciler_that_stood_still_during_a_start_does_not_repeat_the_job(is_amid_outputs):
+    world = World(job(setup="install"))
+    world.slow(world.provider.script.start("g-0"), 10)
+    world.exit("g-0")
+    deadline = world.node("g-0").progress.deadline
+
+    world.cluster.clock.advance(night := timedelta(hours=8))
+    if is_amid_outputs:
+        answer = Answered(Retire(world.identity("g-0", 99)))
+        world.cluster._driver.handle(answer, world.now)
+    world.cluster.tell(Trigger())
+    world.settle()
+
+    assert world.node("g-0").progress.deadline == deadline + night
 
 
 @pytest.mark.parametrize("first_answer", [refuses("the link broke"), lambda *_: Fetching(5)])

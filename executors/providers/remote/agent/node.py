@@ -417,7 +417,14 @@ class Node:
                 f"machine is listed as ended or its time_limit passes, only `restart {node}` "
                 "starts it elsewhere"
             )
-        return self.timeout.show_silence(self.excuse(), may_run=self._may_run)
+        excuse, session = self.excuse(), self.session
+        seconds = self.timeout.show_silence(excuse, may_run=self._may_run)
+        is_awaited = self.timeout.outlasts_period or (excuse and self.link.settings.finishes_jobs)
+        if is_awaited and self._may_run and session is not None and not session.has_joined:
+            # Its command may have begun.  `join_timeout` would have it stopped and run again.
+            session.copying()
+            return min(seconds, RECONNECT_S)
+        return seconds
 
     def _warn_of_silence(self, text: str | None) -> None:
         if text != self._silence_warning:
