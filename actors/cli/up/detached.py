@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.detached import DetachedStart, launch_in
 from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_told
-from cluster_reconciler.actors.service.resume.night import cost_of_a_night
+from cluster_reconciler.actors.service.resume.night import cost_of_a_night, queue_at_night
 from cluster_reconciler.actors.shapes.faults import told
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
@@ -62,6 +62,8 @@ def up(options: Options, output: Output) -> int:
             output.say(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
         raise
     if status.run.jobs and not options.quiet:
+        if (record := folder.record()) and (text := queue_at_night(loaded, record, status)):
+            output.say(printable(text))
         wait, logs, down = map(Run(folder).hint, ("wait", "logs -f", "down"))
         end = "" if status.finished and status.ends_with_jobs else f", {down} ends the run"
         output.tell(f"{wait} gives the results, {logs} shows the output{end}")

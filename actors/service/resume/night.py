@@ -2,14 +2,16 @@
 
 from datetime import timedelta
 
+from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import Record
 from cluster_reconciler.actors.service.resume.run_identity import outputs_in_pods
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.redaction.handed_over import own_machine
+from cluster_reconciler.executors.redaction.handed_over import is_controller, own_machine
 from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.codes import FOR_CAPACITY, WaitKind
 
 
 def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
@@ -20,7 +22,8 @@ def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
         group.group_id
         for group in loaded.shape.groups
         if (job := group.boot.lifecycle) and job.is_job
-        if _is_elsewhere(loaded.providers[group.provider], record)
+        if _is_elsewhere(entry := loaded.providers[group.provider], record)
+        if not kind_of(entry.kind).rents
         if group.group_id in pods or not job.time_limit or job.time_limit > period
     ]
     if record.finishes_jobs:
@@ -41,8 +44,25 @@ def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
     return f"{text}; {remedy} at the top of the file"
 
 
+def queue_at_night(loaded: LoadedShape, record: Record, status: RunStatus) -> str:
+    """One line after the start, since "finish" may promise more than it does.  Or empty."""
+    queued = [
+        node.node
+        for node in status.nodes
+        if node.is_job and node.wait_kind in {WaitKind.AFTER, WaitKind.PARALLEL, *FOR_CAPACITY}
+    ]
+    entries = (loaded.providers[group.provider] for group in loaded.shape.groups)
+    is_remote = any(_is_elsewhere(entry, record) for entry in entries)
+    if not (queued and is_remote and record.finishes_jobs) or is_controller():
+        return ""
+    return (
+        f"queued jobs ({some(queued)}) do not start while this computer is off or asleep; "
+        'for that, set controller = "HOST" at the top of the file'
+    )
+
+
 def _is_elsewhere(entry: ProviderEntry, record: Record) -> bool:
     if entry.kind == "docker":
         host = entry.settings.get("host") or record.environment.get("DOCKER_HOST", "")
         return bool(host) and not host.startswith("unix:")
-    return entry.kind != "process" and not kind_of(entry.kind).rents
+    return entry.kind != "process"

@@ -6,19 +6,22 @@ import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler import Cluster, ProcessProvider, collect_garbage, connect, list_runs
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
-from cluster_reconciler.actors.service.resume.night import cost_of_a_night
+from cluster_reconciler.actors.service.resume.night import cost_of_a_night, queue_at_night
 from cluster_reconciler.actors.service.resume.run_identity import folder_of
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.messages.codes import WaitKind
 from tests.kits.cli.process_kit import until
 
 
@@ -174,4 +177,9 @@ def test_the_start_says_what_a_night_would_cost(user, top, kind, keys, cost):
     line = cost_of_a_night(loaded, stored.record)
 
     assert (cost in line, bool(line)) == (True, bool(cost)), line
+    for wait in WaitKind.SLOT, WaitKind.QUEUE:
+        node = NodeView("job-1", "job", kind, "waiting", is_job=True, wait_kind=wait)
+        status = RunStatus(stored.folder.info(), datetime.now(UTC), nodes=(node,))
+        line = queue_at_night(loaded, stored.record, status)
+        assert ("(job-1) do not start" in line) == (bool(top) and wait is WaitKind.SLOT), line
     stored.abandon()
