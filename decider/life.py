@@ -99,6 +99,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     only on the next machine: on this one it would be unpacked over newer files."""
     saved_at: datetime | None = None
     """When the command wrote them."""
+    is_torn: bool = False
+    """Its command was killed, and the checkpoints in `fetched_to` may be those of an unfinished
+    save.  They are not put back."""
     shared: tuple[str, ...] = ()
     """See `LifeSpec`."""
     has_progress: bool = False
@@ -155,7 +158,7 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         """The folder that its next machine gets.  Empty: it starts from scratch."""
         if self.result is JobResult.SUCCEEDED:
             return self.saved_to if type(self.fetch) is NotFetched else ""
-        return self.saved_to or self.fetched_to or self.resumes
+        return self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
 
     @property
     def outputs(self) -> str:

@@ -102,9 +102,10 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
                 moved = f"; what was there is now in {earlier}" if earlier else ""
                 what = f"{counted(files, 'file')} ({size_text(size)})"
                 yield News(EventKind.FETCHED, f"fetched {what} to {life.fetched_to}{moved}")
-            if files and life.saved_to and not life.has_succeeded:
+            if files and (life.saved_to or life.is_torn) and not life.has_succeeded:
                 why = "its last checkpoints may be incomplete"
-                yield News(EventKind.WARNING, f"{why}, so it would go on from {life.saved_to}")
+                then = f"go on from {life.saved_to}" if life.saved_to else "start from scratch"
+                yield News(EventKind.WARNING, f"{why}, so it would {then}")
             # An unfinished job is not expected to have its results.
             if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
                 yield News(EventKind.WARNING, f"has no output {listed(missing)}")

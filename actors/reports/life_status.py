@@ -80,6 +80,7 @@ class Lives:
             found["checkpoint"], found["checkpoint_at"] = life.saved_to, life.saved_at
         if type(life.fetch) is Fetched:
             found["missing_outputs"] = life.fetch.missing
+            found["is_torn"] = life.is_torn
         return found | self._versions.fields(node) if node else found
 
     def _is_skipped(self, group: NodeGroupId, has: frozenset[Condition]) -> bool:

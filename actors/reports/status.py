@@ -157,6 +157,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """The newest copy of its `checkpoints`, unless a fetch has brought later ones."""
     checkpoint_at: datetime | None = None
     """When its command wrote them."""
+    is_torn: bool = False
+    """The checkpoints among its `outputs` may be cut short, so they are not put back."""
     is_idle: bool = False
     """It has been idle for five minutes, and costs money, holds GPUs or is a silent job or gang."""
     wait_kind: WaitKind | None = None

@@ -74,6 +74,7 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
         if (result := results.get(name)) and name not in outdated:
             return replace(with_result(view, node, result, versions), state="finishing")
         view = replace(view, checkpoint=life.saved_to or None, checkpoint_at=life.saved_at)
+        view = replace(view, is_torn=life.is_torn)
         was_done = life.has_succeeded and (life.result or not lifecycle_of(node).together)
         if was_done and view.result is None:
             # It was to run again, and `up --failed` must not go on from its old results.

@@ -159,4 +159,5 @@ def _view(node: NodeStatus) -> NodeView:
         has_old_command=node.has_old_command,
         checkpoint=node.checkpoint,
         checkpoint_at=node.checkpoint_at,
+        is_torn=node.is_torn,
     )

@@ -227,14 +227,17 @@ def fold_fetch(
 def _choose(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
     """Between the copy and a fetch, which is never older, but may be torn or lack checkpoints."""
     wanted = {*lifecycle_of(node).checkpoints}
-    is_unfit = wanted and (fetched.is_cut is True or wanted <= {*fetched.missing})
+    has_none = wanted <= {*fetched.missing}
+    is_unfit = wanted and (fetched.is_cut is True or has_none)
     if life.result is JobResult.SUCCEEDED or (fetched.files and not is_unfit):
         has_progress = life.has_progress or fetched.is_cut is False
         return replace(life, saved_to="", saved_at=None, has_progress=has_progress)
     was_killed = life.exit_code is None or life.exit_code > 128
-    if was_killed and life.resumes and not life.saved_to:  # What it began with is still whole.
-        return replace(life, saved_to=fetched.earlier)
-    return life
+    if not (was_killed and fetched.files):
+        return life
+    # What it began with is still whole.
+    saved_to = life.saved_to or (life.resumes and fetched.earlier)
+    return replace(life, saved_to=saved_to, is_torn=not has_none)
 
 
 def fold_failed_fetch(

@@ -115,6 +115,8 @@ def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -
     """Check the step from one attempt to the next."""
     if was is not None and now is not None and was.saved_to and not was.has_succeeded:
         assert now.resumes == was.saved_to, f"{node_id}: gets {now.resumes!r}, not {was.saved_to}"
+    if was is not None and now is not None and was.is_torn:
+        assert now.resumes != was.fetched_to, f"{node_id}: gets torn checkpoints"
 
 
 def check_lives(

@@ -116,6 +116,22 @@ def test_a_copy_lets_go_of_removed_files_when_room_is_short(tmp_path, monkeypatc
     held.freeze([])
 
 
+def test_a_fifo_a_missing_path_and_links_that_lead_away_hold_up_no_copy(tmp_path):
+    write(tmp_path / "elsewhere", "weights")
+    (ckpt := tmp_path / "work/ckpt").mkdir(parents=True)
+    os.mkfifo(ckpt / "fifo")
+    for name, target in {"far": tmp_path / "elsewhere", "gone": "/gone", "loop": "."}.items():
+        (ckpt / name).symlink_to(target)
+
+    look = checkpoints.at_rest(f"{tmp_path}/work", [*PATHS, "missing"], 60, 0, lambda: None)
+    tree = _Held(str(tmp_path), look.outputs).tree
+
+    files = {
+        one.path: [*content_of(one, tree.sources[one.key])] for one in tree.entries if one.size
+    }
+    assert (files, look.outputs.unreadable) == ({"ckpt/far": [(0, b"weights")]}, {})
+
+
 def test_a_file_that_stays_open_is_named(tmp_path):
     write(tmp_path / "ckpt/db")
 

@@ -184,6 +184,8 @@ class NodeView(Struct, frozen=True, gc=False):
     """The newest copy of its `checkpoints`, unless a fetch has brought later ones."""
     checkpoint_at: datetime | None = None
     """When its command wrote them."""
+    is_torn: bool = False
+    """The checkpoints among its `outputs` may be cut short, so they are not put back."""
 
     def __post_init__(self) -> None:
         if self.wait_kind is None and self.waits_for:  # It is from an older reconciler.

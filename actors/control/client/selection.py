@@ -214,7 +214,7 @@ def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
     if rest and (done := results.run.succeeded):
         kept = "the job that has" if done == 1 else f"the {done} jobs that have"
         return f"{again} keeps {kept} succeeded in the last run, and runs only the rest"
-    if any(job.outputs or job.checkpoint for job in rest):
+    if any((job.outputs and not job.is_torn) or job.checkpoint for job in rest):
         return f"{again} gives the jobs of the last run their fetched outputs back"
     return ""
 

@@ -30,6 +30,7 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
         origin=(life.outputs and life.origin) or None,
         checkpoint=life.saved_to or None,
         checkpoint_at=life.saved_at,
+        is_torn=life.is_torn,
         missing_outputs=life.fetch.missing if type(life.fetch) is Fetched else (),
         **versions.fields(node),
     )

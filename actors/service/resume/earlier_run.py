@@ -127,7 +127,9 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
             node.node in done,
             None if node.duration is None else timedelta(seconds=node.duration),
             # A job that has succeeded, and runs again all the same, starts afresh.
-            "" if node.state == "succeeded" and node.node not in done else home_of(node),
+            ""
+            if node.is_torn or (node.state == "succeeded" and node.node not in done)
+            else home_of(node),
             node.origin or "",
             Version(node.code or "", node.command_digest or ""),
             _copy_of(node),
@@ -156,7 +158,7 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
 
 
 def _copy_of(job: NodeView) -> str:
-    """Without it, as after the user has removed it, the job gets its fetched outputs."""
+    """Without it, as after the user has removed it, the job gets its outputs, unless torn."""
     folder = job.checkpoint or ""
     return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
 

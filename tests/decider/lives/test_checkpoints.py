@@ -126,6 +126,26 @@ def test_a_last_fetch_replaces_the_copy_only_with_whole_checkpoints(answer, fold
 
 
 @pytest.mark.parametrize(
+    ("code", "answer", "folder"),
+    [
+        (137, Fetched(2, is_cut=True), ""),
+        (137, Fetched(2, is_cut=False), "/results/g-0"),
+        (137, Fetched(1, missing=("ckpt",), is_cut=True), "/results/g-0"),
+        (1, Fetched(2, is_cut=True), "/results/g-0"),
+    ],
+)
+def test_without_a_copy_a_save_that_a_kill_may_have_cut_is_not_put_back(code, answer, folder):
+    world = World(job(**SHARING))
+
+    fetches(world, answer)
+    world.exit("g-0", code=code)
+    world.run(5)
+
+    assert world.running["g-0"].life.resumes == folder
+    assert any("start from scratch" in str(one) for one in world.told("warning")) == (not folder)
+
+
+@pytest.mark.parametrize(
     ("answer", "state", "folder"), [(Fetched(2), "succeeded", ""), (GONE, "failed", "/copy")]
 )
 def test_a_copy_is_no_result_and_serves_a_restart_only_after_a_failure(answer, state, folder):

@@ -111,6 +111,9 @@ BROKEN_LIVES = [
         lambda: node(**STOPPED), lambda: node(number=2, has_progress=True)
     )),
     ("not copy", lambda: check_put_back("g-0", node(saved_to="copy").life, node().life)),
+    ("gets torn checkpoints", lambda: check_put_back(
+        "g-0", node(is_torn=True, fetched_to="cut").life, node(resumes="cut").life
+    )),
     ("a try back for nothing", begins(tries=1)),
     ("beside its own old checkpoints", begins(has_run=True)),
     ("its own are not shared", begins(has_run=False, resumes="copy")),

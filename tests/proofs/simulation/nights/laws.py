@@ -167,8 +167,6 @@ class NightLaws(Laws):
             if (file.version if file else 0) < least:
                 what = f"{file.version if file else 'nothing'} of {writer} from {[*folders]}"
                 self.broken.append(f"{who} gets an older checkpoint than {least}: {what}")
-            elif file and file.torn_on and not least:
-                self.seen["excuse: without any copy, a cut fetch is all that there is"] += 1
             elif file and file.torn_on in self._unanswered | self._unreadable - self._world.live:
                 self.seen["excuse: a cut fetch came, and its answer did not"] += 1
             elif file and file.torn_on in self._exited and not self._has_copy(writer):
@@ -178,7 +176,7 @@ class NightLaws(Laws):
 
     def _has_copy(self, node):
         """Whether no whole fetch has come since its newest copy."""
-        return self._whole.get(node, 0) < self._saved[node]
+        return self._whole.get(node, 0) < self._saved.get(node, 0)
 
     def _is_wanted(self, life):
         """A start that was under way at a change gets what was decided before it."""
