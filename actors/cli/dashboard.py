@@ -48,7 +48,7 @@ class DashboardReport(Struct, frozen=True, tag_field="type", tag="dashboard"):
 @reported
 def dashboard(options: Options, output: Output) -> int:
     """It is only a client of the runs, so its end leaves them as they are."""
-    return serve_with(_of_this_machine, options, output)
+    return serve_with(of_this_machine, options, output)
 
 
 def serve_with(listen: _Listen, options: Options, output: Output) -> int:
@@ -57,7 +57,8 @@ def serve_with(listen: _Listen, options: Options, output: Output) -> int:
     return DONE
 
 
-def _of_this_machine(port: int, run: str | None) -> _Server:
+def of_this_machine(port: int, run: str | None) -> _Server:
+    """Raises OSError and ControlError."""
     from cluster_reconciler.actors.web.server import Dashboard  # noqa: PLC0415  # needs the extra
 
     if run is not None:

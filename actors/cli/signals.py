@@ -1,4 +1,4 @@
-"""Calls a function for each signal, and counts signals that come together as one."""
+"""Calls a function for each signal.  For `up`, signals that come together count as one."""
 
 import atexit
 import signal
@@ -39,3 +39,16 @@ def told_of_signals(came: Callable[[signal.Signals, int], object]) -> Iterator[N
             signal.signal(number, handler)
             # While Python ends, a late signal must not replace the exit code.
             atexit.register(signal.signal, number, signal.SIG_IGN)
+
+
+@contextmanager
+def handling(number: int, handle: Callable[[int], object]) -> Iterator[None]:
+    """A signal that is ignored, as under nohup, stays so."""
+    if (before := signal.getsignal(number)) == signal.SIG_IGN:
+        yield
+        return
+    signal.signal(number, lambda *_: handle(number))
+    try:
+        yield
+    finally:
+        signal.signal(number, before)

@@ -152,9 +152,7 @@ class Provenance:
         with suppress(OSError):
             for name in (one for one in os.listdir(home) if one.startswith(staging.STAGED)):
                 staging.remove_unless_held(f"{home}/{name}")
-        for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
-            with suppress(OSError):
-                os.rmdir(empty)
+        staging.remove_if_empty(home)
 
     def _remove_copies(self, node: ManagedNode, kept: Collection[str]) -> None:
         for folder in (one for one in self._copies_of(node) if one not in kept):

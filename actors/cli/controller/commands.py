@@ -22,6 +22,7 @@ from cluster_reconciler.actors.cli.controller import requests
 from cluster_reconciler.actors.cli.controller.dial import connected
 from cluster_reconciler.actors.cli.controller.link import Link
 from cluster_reconciler.actors.cli.controller.relay import forward
+from cluster_reconciler.actors.cli.controller.route import whereabouts
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import (
@@ -29,7 +30,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     controlled_runs,
     why_not_at,
 )
-from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
+from cluster_reconciler.actors.control.run_dir.projects import full_name
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.cli.controller.project import Project
@@ -42,20 +43,19 @@ _INTERRUPTED = exit_codes.after_signal(signal.SIGINT)
 
 @contextmanager
 def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
-    here = Path("/")
-    with suppress(OSError):
-        here = Path.cwd()
+    here, project = whereabouts()
     with connected(run, output.tell) as link:
-        requests.begin(link, requests.Begin(run.host, str(here), str(project_file(here) or "")))
+        requests.begin(link, requests.Begin(run.host, str(here or "/"), str(project or "")))
         yield link
 
 
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
     """A subcommand for a run that is up or has ended."""
     run, verb, given = runs[0], str(options.verb), dict[str, Any]()
-    names = getattr(options, "names", [])
+    names, is_own = getattr(options, "names", []), run.file == str(whereabouts()[1])
     is_named = bool(options.run) or (verb != "cp" and bool({*names[:1]} & {*run.names}))
-    if not (is_named or runs[1:] or run.names[1:]) and run.name and not _is_of_project(run):
+    # In its project the host chooses as this machine would, and its advice needs no `-r`.
+    if run.name and not (is_named or runs[1:] or run.names[1:] or is_own):
         options.run = given["run"] = run.name
     if verb in _SESSIONS or verb == "dashboard":
         return _with_sessions(run, options, output)
@@ -86,7 +86,7 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
         if verb in {"status", "events"} and not options.json:
             home = "; `fetch` brings home the outputs that are named here"
             output.tell(f"on the controller {run.host}{home * bool(run.is_open and run.outputs)}")
-        code = forward(link, words, output, options=given, paths=paths)
+        code = forward(link, requests.Verb(words, given, paths), output)
         if verb in {"wait", "down"} and code != _INTERRUPTED:
             code = _bring_home(link, runs, options, output, code, lacks=lacks)
         return code
@@ -122,13 +122,6 @@ def _without_record(
         return _project(run.file, None, starts=False).run, ""
     except ControlError as error:
         return run, f"{error}\n{kept}; correct that, and `fetch` brings them home"
-
-
-def _is_of_project(run: Controlled) -> bool:
-    """Then the host chooses as this machine would, and its advice needs no `-r`."""
-    with suppress(OSError):
-        return run.file == str(project_file(Path.cwd()))
-    return False
 
 
 def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
@@ -170,9 +163,7 @@ def of_file(
         paths = {"files": [full_name(file)]}
     elif verb == "offers" and options.names[:1] == [file]:
         given["names"] = [f"./{os.path.relpath(full_name(file))}", *options.names[1:]]
-    return _start(
-        project, partial(forward, words=words, options=given, paths=paths), options, output
-    )
+    return _start(project, requests.Verb(words, given, paths), options, output)
 
 
 def _refuse_options(options: Options) -> None:
@@ -200,11 +191,10 @@ def run(words: list[str], options: Options, output: Output) -> int:
         shape = json.loads(Path(loading.file).read_bytes())
         new = Controlled(str(options.controller), directory=os.getcwd())
         project = project_of(loading.loaded, (), new)
-    work = partial(forward, words=words, options={}, paths={}, command=shape)
-    return _start(project, work, options, output)
+    return _start(project, requests.Verb(words, command=shape), options, output)
 
 
-def _start(project: "Project", work: "partial[int]", options: Options, output: Output) -> int:
+def _start(project: "Project", verb: requests.Verb, options: Options, output: Output) -> int:
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
     starts, run = options.verb in {"up", "run"}, project.run
@@ -223,9 +213,9 @@ def _start(project: "Project", work: "partial[int]", options: Options, output: O
             )
         _hand_over(link, run)
         with _recording():
-            if starts and (why := held.enter_context(run.starting())):
-                raise RequestRefused(why)
-        code = work(link, output=output)
+            if starts:
+                held.enter_context(run.starting())
+        code = forward(link, verb, output)
         held.close()
         if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):
             return code
@@ -337,11 +327,11 @@ def _bring_home(
     for run in runs:
         with logging_to(output):
             brought = bring_home(link, run, say, again=is_asked)
-        folders, errors = folders + brought.folders, errors + brought.errors
+        folders += (folder for folder, error in brought.items() if not error)
         run.close_if(partial(is_over, link))
-        if brought.errors:
+        if failures := dict.fromkeys(filter(None, brought.values())):
             again = shlex.join(["fetch", "-r", run.name])
-            errors.append(f"the outputs are kept on {run.host}; `{again}` goes on")
+            errors += [*failures, f"the outputs are kept on {run.host}; `{again}` goes on"]
     if is_asked:
         return tell_fetched(runs[0].name, folders, errors, options, output)
     output.tell(*errors)

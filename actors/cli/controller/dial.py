@@ -13,9 +13,10 @@ import shlex
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
+from importlib.util import find_spec
 from zlib import adler32, crc32
 
 import msgspec
@@ -51,8 +52,13 @@ def files_in(folder: str, name: str) -> Iterator[tuple[str, str]]:
             yield from files_in(found.path, f"{name}/{found.name}")
 
 
-def own_files() -> Iterator[tuple[str, str]]:
-    """Those of this package.  In an editable install, its parts lie beside each other."""
+def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Of these modules and this package.  In an editable install, no list has them."""
+    for spec in filter(None, map(find_spec, plug_ins)):
+        for folder in spec.submodule_search_locations or ():
+            yield from files_in(folder, spec.name)
+        if spec.origin and not spec.submodule_search_locations:
+            yield os.path.basename(spec.origin), spec.origin
     name, top = cluster_reconciler.__name__, cluster_reconciler.__path__[0]
     yield from files_in(top, name)
     if not os.path.isdir(f"{top}/actors"):
@@ -62,15 +68,7 @@ def own_files() -> Iterator[tuple[str, str]]:
 
 def _release(run: Controlled) -> str:
     """A name that changes with the code, with what is installed beside it, and with the needs."""
-    files = [full for _, full in own_files()]
-    if run.plug_ins:
-        from importlib.util import find_spec
-
-        for spec in filter(None, map(find_spec, run.plug_ins)):
-            folders = spec.submodule_search_locations or ()
-            files += [full for one in folders for _, full in files_in(one, "")] or [
-                str(spec.origin)
-            ]
+    files = [full for _, full in own_files(run.plug_ins)]
     versions = [((about := os.stat(file)).st_size, about.st_mtime_ns) for file in sorted(files)]
     beside = [n for n in os.listdir(f"{msgspec.__path__[0]}/..") if n.endswith("-info")]
     text = ascii((versions, sorted(beside), run.python, run.extras, run.plug_ins)).encode()

@@ -143,7 +143,8 @@ class _Host:
             key, origin = key_of(folder), self._shown(origins.read(folder))
             record = origin if isinstance(origin, dict) else None
             results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
-        ends = (ended_at(one) for one in ended_runs() if is_meant(one) and _has_worked(one))
+        ended = filter(is_meant, ended_runs())
+        ends = (ended_at(one) for one in ended if (last := one.results()) and last.run.succeeded)
         return requests.Found(is_up, results, time.time() - max(ends, default=0))
 
     def _ask(self, ask: requests.Ask, stream: Stream) -> None:
@@ -168,22 +169,15 @@ class _Host:
     def _serve_dashboard(self, run: str | None, stream: Stream) -> None:
         import asyncio
 
-        from cluster_reconciler.actors.control.client.selection import find_run
+        from cluster_reconciler.actors.cli.dashboard import of_this_machine
 
         try:
-            from cluster_reconciler.actors.web.server import Dashboard
+            server = of_this_machine(0, run)
         except ImportError as error:
             raise RequestRefused(f"the dashboard cannot start there: {error}") from None
-        if run is not None:
-            find_run(run, ended=True)
-        server = Dashboard(0, run)
         self._dashboard = server.port
-        send(stream, Reply(server.token))
+        send(stream, Reply(server.address))
         asyncio.run(server.serve(asyncio.Event()))
-
-
-def _has_worked(ended: RunFolder) -> bool:
-    return bool((results := ended.results()) and results.run.succeeded)
 
 
 def _request_in(stream: Stream) -> requests.Request:

@@ -112,9 +112,8 @@ def send_folder(folder: str, stream: Stream) -> None:
     requests.send(stream, requests.Reply(key_of(folder)))
     write_blocks(section(packed(entries)), stream.write)
     write_blocks(digests(lister.tree, wanted_in(reader.section(), entries)), stream.write)
-    write_blocks(
-        content(lister.tree, wanted_in(reader.section(), entries), Progress()), stream.write
-    )
+    wanted = wanted_in(reader.section(), entries)
+    write_blocks(content(lister.tree, wanted, Progress()), stream.write)
 
 
 def key_of(folder: str) -> str:
@@ -123,17 +122,9 @@ def key_of(folder: str) -> str:
     return origin.ids[0] if origin else f"{about.st_ino}-{about.st_mtime_ns}"
 
 
-class Brought(Struct, frozen=True):
-    """The outcome for one record."""
-
-    folders: list[str]
-    errors: list[str]
-
-
 def look(link: Link, run: Controlled) -> Found:
     """Raises ControlError and Broken."""
-    found: Found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
-    return found
+    return requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
 
 
 def is_over(link: Link, run: Controlled) -> bool:
@@ -165,8 +156,11 @@ def _note_of(result: Result) -> Path:
     return default_state_dir() / "controllers/home" / sha256(ascii(result.key).encode()).hexdigest()
 
 
-def bring_home(link: Link, run: Controlled, say: Callable[[str], None], *, again: bool) -> Brought:
-    """`again`: also what was home before, and is gone.  Raises ControlError and Broken."""
+def bring_home(
+    link: Link, run: Controlled, say: Callable[[str], None], *, again: bool
+) -> dict[str, str]:
+    """Each folder, with why it has failed or nothing.  `again`: also what was home before, and is
+    gone.  Raises ControlError and Broken."""
     results = look(link, run).results
     wanted = [one for one in results if not _note_of(one).exists() or (again and _is_gone(one))]
     for result in wanted:
@@ -185,11 +179,10 @@ def bring_home(link: Link, run: Controlled, say: Callable[[str], None], *, again
             for transfer in transfers:
                 transfer.cancelled.set()
             raise
-    folders = [one.folder for one, error in zip(wanted, errors, strict=True) if not error]
     for result in () if any(errors) else wanted:
         with suppress(OSError):
             _remove_older_copies(result, {one.key for one in results})
-    return Brought(folders, [*dict.fromkeys(filter(None, errors))])
+    return {one.folder: error for one, error in zip(wanted, errors, strict=True)}
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:
@@ -203,9 +196,7 @@ def _remove_older_copies(result: Result, kept: set[str]) -> None:
         is_own = old and origins.job_of(old) == origins.job_of(new)
         if old and is_own and old.fetched_at < new.fetched_at and old.ids[0] not in kept:
             staging.remove_copy(folder)
-    for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
-        with suppress(OSError):
-            os.rmdir(empty)
+    staging.remove_if_empty(home)
 
 
 def _is_gone(result: Result) -> bool:

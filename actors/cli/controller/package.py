@@ -38,7 +38,7 @@ def release_tree(
     say: Callable[[str], None],
 ) -> Tree:
     """`plug_ins`: top-level modules.  `scratch` takes downloads.  Raises RequestRefused."""
-    files, lacking = dict(own_files()), list[str]()
+    files, lacking = dict(own_files(plug_ins)), list[str]()
     owners = metadata.packages_distributions() if plug_ins else {}
     roots = [f"{PROGRAM}[{','.join(extras)}]", *(n for m in plug_ins for n in owners.get(m, ()))]
     roots += _offering(plug_ins)
@@ -49,12 +49,6 @@ def release_tree(
             files = dict(_files_of(found, is_own=name == PROGRAM)) | files
         else:
             lacking.append(f"{name}=={found.version}")
-    for module in plug_ins:  # Those of an editable install are in no list.
-        if (spec := find_spec(module)) and spec.submodule_search_locations:
-            for folder in spec.submodule_search_locations:
-                files |= files_in(folder, module)
-        elif spec and spec.origin:
-            files[os.path.basename(spec.origin)] = spec.origin
     if lacking:
         say(f"downloading {', '.join(lacking)} for Python {host['python']} on {host['machine']}")
         _download(lacking, host, scratch)
@@ -83,16 +77,13 @@ def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distributi
     while waiting:
         if (parts := _REQUIREMENT.match(waiting.pop())) is None:
             continue
-        name, extras = (
-            re.sub(r"[-_.]+", "-", parts[1]).lower(),
-            re.split(r"\W*,\W*", parts[2] or ""),
-        )
+        name = re.sub(r"[-_.]+", "-", parts[1]).lower()
+        extras = re.split(r"\W*,\W*", parts[2] or "")
         try:
             found[name] = distribution = metadata.distribution(name)
         except metadata.PackageNotFoundError:
-            if (before := _BEFORE.search(parts[4])) and _numbers(host["python"])[1] < int(
-                before[1]
-            ):
+            before = _BEFORE.search(parts[4])
+            if before and _numbers(host["python"])[1] < int(before[1]):
                 found[name] = None
             continue
         for text in {*(distribution.requires or ())} - seen:
@@ -127,10 +118,8 @@ def _download(wanted: Sequence[str], host: Facts, folder: str) -> None:
     machine, common = host["machine"], ["--no-deps", "--only-binary=:all:", f"--target={folder}"]
     common += [f"--python-version={host['python']}", *wanted]
     if host["system"] == "darwin":
-        of_pip, of_uv = (
-            [f"macosx_13_0_{machine}"],
-            f"{machine.replace('arm', 'aarch')}-apple-darwin",
-        )
+        of_pip = [f"macosx_13_0_{machine}"]
+        of_uv = f"{machine.replace('arm', 'aarch')}-apple-darwin"
     elif host["glibc"]:
         minor = _numbers(host["glibc"])[1]
         of_pip = [f"manylinux_2_{n}_{machine}" for n in range(minor, 16, -1)]

@@ -7,25 +7,19 @@ import sys
 import time
 from contextlib import suppress
 from queue import Empty
-from typing import Any
+
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.controller import requests
 from cluster_reconciler.actors.cli.controller.link import Link, Stream, in_background
 from cluster_reconciler.actors.cli.output import Output, is_in_background
+from cluster_reconciler.actors.cli.signals import handling
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 LOOK_S = 0.5
 
 
-def forward(
-    link: Link,
-    words: list[str],
-    output: Output,
-    *,
-    options: dict[str, Any],
-    paths: dict[str, str | list[str]],
-    command: dict[str, Any] | None = None,
-) -> int:
+def forward(link: Link, verb: requests.Verb, output: Output) -> int:
     """Returns the exit code.  The first Ctrl-C goes to the host.  Raises Broken."""
     terminals = [os.isatty(0) and not is_in_background(0), os.isatty(1), os.isatty(2)]
     minutes = time.localtime().tm_gmtoff // 60
@@ -35,19 +29,15 @@ def forward(
     with suppress(OSError):
         environment["COLUMNS"], environment["LINES"] = map(str, os.get_terminal_size(1))
     own = [int(one) for one in ids if one.isdecimal()]
-    facts = terminals, environment, sys.stdout.encoding or "utf-8"
-    with requests.begin(link, requests.Verb(words, options, paths, *facts, command, own)) as stream:
+    verb = replace(verb, terminals=terminals, environment=environment, local_runs=own)
+    stream = requests.begin(link, replace(verb, encoding=sys.stdout.encoding or "utf-8"))
 
-        def interrupt(*_: object) -> None:
-            signal.signal(signal.SIGINT, before)
-            in_background(stream.write, requests.INTERRUPT)
+    def interrupt(number: int) -> None:
+        signal.signal(number, signal.default_int_handler)
+        in_background(stream.write, requests.INTERRUPT)
 
-        if (before := signal.getsignal(signal.SIGINT)) != signal.SIG_IGN:
-            signal.signal(signal.SIGINT, interrupt)
-        try:
-            return _relay(stream, output)
-        finally:
-            signal.signal(signal.SIGINT, before)
+    with stream, handling(signal.SIGINT, interrupt):
+        return _relay(stream, output)
 
 
 def _relay(stream: Stream, output: Output) -> int:

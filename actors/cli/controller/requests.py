@@ -1,7 +1,7 @@
 """The first message of each stream, and the answers.  Paths are the laptop's, and absolute."""
 
 import json
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -9,6 +9,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.cli.controller.link import Link, Stream
 from cluster_reconciler.actors.control import errors
 
+T = TypeVar("T")
 MARK = "cluster-reconciler-controller:"
 """Begins the host's first line.  What comes before it is from a login script."""
 EXIT, INTERRUPT = 0, b"\x03"
@@ -57,17 +58,17 @@ class Verb(_Request, frozen=True):
     """Run a command line."""
 
     words: list[str]
-    options: dict[str, Any]
+    options: dict[str, Any] = {}
     """They replace those of the words."""
-    paths: dict[str, str | list[str]]
+    paths: dict[str, str | list[str]] = {}
     """So do these, as paths in the mirror."""
-    terminals: list[bool]
-    """For each standard stream, whether it is one."""
-    environment: dict[str, str]
-    encoding: str
-    command: dict[str, Any] | None
+    command: dict[str, Any] | None = None
     """The shape of `run`."""
-    local_runs: list[int]
+    terminals: list[bool] = []
+    """For each standard stream, whether it is one.  `forward` sets this and the rest."""
+    environment: dict[str, str] = {}
+    encoding: str = ""
+    local_runs: list[int] = []
     """The ids of the laptop's own runs, whose machines `gc` must leave alone."""
 
 
@@ -97,7 +98,7 @@ class Ask(_Request, frozen=True):
 
 
 class Serve(_Request, frozen=True):
-    """Start the dashboard.  The answer is its token."""
+    """Start the dashboard.  The answer is its address."""
 
     run: str | None
 
@@ -153,7 +154,7 @@ def begin(link: Link, request: Request) -> Stream:
     return stream
 
 
-def reply_in(stream: Stream, kind: Any) -> Any:  # noqa: ANN401
+def reply_in(stream: Stream, kind: type[T]) -> T:
     """A value of this type.  Raises ControlError and Broken."""
     reply = msgspec.convert(json.loads(stream.read()), Reply)
     if reply.error:
@@ -162,7 +163,7 @@ def reply_in(stream: Stream, kind: Any) -> Any:  # noqa: ANN401
     return msgspec.convert(reply.value, kind)
 
 
-def ask(link: Link, request: Request, kind: Any = None) -> Any:  # noqa: ANN401
+def ask(link: Link, request: Request, kind: type[T]) -> T:
     """See `reply_in`."""
     with begin(link, request) as stream:
         return reply_in(stream, kind)

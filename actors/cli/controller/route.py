@@ -110,15 +110,20 @@ def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
     return "", "", ""
 
 
+def whereabouts() -> tuple[Path | None, Path | None]:
+    """The current directory, unless it was removed, and its `project_file`."""
+    with suppress(OSError):
+        return Path.cwd(), project_file(Path.cwd())
+    return None, None
+
+
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
     """The records that a subcommand may mean, all of one host.  The host chooses the run."""
     words = options.names if options.verb not in {"cp", "dashboard"} else []
     name = options.run or next((w for w in words[:1] if any(w in r.names for r in runs)), None)
     if name and not options.run and _is_of_local_group(name, options):
         name = None
-    here = project = None
-    with suppress(OSError):
-        project = project_file(here := Path.cwd())
+    here, project = whereabouts()
     found = [run for run in runs if name in run.names] if name else _of_folder(runs, here, project)
     found = [run for run in found if run.is_open] or found[:1]
     if project and not (found and found[0].is_open) and not (name and found):

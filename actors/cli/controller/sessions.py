@@ -21,13 +21,7 @@ class HostedRun(Connection):
     def __init__(self, link: Link, host: str, name: str | None) -> None:
         """Raises ControlError."""
         self._link, self._host, self._given = link, host, name
-        self.name = self._chosen().name
-
-    def _chosen(self) -> requests.Chosen:
-        chosen: requests.Chosen = requests.ask(
-            self._link, requests.Ask(self._given), requests.Chosen
-        )
-        return chosen
+        self.name = requests.ask(link, requests.Ask(name), requests.Chosen).name
 
     def hint(self, verb: str, *words: str) -> str:
         """See `Connection`."""
@@ -35,16 +29,15 @@ class HostedRun(Connection):
 
     def has_ended(self) -> bool:
         """Raises Broken."""
-        return self._chosen().has_ended
+        return requests.ask(self._link, requests.Ask(self._given), requests.Chosen).has_ended
 
     def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         """Raises ControlError."""
         ask = requests.Ask(self._given, msgspec.json.encode(request))
         try:
             if not isinstance(request, protocol.Open):
-                answer: protocol.Answer = requests.ask(self._link, ask, protocol.Answer)
-                return answer
-            requests.reply_in(stream := requests.begin(self._link, ask), None)
+                return requests.ask(self._link, ask, protocol.Answer)  # type: ignore[arg-type]
+            requests.reply_in(stream := requests.begin(self._link, ask), type(None))
         except Broken:
             cause = f"the connection to the controller {self._host} has broken"
             raise NoAnswer(f"{cause}; repeat the command") from None
@@ -60,8 +53,8 @@ class HostedDashboard:
         """Raises OSError, ControlError and Broken."""
         self._link, self._listener = link, socket.create_server(("127.0.0.1", port))
         self.port: int = self._listener.getsockname()[1]
-        token = requests.reply_in(requests.begin(link, requests.Serve(run)), str)
-        self.address = f"http://127.0.0.1:{self.port}/#token={token}"
+        there = requests.reply_in(requests.begin(link, requests.Serve(run)), str)
+        self.address = f"http://127.0.0.1:{self.port}/#{there.partition('#')[2]}"
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Raises Broken."""

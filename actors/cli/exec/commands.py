@@ -10,10 +10,11 @@ from contextlib import closing, contextmanager, nullcontext
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exec import terminal
-from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, handling, tell_idle, tidy
+from cluster_reconciler.actors.cli.exec.common import exec_sessions_of, tell_idle, tidy
 from cluster_reconciler.actors.cli.exec.terminal import STDERR, STDIN, STDOUT
 from cluster_reconciler.actors.cli.exit_codes import NOT_RUN, READER_GONE
 from cluster_reconciler.actors.cli.output import Output, as_json, is_in_background, write_bytes
+from cluster_reconciler.actors.cli.signals import handling
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api.protocol import Members
 from cluster_reconciler.actors.control.api.reports import ErrorReport, ExecReport, ExecResult

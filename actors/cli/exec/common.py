@@ -2,8 +2,7 @@
 
 import signal
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import wraps
@@ -11,6 +10,7 @@ from functools import wraps
 from cluster_reconciler.actors.cli.arguments import Options, Verb
 from cluster_reconciler.actors.cli.exit_codes import after_signal
 from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.cli.signals import handling
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import ExecSessions
 from cluster_reconciler.actors.control.client.selection import find_run
@@ -39,19 +39,6 @@ def tidy(verb: Verb) -> Verb:
             return after_signal(signalled.args[0])
 
     return run
-
-
-@contextmanager
-def handling(number: int, handle: Callable[[int], object]) -> Iterator[None]:
-    """A signal that is ignored, as under nohup, stays so."""
-    if (before := signal.getsignal(number)) == signal.SIG_IGN:
-        yield
-        return
-    signal.signal(number, lambda *_: handle(number))
-    try:
-        yield
-    finally:
-        signal.signal(number, before)
 
 
 def exec_sessions_of(run: str | None, timeout: timedelta | None = None) -> ExecSessions:

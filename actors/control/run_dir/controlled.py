@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 CLOSED_S = 7 * 24 * 3600
@@ -74,15 +75,16 @@ class Controlled(Struct, frozen=True):
         sync_folder(self.path.parent, is_optional=True)
 
     @contextmanager
-    def starting(self) -> Iterator[str | None]:
-        """Opens the record, which nothing closes during the block; or gives `why_not_at`, since
-        another start may have come first.  Raises OSError."""
+    def starting(self) -> Iterator[None]:
+        """Opens the record, which nothing closes during the block.  Raises OSError, and
+        RequestRefused if a start elsewhere has come first."""
         with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
             with locked(self.path.with_name("lock"), fcntl.LOCK_EX):
                 name = "" if self.name in map(str, self.run_ids) else self.name
-                if not (why := why_not_at(self.host, self.file, name)):
-                    replace(self, is_open=True).save()
-            yield why
+                if why := why_not_at(self.host, self.file, name):
+                    raise RequestRefused(why)
+                replace(self, is_open=True).save()
+            yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
         """No start overlaps the question, which is asked of the record as it is stored now."""

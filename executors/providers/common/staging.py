@@ -214,6 +214,13 @@ def remove_copy(folder: str) -> None:
         remove(old)
 
 
+def remove_if_empty(home: str) -> None:
+    """The folder of a node's checkpoints, and that of all nodes."""
+    for empty in f"{home}/{origins.BESIDE}", home, os.path.dirname(home):
+        with suppress(OSError):
+            os.rmdir(empty)
+
+
 def remove_unless_held(path: str) -> None:
     """For the `path` of a staging.  A fetch that holds it decides by itself."""
     with ExitStack() as held:

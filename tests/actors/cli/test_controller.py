@@ -128,10 +128,11 @@ def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the
 def test_a_start_keeps_its_record_open_and_another_host_out(file):
     run = Controlled("lab1", file=str(file), names=("train",))
 
-    with run.starting() as why:
+    with run.starting():
         run.close_if(lambda _: True)
-        with Controlled("lab2", file="/copy.toml", names=("train",)).starting() as why_not:
-            assert why is None and "cannot move" in why_not
+        other = Controlled("lab2", file="/copy.toml", names=("train",))
+        with pytest.raises(RequestRefused, match="cannot move"), other.starting():
+            pass
     assert [(one.host, one.is_open) for one in controlled_runs()] == [("lab1", True)]
 
     run.close_if(lambda _: True)
