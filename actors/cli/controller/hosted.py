@@ -142,15 +142,12 @@ def _attached(options: Options, output: Output) -> int:
     from cluster_reconciler.actors.control.client.run import Run
     from cluster_reconciler.actors.control.client.selection import find_run
     from cluster_reconciler.actors.control.errors import ControlError
-    from cluster_reconciler.actors.service.resume.run_identity import folder_of
-    from cluster_reconciler.actors.shapes.shape_file import load
 
     began, start, later = time.monotonic(), copy(options), copy(options)
-    start.logs, loaded = False, load(options.file).loaded  # While the mirror is locked.
+    start.logs = False
     if (code := detached.up(start, output)) or output.last_step is not None:
         return code
-    assert loaded is not None, "it has just started"
-    vars(later).update(run=folder_of(loaded).path.name, names=[], abandon_outputs=False)
+    vars(later).update(run=start.run, names=[], abandon_outputs=False)
     vars(later).update(tail=None, previous=False, follow=True, timestamps=False, all=False)
     if options.timeout is not None:
         spent = type(options.timeout)(seconds=time.monotonic() - began)

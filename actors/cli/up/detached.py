@@ -54,7 +54,8 @@ def up(options: Options, output: Output) -> int:
     folder = start.folder
     try:
         status = start.run(_arguments(options), timeout)
-        if not options.detach:  # On a controller, `wait` follows.
+        if not options.detach:  # On a controller, `wait` follows for this run.
+            options.run = folder.path.name
             return DONE
         code = reporting.tell_result(status, options, output)
     except KeyboardInterrupt:
