@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 import loguru
@@ -47,6 +48,8 @@ def pytest_configure(config):
         config.option.hypothesis_seed = SEED
     if config.option.markexpr == "slow":  # A proof stays one in a module of slow tests.
         config.option.markexpr = "slow and not proof"
+        if config.option.dist == "load":  # Each worker would start a file's servers again.
+            config.option.dist, config.option.loadscopereorder = "loadfile", False
 
 
 def pytest_xdist_auto_num_workers(config):
@@ -72,8 +75,16 @@ def pytest_collection():
         gc.freeze()
 
 
-def pytest_collection_modifyitems(items):
-    """The walk is kept for each process, and neighbours mostly run in the same worker."""
+def pytest_collection_modifyitems(config, items):
+    """The walk is kept for each process, and neighbours mostly run in the same worker.  Of the slow
+    tests, the longest files begin, so that none of them runs alone at the end."""
+    if config.option.markexpr.startswith("slow"):
+        lengths = Counter()
+        for item in items:
+            if item.get_closest_marker("slow") and not item.get_closest_marker("proof"):
+                limit = item.get_closest_marker("timeout")  # Most others take about a second.
+                lengths[item.path] += limit.args[0] / 10 if limit else 1
+        items.sort(key=lambda item: -lengths[item.path])
     names = [item.name for item in items]
     walks = "test_the_walk_ends_and_meets_every_row_and_stage"
     draws = "test_what_the_code_draws_is_up_to_date[design.md]"
