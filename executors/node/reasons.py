@@ -5,6 +5,8 @@ The keeper and the Docker provider both use them, so an end reads the same where
 
 from __future__ import annotations
 
+import re
+
 from cluster_reconciler.executors.node.machine import how_it_ended
 
 TYPE_CHECKING = False
@@ -19,6 +21,8 @@ SHOWN_MAX = 400
 """The details quote so many characters of a command or line, to fit into a frame."""
 QUOTED_MAX = 120
 """The cause quotes so many characters of the last line."""
+BAR_END = r"\[[\d:]+(<[\d:?]+)?, [^]/]*/[^]]*]\s*$"
+"""How a progress bar of tqdm ends, as in `[00:34<00:08, 1.17it/s]`."""
 NAMED_MAX = 3
 SOON_S = 10.0
 """A command that ends with exit code 0 before this was probably started in the background."""
@@ -48,15 +52,15 @@ def with_details(cause: str, command: str, last_lines: Iterable[str]) -> str:
     return f"{cause}{DETAILS}{shortened(command)!r}; {said}"
 
 
-def has_words(line: str) -> bool:
-    """A line without letters or digits is no cause.  `torchrun` ends its report with a rule."""
-    return any(map(str.isalnum, line))
+def may_be_cause(line: str) -> bool:
+    """`torchrun` ends its report with a rule, and tqdm draws its bar again after a traceback."""
+    return any(map(str.isalnum, line)) and not re.search(BAR_END, line[-SHOWN_MAX:])
 
 
 def last_words_in(lines: list[str], command: str) -> str:
     """Of the last lines of a command, as a terminal shows them."""
     silence = f"`{command}` printed {'no words at its end' if any(lines) else 'nothing'}"
-    return next(filter(has_words, reversed(lines)), silence)
+    return next(filter(may_be_cause, reversed(lines)), silence)
 
 
 def exited(code: int, ran: float, last_words: str) -> str:

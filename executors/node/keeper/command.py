@@ -31,8 +31,8 @@ from cluster_reconciler.executors.node.reasons import (
     LAST_LINES,
     QUOTED_MAX,
     exited,
-    has_words,
     last_words_in,
+    may_be_cause,
     shortened,
     with_details,
 )
@@ -103,7 +103,7 @@ class Command:
 
     def _note_error(self, text: str) -> None:
         lines = reversed(text.rstrip().rsplit("\n", LAST_LINES)[-LAST_LINES:])
-        said = (line for line in lines if has_words(re.sub(ESCAPE, "", line)))
+        said = (line for line in lines if may_be_cause(re.sub(ESCAPE, "", line)))
         self._last_error = next(said, self._last_error)
 
     def _note_end(self, code: int) -> None:

@@ -289,9 +289,12 @@ def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_gr
         ("printf 'crash\\n\\033[31m====\\n' >&2; echo bye", ": crash"),
         ("echo crash; echo ==== >&2", ": crash"),
         ("echo ====", "printed no words at its end"),
+        ("printf 'crash\\n\\r 80%%|##| 40/50 [00:34<00:08,  1.17it/s]\\n' >&2", ": crash"),
+        ("echo crash; echo '7it [1:00:34, 2.1s/it, loss=0.3]' >&2", ": crash"),
+        ("echo '0/50 [00:00<?, ?it/s]crash in [1, 2]' >&2", "crash in [1, 2]"),
     ],
 )
-def test_a_line_without_letters_or_digits_is_no_cause(host, script, cause):
+def test_a_rule_or_a_progress_bar_is_no_cause(host, script, cause):
     node = host.start(f"{script}; exit 1", life=JOB)
 
     assert node.until(stage="stopping")["end"]["reason"].partition(DETAILS)[0].endswith(cause)
