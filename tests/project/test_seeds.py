@@ -26,7 +26,7 @@ def test_draw():
 
 @pytest.mark.proof
 def test_only_the_seed_decides_hashes_random_numbers_and_examples(repository, tmp_path):
-    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "kits").mkdir(parents=True)
     for name in ("tests/conftest.py", "tests/kits/seeds.py", "pyproject.toml"):
         shutil.copy(repository / name, tmp_path / name)
     (tmp_path / "tests" / "test_drawing.py").write_text(DRAWING)
