@@ -67,7 +67,7 @@ from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_i
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.plan import ALLOCATED, Amend
 from cluster_reconciler.decider.standstill import after_standstill, standstill
-from cluster_reconciler.decider.state import DELETING, keeps_disk, owes_outputs
+from cluster_reconciler.decider.state import DELETING, keeps_disk, lifecycle_of, owes_outputs
 from cluster_reconciler.decider.stop_order import NO_ORDER, awaited_until, with_wait_limit
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -440,8 +440,10 @@ class Driver:
             if old is not None and awaited_until(old, self.state, now):
                 self.request_pass()  # The wait of the nodes that it names has another limit now.
             return node.pending.deadline
-        if type(action) is not Reap or self.planning.waiting:
-            self.request_pass()  # A reaped node may have had the slot that another waits for.
+        # A reaped node may have had the slot that another waits for, or have held up its gang.
+        is_member = old is not None and lifecycle_of(old).together
+        if type(action) is not Reap or self.planning.waiting or is_member:
+            self.request_pass()
         if node is not None:
             self._outputs += released_by(action, node)
         return None

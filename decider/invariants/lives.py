@@ -12,7 +12,7 @@
 - A place in a queue is not given up, nor the user's own machine on which the command has run.
 """
 
-from collections import Counter
+from collections import ChainMap, Counter
 from datetime import datetime
 
 from cluster_reconciler.decider.life import JobResult, Life
@@ -170,7 +170,9 @@ def _check_success_is_kept(
     asked = (shape.restarts.get(node_id), shape.restart_lives.get(node_id))
     if _lifecycle(node).together:  # A gang has succeeded only if all its members have.
         count = desired.lives[spec.group_id].count
-        lives = [other.life for other in group if other.life and other.life.size == count]
+        named = ChainMap(desired.nodes, desired.stopped)  # Not what is left of earlier tries.
+        members = (other for other in group if other.record.logical_node_id in named)
+        lives = [other.life for other in members if other.life and other.life.size == count]
         if sum(other.has_succeeded for other in lives) < count or any(
             other.record.logical_node_id in shape.restarts for other in group
         ):

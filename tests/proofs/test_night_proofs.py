@@ -53,7 +53,11 @@ FAULTS = {
 """What the law says of each, and a seed that is known to find it. If it does not, others follow."""
 
 
-@pytest.mark.parametrize("seed", range(16))
+LEFT_BEHIND = (2583, 4023)
+"""An old state file names attempts of a gang that are gone."""
+
+
+@pytest.mark.parametrize("seed", [*range(16), *LEFT_BEHIND])
 def test_a_night_with_kills_keeps_all_laws_and_finishes(seed):
     assert run(with_kills(draw_night(seed)), Mode.LIVENESS).failure is None
 

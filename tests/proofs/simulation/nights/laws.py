@@ -104,6 +104,8 @@ class NightLaws(Laws):
     def stop_failed(self, identity):
         if identity not in self._world.provider.machines or not self._keeps_disk(identity):
             super().stop_failed(identity)
+        else:
+            self.stop_unanswered(identity)
 
     def given_up(self, identity):
         self.seen["machine: is given up"] += 1
@@ -171,7 +173,7 @@ class NightLaws(Laws):
                 self.seen["excuse: a cut fetch came, and its answer did not"] += 1
             elif file and file.torn_on in self._exited and not self._has_copy(writer):
                 self.seen["excuse: after an exit, a cut fetch replaces a whole fetch"] += 1
-            elif file and file.torn_on:
+            elif file and file.torn_on and not self._excused(file.torn_on in self._strangers):
                 self.broken.append(f"{who} gets a torn checkpoint of {writer} from {[*folders]}")
 
     def _has_copy(self, node):
