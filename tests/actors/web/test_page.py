@@ -380,7 +380,7 @@ def test_the_list_flags_idle_and_failing_nodes_as_their_run_does(page, monkeypat
     now, real = datetime.now(UTC), Connection.status
     signs = (
         {"error": "exited with code 1"}, {"state": "unreachable"}, {"last_failure_at": now},
-        {"is_idle": True, "price": 1.5},
+        {"is_idle": True, "price": 1.5, "checkpoint_at": now - timedelta(minutes=7)},
         {"is_idle": True, "price": 2.0, "usage": UsageView(idle_for=600, silent_for=720)},
         {"last_failure_at": now - timedelta(minutes=2)}, {"state": "queued", "error": "no room"},
     )  # fmt: skip
@@ -406,6 +406,8 @@ def test_the_list_flags_idle_and_failing_nodes_as_their_run_does(page, monkeypat
             ["2 failing", "1 restarted", "2 idle", "1 running", "1 queued"]
         )
         expect(page.get_by_text("no work for 10m, no output for 12m")).to_be_visible()
+        expect(page.get_by_role("columnheader", name="Checkpoint")).to_be_visible()
+        expect(page.get_by_text("7m ago")).to_be_visible()
 
         page.keyboard.press("r")
 

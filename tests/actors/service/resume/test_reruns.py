@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -204,6 +205,7 @@ def test_the_job_of_init_runs_once_and_keeps_its_results_without_an_edit(user):
     assert "1 of 1 job succeeded" in user("up")
 
     assert Path("model.pt").read_text() == "worker-0\n"
+    assert tomllib.loads(Path("cluster.toml").read_text())["unattended"] == "finish"
 
 
 def test_the_job_of_init_delivers_from_a_copy_as_its_comments_say(user):
