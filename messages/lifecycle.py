@@ -60,7 +60,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     checkpoints: tuple[str, ...] = ()
     """Those of `outputs` that are also copied while the command runs."""
     checkpoint_every: timedelta | None = None
-    """The least time between two copies.  None: `CHECKPOINT_EVERY`."""
+    """The age of the copied files at which newer ones are copied.  None: `CHECKPOINT_EVERY`."""
 
     def __hash__(self) -> int:
         """It was released as hashable, which `inputs` is not."""

@@ -76,7 +76,7 @@ class RunCheckpoints:
     def _follow(self, node: ManagedNode, start: _Start, cancelled: threading.Event) -> None:
         (identity, life), provider = start, self._providers[node.record.desired.provider]
         last, topic = node.life.saved_to if node.life else "", f"checkpoints of {identity}/{life}"
-        copied_at = failed_at = -math.inf
+        written_at = failed_at = -math.inf
         pause, failures, failing_since = PROBE_S_MIN, 0, math.inf
         while not cancelled.wait(pause):
             node = self._driver.state.nodes.get(identity.node, node)
@@ -92,7 +92,7 @@ class RunCheckpoints:
                 # A large folder takes long to list.
                 pause = max(PROBE_S_MIN, min(every / 4, QUIET_S), time.monotonic() - now)
                 backoff = min(every, pause * 2 ** min(failures, 20))
-                if not has_news or now < max(copied_at + every, failed_at + backoff):
+                if not has_news or now < max(written_at + every, failed_at + backoff):
                     continue
                 origins.STAMP.set(self._provenance.stamp_of(node))
                 saved = provider.copy_checkpoints(identity, order)
@@ -105,7 +105,9 @@ class RunCheckpoints:
                     why = one_line(str(error) if isinstance(error, ProviderError) else said(error))
                     self._warn(topic, f"{identity.node}: its checkpoints are not copied: {why}")
             else:
-                last, copied_at, failures, failing_since = saved.folder, now, 0, math.inf
+                last, failures, failing_since = saved.folder, 0, math.inf
+                # Counted from the copy, the work at risk would be up to two periods.
+                written_at = time.monotonic() - saved.ago.total_seconds()
                 self._observed(identity, saved)
                 self._warn(topic, None)
         self._warn(topic, None)

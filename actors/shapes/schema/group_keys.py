@@ -270,7 +270,7 @@ class GroupKeys(TypedDict, total=False):
     checkpoint_every: Annotated[
         Duration | None,
         Key(
-            "The least time between two copies of `checkpoints`.  Default: 10m.",
+            "The age of the copied `checkpoints` at which newer ones are copied.  Default: 10m.",
             to="boot.lifecycle.checkpoint_every",
             replaces=False,
             expected=partial(expected_time, "checkpoint_every"),

@@ -1,0 +1,51 @@
+"""When checkpoints are copied, with a fake clock."""
+
+from datetime import timedelta
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from cluster_reconciler.actors.runtime.monitors import checkpoints
+from cluster_reconciler.executors.node.checkpoints import QUIET_S
+from cluster_reconciler.messages import Saved
+from tests.kits.decider.lives_kit import World, job
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+EVERY_S, TRANSFER_S, NIGHT_S = 600, 30, 7200
+
+
+class Night:
+    """The clock, the event that ends the copying, and a provider whose job saves regularly."""
+
+    def __init__(self, save_s):
+        self.save_s, self.now, self.saved_at, self.at_risk = save_s, 0.0, None, []
+
+    def wait(self, seconds):
+        self.now += seconds
+        return self.now > NIGHT_S
+
+    def has_new_checkpoints(self, _identity, _order):
+        return self.now - self.now % self.save_s != self.saved_at
+
+    def copy_checkpoints(self, _identity, order):
+        before, self.saved_at = self.saved_at or 0, self.now - self.now % self.save_s
+        self.now += TRANSFER_S
+        self.at_risk.append(self.now - before)
+        return Saved(order.life, "copy", timedelta(seconds=self.now - self.saved_at))
+
+
+@pytest.mark.parametrize("save_s", [10, 310, 540, 600])
+def test_a_lost_machine_costs_one_period_and_one_transfer(save_s, monkeypatch):
+    world, night = World(job(outputs=("ckpt",), checkpoints=("ckpt",))), Night(save_s)
+    node = world.node("g-0")
+    monkeypatch.setattr(checkpoints, "time", SimpleNamespace(monotonic=lambda: night.now))
+    monkeypatch.setattr(checkpoints, "origins", mock.Mock())
+    copies = checkpoints.RunCheckpoints((), world.cluster, mock.Mock(), mock.Mock(), mock.Mock())
+    copies._providers = {node.record.desired.provider: night}
+
+    copies._follow(node, copies._start_of(node), night)
+
+    assert max(night.at_risk) <= EVERY_S + QUIET_S + TRANSFER_S
+    assert NIGHT_S / EVERY_S <= len(night.at_risk) <= 2 * NIGHT_S / EVERY_S
