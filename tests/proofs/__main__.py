@@ -147,6 +147,7 @@ PROOFS = {
     "checkpoints": Proof(
         "copies of checkpoints that are being written", "tests.proofs.checkpoints --seed SEED"
     ),
+    "night-costs": Proof("what lost machines and finished jobs cost", "tests.proofs.night_costs"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 
