@@ -155,7 +155,7 @@ def of_file(
     starts, verb = options.verb == "up", options.verb
     if starts:
         _refuse_options(options)
-    earlier = next((run for run in runs if run.file == full_name(file) and run.is_open), None)
+    earlier = next((run for run in runs if run.is_of(full_name(file)) and run.is_open), None)
     project = _project(file, earlier if starts else None, starts=starts)
     given: dict[str, Any] = {}
     paths: dict[str, str | list[str]] = {"file": full_name(file)}
@@ -214,7 +214,7 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         _hand_over(link, run)
         with _recording():
             if starts:
-                held.enter_context(run.starting())
+                held.enter_context(run.starting(link.host_id))
         code = forward(link, verb, output)
         held.close()
         if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):

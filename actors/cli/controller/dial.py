@@ -26,7 +26,7 @@ from cluster_reconciler.actors.cli.controller.link import Broken, Link, in_backg
 from cluster_reconciler.actors.cli.controller.login import COMMAND, login_file, repeated
 from cluster_reconciler.actors.cli.controller.requests import MARK
 from cluster_reconciler.actors.control.errors import NoAnswer
-from cluster_reconciler.actors.control.run_dir.controlled import Controlled
+from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 
 QUICK_S, ANSWER_S = 10.0, 60.0
 _SCRIPT = """
@@ -98,15 +98,26 @@ def connected(run: Controlled, say: Callable[[str], None]) -> Iterator[Link]:
                 _install(run, peer, say)
                 opened.close()
                 peer, word = _greeted(run, script, opened)
-            if word != "ready":
+            state, _, host_id = word.partition(":")
+            if state != "ready":
                 raise _failure(run, _no_python(run) if word == "no-python" else word)
+            _refuse_other_host(run.host, host_id)
             link = Link(peer.fileno(), peer.fileno(), is_host=False, broken=partial(_hang_up, peer))
+            link.host_id = host_id
             opened.callback(link.reader.join)
             opened.callback(_hang_up, peer)
             yield link
     except Broken:
         cause = f"the connection to the controller {run.host} has broken"
         raise NoAnswer(f"{cause}, which stops no run there; repeat the command") from None
+
+
+def _refuse_other_host(host: str, host_id: str) -> None:
+    """It would know of no run, so `down` would succeed and `up` would start a second one."""
+    for run in controlled_runs():
+        if run.is_open and run.host == host and run.host_id not in {"", host_id}:
+            cause = f"it is another machine, account or state directory than run {run.name} has"
+            raise _failure(run, f"{cause}; if your SSH configuration has changed, put that back")
 
 
 def _hang_up(peer: socket.socket) -> None:

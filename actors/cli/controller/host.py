@@ -4,6 +4,7 @@ STATE/controller/releases/NAME/   see `installer`
 STATE/controller/mirror/PATH      what the laptop has at PATH, so relative paths stay valid
 STATE/controller/trees/HASH/      what each mirrored folder has brought
 STATE/controller/locks/HASH       see `requests.Hold`
+STATE/controller/id               a link whose target is `Controlled.host_id`
 """
 
 # ruff: noqa: PLC0415  # a command pays only for its own requests
@@ -185,10 +186,18 @@ def _request_in(stream: Stream) -> requests.Request:
     return request
 
 
+def _own_id() -> str:
+    """Empty on a disk that has always been full."""
+    path = default_state_dir() / "controller/id"
+    with suppress(OSError):
+        path.symlink_to(os.urandom(8).hex())
+    return os.readlink(path) if path.is_symlink() else ""
+
+
 def main() -> None:
     """A verb gets the main thread.  Programs that it starts must not read or write the link."""
     source, sink, nowhere = os.dup(0), os.dup(1), os.open(os.devnull, os.O_RDWR)
-    os.write(sink, f"\n{requests.MARK}ready\n".encode())
+    os.write(sink, f"\n{requests.MARK}ready:{_own_id()}\n".encode())
     for number in range(3):
         os.dup2(nowhere, number)
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -54,12 +54,19 @@ class _Standard(io.TextIOBase):
     def __init__(self, number: int, verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
         self._number, self._stream, self._mirror = number, stream, mirror
         self._is_terminal, self.encoding = verb.terminals[number], verb.encoding
+        self._descriptor = None if number else 0
+
+    def lose_reader(self) -> None:
+        """From now on it is a pipe that nobody reads."""
+        reader, writer = os.pipe()
+        os.close(reader)
+        self._descriptor = writer
 
     def isatty(self) -> bool:
         return self._is_terminal
 
     def fileno(self) -> int:
-        return super().fileno() if self._number else 0
+        return super().fileno() if self._descriptor is None else self._descriptor
 
     def readline(self, _size: int = -1, /) -> str:  # type: ignore[override]
         return os.read(0, 1024).decode(errors="replace")
@@ -78,13 +85,16 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
     os.environ.update(verb.environment)
     time.tzset()
     OF_THE_LAPTOP.update(verb.local_runs)
-    sys.stdin, sys.stdout, sys.stderr = (_Standard(n, verb, stream, mirror) for n in range(3))
+    standard = [_Standard(number, verb, stream, mirror) for number in range(3)]
+    sys.stdin, sys.stdout, sys.stderr = standard
     (answers, keyboard), code = os.pipe(), None
     os.dup2(answers, 0)
 
     def from_laptop() -> None:
         for message in stream.pieces():
-            if message != requests.INTERRUPT:
+            if message == requests.READER_GONE:
+                standard[1].lose_reader()
+            elif message != requests.INTERRUPT:
                 os.write(keyboard, message)
             elif code is None:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)

@@ -117,6 +117,8 @@ class Link:
         self.streams: dict[int, Stream] = {}
         self.accepted = SimpleQueue[Stream]()
         self.is_broken = threading.Event()
+        self.host_id = ""
+        """See `Controlled`."""
         self._source, self._sink, self._is_host, self._broken = source, sink, is_host, broken
         self._numbers, self._writing = count(1), threading.Lock()
         self.reader = in_background(self._read)

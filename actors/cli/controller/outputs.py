@@ -123,8 +123,11 @@ def key_of(folder: str) -> str:
 
 
 def look(link: Link, run: Controlled) -> Found:
-    """Raises ControlError and Broken."""
-    return requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
+    """A folder that has no origin and is here too has come from here, as an input or with the
+    code.  Raises ControlError and Broken."""
+    found = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
+    results = [one for one in found.results if one.origin or not os.path.lexists(one.folder)]
+    return msgspec.structs.replace(found, results=results)
 
 
 def is_over(link: Link, run: Controlled) -> bool:
@@ -153,7 +156,9 @@ def _is_success(result: Result) -> bool:
 
 
 def _note_of(result: Result) -> Path:
-    return default_state_dir() / "controllers/home" / sha256(ascii(result.key).encode()).hexdigest()
+    """The folders of one fetch, as in `incomplete` and `rescued`, differ only in their time."""
+    text = ascii((result.key, result.origin and result.origin["fetched_at"]))
+    return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
 
 
 def bring_home(

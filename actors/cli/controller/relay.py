@@ -41,7 +41,11 @@ def forward(link: Link, verb: requests.Verb, output: Output) -> int:
 
 
 def _relay(stream: Stream, output: Output) -> int:
-    while output.failure is None:
+    is_told = False
+    while True:
+        if output.failure and not is_told:  # The verb decides whether that ends it.
+            is_told = True
+            in_background(stream.write, requests.READER_GONE)
         try:
             number, text = json.loads(stream.read(LOOK_S))
         except Empty:
@@ -55,7 +59,6 @@ def _relay(stream: Stream, output: Output) -> int:
             output.say(text, end="", fit=text.endswith("\n"))
             if not text.endswith("\n"):  # A question.  Other input stays with the shell.
                 in_background(_answer, stream)
-    return 0  # `main` takes the code from the failure.
 
 
 def _answer(stream: Stream) -> None:

@@ -12,9 +12,9 @@ from cluster_reconciler.actors.control import errors
 T = TypeVar("T")
 MARK = "cluster-reconciler-controller:"
 """Begins the host's first line.  What comes before it is from a login script."""
-EXIT, INTERRUPT = 0, b"\x03"
+EXIT, INTERRUPT, READER_GONE = 0, b"\x03", b"\x04"
 """For a `Verb`, the host sends pairs: 1 or 2 with text for that stream, or `EXIT` with the code.
-The laptop sends lines that answer a question, or `INTERRUPT`."""
+The laptop sends lines that answer a question, `INTERRUPT` or `READER_GONE`."""
 
 
 class _Request(Struct, frozen=True, tag=True):

@@ -3,6 +3,7 @@
 # ruff: noqa: PLC0415  # see above
 
 import os
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -90,11 +91,24 @@ def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Ver
         host, _, name = _keys_in(file, reads_all=bool(runs))
         if options.verb == "up" and (why := why_not_at(host, full_name(file), name)):
             raise RequestRefused(why)
+        if options.verb == "up" and not options.run:
+            _refuse_if_moved(full_name(file), name, runs)
         if host and files[1:]:
             raise RequestRefused(f"{file} names a controller, which is asked alone; name only it")
         if host:
             return _later("of_file", words, file, runs)
     return None
+
+
+def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
+    """The host still has the project at its old path, and would take this one for another."""
+    for run in (one for one in runs if one.is_open and one.file and name in one.names):
+        if file not in run.applied and not any(map(os.path.exists, (run.file, *run.applied))):
+            raise RequestRefused(
+                f"run {name} was started on {run.host} as {run.file}, which is gone; move the "
+                f"project back, or use `wait` or `down` with `-r {shlex.quote(name)}`, which "
+                "bring the outputs to the old place"
+            )
 
 
 def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
@@ -128,6 +142,8 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
     found = [run for run in found if run.is_open] or found[:1]
     if project and not (found and found[0].is_open) and not (name and found):
         host, python, own = _keys_in(str(project))
+        if host and not name and options.verb != "apply":
+            _refuse_if_moved(str(project), own, runs)
         if host and name in {None, own} and not (found and found[0].host == host):
             found = [Controlled(host, python, str(project), names=(own,) * bool(own))]
     if len({run.host for run in found}) > 1:
@@ -157,7 +173,7 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
     """As `selection` chooses among the runs of one machine."""
     folders = {here, project and project.parent}
     rules: list[Callable[[Controlled], bool]] = [
-        lambda run: run.file == str(project) and run.is_open,
+        lambda run: run.is_of(str(project)) and run.is_open,
         lambda run: bool(run.file) and bool({Path(run.file).parent, Path(run.directory)} & folders),
         lambda run: not project and Path(run.directory) == here,
         lambda run: bool(here and not project and run.file) and run.is_open,

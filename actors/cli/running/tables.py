@@ -48,7 +48,7 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
             run.state,
             _nodes_of(run),
             *_money(run.spend)[:money],
-            f"{run.pid} on {run.other_host}" if run.other_host else run.pid,
+            f"{run.pid or '-'} on {run.other_host}" if run.other_host else run.pid,
             _age(run.started_at, now),
             _unattended(run),
             run.file or _PROGRAM,

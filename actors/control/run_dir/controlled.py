@@ -49,8 +49,11 @@ class Controlled(Struct, frozen=True):
     clouds: tuple[str, ...] = ()
     applied: tuple[str, ...] = ()
     """The shape files that the user has named.  The host cannot have another one read."""
+    host_id: str = ""
+    """Of the host's state directory, since a name may come to lead elsewhere."""
     is_open: bool = False
     saved_at: float = 0.0
+    """When it was opened or closed."""
 
     @property
     def path(self) -> Path:
@@ -63,19 +66,23 @@ class Controlled(Struct, frozen=True):
         """For `--run`."""
         return self.names[0] if self.names else ""
 
+    def is_of(self, file: str) -> bool:
+        """Also where `apply` has handed the run to a project that was moved."""
+        return file == self.file or (file in self.applied and not os.path.exists(self.file))
+
     def save(self) -> None:
         """It outlasts a power cut when this returns.  Raises OSError."""
         from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
 
         self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
-        text = json.dumps(msgspec.to_builtins(self) | {"saved_at": time.time()})
+        text = json.dumps(msgspec.to_builtins(self))
         new = self.path.with_suffix(f".{os.getpid()}")
         write_synced(new, os.O_CREAT | os.O_TRUNC, text.encode())
         new.replace(self.path)
         sync_folder(self.path.parent, is_optional=True)
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
+    def starting(self, host_id: str) -> Iterator[None]:
         """Opens the record, which nothing closes during the block.  Raises OSError, and
         RequestRefused if a start elsewhere has come first."""
         with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
@@ -83,7 +90,7 @@ class Controlled(Struct, frozen=True):
                 name = "" if self.name in map(str, self.run_ids) else self.name
                 if why := why_not_at(self.host, self.file, name):
                     raise RequestRefused(why)
-                replace(self, is_open=True).save()
+                replace(self, host_id=host_id, is_open=True, saved_at=time.time()).save()
             yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
@@ -92,7 +99,7 @@ class Controlled(Struct, frozen=True):
         with suppress(OSError), lock:
             for now in controlled_runs():
                 if now.is_open and (now.path, now.host) == (self.path, self.host) and is_over(now):
-                    replace(now, is_open=False).save()
+                    replace(now, is_open=False, saved_at=time.time()).save()
 
 
 @contextmanager

@@ -56,6 +56,7 @@ from cluster_reconciler.executors.providers.common.staging import (
     remove_unless_held,
     subtract,
 )
+from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.synced import sync_folder
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, NotFetched
 
@@ -391,7 +392,8 @@ class Transfer:
             advice = "check that folder"
             if error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 size = f" for {self.total / 1e6:.1f} MB" if self.total > 0 else ""
-                advice = f"make room on that disk{size}"
+                disk = "the controller's disk" if is_controller() else "that disk"
+                advice = f"make room on {disk}{size}"
             elif error.errno == errno.ENOENT and self.staged:
                 advice = f"files were removed from {self.staged} meanwhile"
             elif error.errno in {errno.EEXIST, errno.ENOTDIR} and error.filename:

@@ -73,6 +73,15 @@ def test_a_run_does_not_move_with_its_key(file, capfd, words, key):
     assert "`gc --forget lab1`" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("words", ["up", "up -d --failed", "down", "wait"])
+def test_a_moved_project_is_not_taken_for_one_without_a_run(file, capfd, words):
+    started(file.parent / "old/cluster.toml")
+    file.write_text(FAR)
+
+    assert main(words.split()) == 2
+    assert "move the project back" in capfd.readouterr().err
+
+
 def test_gc_leaves_a_controllers_machines_alone_until_it_is_forgotten(file, capfd):
     started(file)
     assert is_kept_elsewhere(7)
@@ -98,7 +107,9 @@ def test_python_neither_starts_nor_reaches_such_a_run(file):
 def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the_host(
     file, tmp_path
 ):
-    Controlled("lab1", file="/other.toml", secret_files={f"{tmp_path}/its.env": ""}).save()
+    Controlled(
+        "lab1", file="/other.toml", secret_files={f"{tmp_path}/its.env": ""}, is_open=True
+    ).save()
     (tmp_path / "its.env").write_text("A=1")
     for name in "a.py", ".env", "key", ".aws/credentials", "outputs/w-0/a", "sets/a", "sets/.env":
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -128,10 +139,10 @@ def test_the_mirror_has_what_the_file_names_but_no_secret_account_or_path_of_the
 def test_a_start_keeps_its_record_open_and_another_host_out(file):
     run = Controlled("lab1", file=str(file), names=("train",))
 
-    with run.starting():
+    with run.starting(""):
         run.close_if(lambda _: True)
         other = Controlled("lab2", file="/copy.toml", names=("train",))
-        with pytest.raises(RequestRefused, match="cannot move"), other.starting():
+        with pytest.raises(RequestRefused, match="cannot move"), other.starting(""):
             pass
     assert [(one.host, one.is_open) for one in controlled_runs()] == [("lab1", True)]
 

@@ -4,11 +4,12 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 
 import pytest
 
 from tests.kits.cli.process_kit import until
-from tests.kits.ssh.controller import laptop_in
+from tests.kits.ssh.controller import PROGRAM, laptop_in
 
 pytestmark = pytest.mark.proof
 
@@ -62,6 +63,32 @@ def test_a_host_that_is_off_starts_nothing_here_and_after_its_reboot_up_takes_ov
     assert f"`up -d {laptop.project}/cluster.toml` takes over" in laptop("status", code=1).said
     go.touch()
     laptop("up")
+    assert laptop.outputs("result") == {"job-0": "s3cret"}
+
+
+def test_a_name_that_leads_to_another_host_ends_and_starts_nothing(laptop, go):
+    laptop("up", "-d")
+    before = laptop.lab.config.read_text()
+    laptop.lab.configure_first(f"Host h0\n Port {laptop.lab.host().port}")
+    try:
+        for verb in "down", "up":
+            assert "another machine" in laptop(verb, code=1).stderr
+    finally:
+        laptop.lab.config.write_text(before)
+    go.touch()
+
+    laptop("wait")
+
+    assert laptop.outputs("result") == {"job-0": "s3cret"}
+
+
+def test_a_closed_pipe_does_not_cut_a_verb_short(laptop, go):
+    edit(laptop, "until", "sleep 2; until")
+    go.touch()
+    line = ["sh", "-c", '"$@" up 2>&1 | true', "sh", *PROGRAM]
+
+    subprocess.run(line, cwd=laptop.project, env=os.environ | laptop.env, check=True, timeout=100)
+
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 

@@ -69,6 +69,19 @@ def test_the_mirror_of_another_file_neither_replaces_nor_removes_a_result(laptop
     laptop("up", "data.toml")
 
 
+def test_an_input_among_the_outputs_does_not_come_back_as_a_result(laptop, go):
+    laptop.write("outputs/base-1/weights", "old")
+    edit(laptop, "restart", 'inputs = { base = "outputs/base-1" }\nrestart')
+    laptop("up", "-d")
+    laptop.write("outputs/base-1/weights", "newer")
+    go.touch()
+
+    laptop("wait")
+
+    assert laptop.outputs("weights") == {"base-1": "newer"}
+    assert laptop.outputs("result") == {"job-0": "one"}
+
+
 def test_a_second_laptop_with_the_same_path_takes_nothing_away(laptop, go):
     second = {"XDG_STATE_HOME": f"{laptop.state}-second"}
     laptop("up", "-d")
@@ -136,6 +149,7 @@ def test_up_brings_the_results_of_an_ended_run_home_and_repeats_nothing(laptop, 
     await_end(laptop)
     if case == "after a week":
         (laptop.there / "ended-runs").rename(laptop.there / "forgotten")
+    laptop("apply", "-y", code=2)
 
     said = laptop("up", "-d", code=2).stderr
 
@@ -144,6 +158,18 @@ def test_up_brings_the_results_of_an_ended_run_home_and_repeats_nothing(laptop, 
     assert starts.read_text() == "\n"
     laptop("up")
     assert starts.read_text() == "\n\n"
+
+
+def test_a_run_that_was_handed_to_a_moved_project_is_not_repeated(laptop, go):
+    laptop("up", "-d")
+    laptop.project = laptop.project.rename(laptop.project.with_name("moved"))
+    laptop("apply", "-y", "-r", "train", "cluster.toml")
+    go.touch()
+    await_end(laptop)
+
+    assert "nothing was started" in laptop("up", code=2).stderr
+
+    assert laptop.outputs("result") == {"job-0": "one"}
 
 
 def test_up_starts_at_once_after_a_run_in_which_nothing_has_succeeded(laptop, go):
@@ -259,7 +285,7 @@ def test_checkpoints_come_home_and_wait_takes_over_after_a_reboot(laptop, go):
         (laptop.host.home / ".ssh").unlink()
 
 
-def test_the_keys_of_ec2_stay_in_memory(shared_lab, tmp_path):
+def test_rescued_files_come_home_and_the_keys_of_ec2_stay_in_memory(shared_lab, tmp_path):
     with project_at_ec2(tmp_path / "cloud") as project:
         known = (f"{k}={v}" for k, v in project.cloud.variables.items() if "ACCESS" not in k)
         line = f'exec env {" ".join(known)} sh -c "$SSH_ORIGINAL_COMMAND"'
@@ -268,9 +294,15 @@ def test_the_keys_of_ec2_stay_in_memory(shared_lab, tmp_path):
             table = f"[providers.ec2]\nregion = '{REGION}'\n{project.settings}"
             laptop.write("cluster.toml", text + table)
             laptop.write("input", "rented")
+            edit(laptop, "cp input", "cp input model; cp input")
+            edit(laptop, '["result"]', '["result", "modle"]')
+            laptop.write("outputs/rescued", "in the way")
 
-            laptop("up", "-y")
+            laptop("up", "-y", code=1)
+            (laptop.project / "outputs/rescued").unlink()
+            laptop("wait")
 
+            assert (laptop.project / "outputs/rescued/job-0/model").read_text() == "rented"
             assert laptop.outputs("result") == {"job-0": "rented"}
             files = (one for one in laptop.host.home.rglob("*") if "releases" not in one.parts)
             assert [f for f in files if f.is_file() and SECRET.encode() in f.read_bytes()] == []
