@@ -90,7 +90,8 @@ class GroupKeys(TypedDict, total=False):
     min_duration: Annotated[
         timedelta | float | str | None,
         Key(
-            "How far away the offer's end date must be, at which the machine stops.  Default: 24h.",
+            "How far away the offer's end date must be, at which the machine stops.  Default: 24h, "
+            'or 168h with unattended = "finish".',
             to="shape.options.min_duration",
             default=as_text(requirements.DURATION_S),
             expected=above_zero,

@@ -3,9 +3,9 @@
 import json
 import re
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.machines import (
@@ -59,10 +59,12 @@ class VastMachines:
         load_timeout: float,
         settle_time: float,
         key_fault: ProviderError | None = None,
+        finishes_jobs: bool = False,
     ) -> None:
         """`key` is the file of the private key, and the public key.  `key_fault`: why it cannot be
         used, so that nothing may be rented.  Times are seconds."""
         self._key_fault = key_fault
+        self._requirements = partial(requirements_of, finishes_jobs=finishes_jobs)
         self._api, self._public_key, self.settle_time = api, key[1], settle_time
         self._penalty, self.close = PENALTY_S / rate_factor, api.close
         pace = Pace(
@@ -91,7 +93,7 @@ class VastMachines:
         """See `Sells`."""
         if self._key_fault:
             raise ProviderError(str(self._key_fault), retry_after=USER_S, needs_user=True)
-        offers = self._market.offers(requirements := requirements_of(shape))
+        offers = self._market.offers(requirements := self._requirements(shape))
         self._found[requirements] = len(offers)
         return offers
 
@@ -109,14 +111,14 @@ class VastMachines:
             if refused.status in {404, 410} or "no_such_ask" in refused.words or is_outbid:
                 raise OfferGone(f"somebody else has taken offer {offer.id}") from None
             raise refused if refused.error.needs_user else self._bad_offer(order, refused) from None
-        self._refused.pop(requirements_of(order.shape), None)
+        self._refused.pop(self._requirements(order.shape), None)
         if not isinstance(made := answer.get("new_contract"), int):
             raise unclear("the answer of Vast.ai names no instance")
         return str(made)
 
     def _bad_offer(self, order: Order, refused: Refused) -> OfferGone:
         """The answer does not tell whether the offer or the request is at fault."""
-        requirements, words = requirements_of(order.shape), re.sub("[0-9]+", "", refused.words)
+        requirements, words = self._requirements(order.shape), re.sub("[0-9]+", "", refused.words)
         earlier = self._refused.setdefault(requirements, {})
         earlier[order.offer.id] = words
         alike = [*earlier.values()].count(words)
@@ -128,7 +130,7 @@ class VastMachines:
         return OfferGone(reason, retry_after=USER_S, needs_user=True)
 
     def _request(self, order: Order) -> Row:
-        shape, requirements = order.shape, requirements_of(order.shape)
+        shape, requirements = order.shape, self._requirements(order.shape)
         text = label.label_of(order.name, {**shape.provider_labels, **order.tags})
         if (over := len(text) - label.LENGTH_MAX) > 0:
             cause = f"its label is {over} characters too long for Vast.ai"
@@ -242,10 +244,14 @@ class VastMachines:
         """See `Diagnoses`."""
         fault = self._key_fault
         own = [Finding("ssh_key", "error", *fault.cause_and_advice())] if fault else []
-        return [*own, *_diagnose(self._api, self._market, groups)]
+        search = cache(self._market.offers)
+        found = _diagnose(self._api, lambda shape: search(self._requirements(shape)), groups)
+        return [*own, *found]
 
 
-def _diagnose(api: Api, market: Market, groups: Sequence[RunNodeGroupSpec]) -> Iterator[Finding]:
+def _diagnose(
+    api: Api, search: Callable[[DesiredNodeShape], list[Offer]], groups: Sequence[RunNodeGroupSpec]
+) -> Iterator[Finding]:
     """Checks the key, the offers of each group, and the credit.  It changes nothing."""
     try:
         with suppress(Throttled):  # A reconciler of this account is listing.
@@ -255,11 +261,11 @@ def _diagnose(api: Api, market: Market, groups: Sequence[RunNodeGroupSpec]) -> I
         yield _failed("credentials", error)
         return
     yield Finding("credentials", "ok", "Vast.ai accepts the API key")
-    search, per_hour = cache(market.offers), 0.0
+    per_hour = 0.0
     for group in groups:
         topic, wanted = f"offers for {group.group_id}", group.at_once
         try:
-            prices = [offer.price or 0 for offer in search(requirements_of(group.shape))]
+            prices = [offer.price or 0 for offer in search(group.shape)]
         except ProviderError as error:
             yield _failed(topic, error)
             continue

@@ -72,6 +72,7 @@ class VastProvider(MachinesProvider):
             Api(url, key),
             login,
             key_fault=key_fault,
+            finishes_jobs=bool(others.get("finishes_jobs")),
             rate_factor=rate_factor,
             load_timeout=duration("load_timeout", load_timeout, above=timedelta(0)).total_seconds(),
             settle_time=duration("settle_time", settle_time).total_seconds(),

@@ -16,7 +16,8 @@ from cluster_reconciler.messages.money import MAX_PRICE
 URL = "https://console.vast.ai"
 DISK_GB, DISK_GB_MIN = 20, 8
 IMAGE_MAX = 1024
-DURATION_S = 24 * 3600.0
+DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
+"""The default of `min_duration`.  With "finish", a result may wait on its machine for days."""
 PORTS_MAX = 63
 """An instance has at most 64, and SSH takes one."""
 NO_GANG = (
@@ -91,9 +92,10 @@ class Requirements(Struct, frozen=True):
     conditions: tuple[Requirement, ...]
 
 
-def requirements_of(shape: DesiredNodeShape) -> Requirements:
+def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> Requirements:
     """Raises ProviderError."""
-    options = VastOptions.of(shape.options)
+    default = {"min_duration": str(FINISH_DURATION_S)} if finishes_jobs else {}
+    options = VastOptions.of({**default, **shape.options})
     gpu = parse_gpu(options.gpu) if options.gpu else (None, 0)
     if gpu is None:
         raise _wrong("gpu", EXPECTED, options.gpu)

@@ -433,6 +433,20 @@ def test_the_diagnosis_covers_key_offers_and_credit(fake, key, credit, count, le
     assert not fake.calls("create")
 
 
+@pytest.mark.parametrize(
+    ("finishes", "options", "days"),
+    [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
+)
+def test_a_result_that_may_wait_gets_a_machine_that_lasts_a_week(fake, finishes, options, days):
+    fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]
+    provider = VastProvider(finishes_jobs=finishes, **fake.settings())
+
+    cheapest = provider._vast.offers(shape(**options))[0]
+    provider.close()
+
+    assert cheapest.id == str(1000 + days)
+
+
 def file(group, name="w"):
     return f'[providers.vast]\nimage = "a"\n[groups.{name}]\nprovider = "vast"\n{group}\n'
 
