@@ -15,7 +15,7 @@ PAUSES = (5.0, 31.0, 121.0, 400.0)
 """Seconds that a slow call takes."""
 RETRY_AFTER = 90.0
 GARBAGE = (
-    17, "yes", ["a", "list"], {"lease": None}, msg.LeaseFacts("p0", "\ud800"), msg.LeaseCreated(17),
+    1.7, "yes", ["a", "list"], {"lease": None}, msg.LeaseFacts("p0", "\ud800"), msg.LeaseCreated(17),
 )  # fmt: skip
 ERRORS = {
     "refused": lambda: ProviderError("try later"),

@@ -31,6 +31,8 @@ class NightLaws(Laws):
         """The same for its fetches."""
         self._saved_by_file = {}
         """The same, at the time of each state file."""
+        self._brought_by_file = {}
+        """`_brought` at that time."""
         self._dropped = set()
         """Nodes that have been out of the shape, and so may begin from scratch."""
         self._brought, self._exited = set(), set()
@@ -83,6 +85,7 @@ class NightLaws(Laws):
     def written(self, stored):
         super().written(stored)
         self._saved_by_file[id(stored)] = dict(self._saved)
+        self._brought_by_file[id(stored)] = set(self._brought)
 
     def killed(self, stored):
         """A report that came after the last write is lost with its process."""
@@ -93,6 +96,7 @@ class NightLaws(Laws):
         super().forgotten(stored)
         self._saved, self._is_disturbed = {}, True
         self._forgotten = {*self._world.disks.home}
+        self._unanswered |= self._brought - self._brought_by_file.get(id(stored), set())
         for entry in stored.attempts if stored else ():
             identity = msg.AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
             latest = self._world.provider.lives._latest.get(identity)
