@@ -24,6 +24,8 @@ LOOP_FAILURES, LOOP_TIME = 3, timedelta(hours=1)
 """So many failures of one node within this time are a crash loop."""
 REMOVAL_FAILURES = 5
 """Fewer failed calls are common, and pass by themselves."""
+SILENCE_TIME = timedelta(minutes=10)
+"""A host that is silent for less may only be rebooting."""
 _HOUR_S = 3600.0
 _OUTPUT_MAX = 600
 _FOLDERS = re.compile(r'(?<=File ")/[^"]{20,}(?=/[^/"]+/[^/"]+")')
@@ -49,6 +51,8 @@ class Alerts:
         self._failures: dict[str, _Failures] = {}
         self._removals: Counter[str] = Counter()
         """The failed calls of each node whose machine is being removed."""
+        self._silent_since: dict[str, datetime] = {}
+        """For each of the status's `silent_hosts`."""
 
     def hear(self, event: ClusterEvent) -> None:
         """Any event of the cluster."""
@@ -84,9 +88,7 @@ class Alerts:
             lines = head, _tally(status), *self._cause(status, failed[0])
             yield _about("job_failed", failed, *lines)
         yield from self._crash_loop(status)
-        if stalls:
-            counts = {f"{stall.group} {status.generation}": 1 for stall in stalls}
-            yield Alert("stalled", (*map(str, stalls),), counts, (*(s.node for s in stalls),))
+        yield from self._stalled(status, stalls)
         if blocked:
             yield Alert("no_machines", (blocked, "the run goes on, and keeps asking"), _ONCE)
         yield from of_budget(status.run.spend)
@@ -100,6 +102,16 @@ class Alerts:
             head = f"the machine of {_names(stuck)} cannot be removed{_price(stuck)}"
             cause = stuck[0].last_failure or ""
             yield _about("machines_left", stuck, head, cause, "the reconciler keeps trying")
+
+    def _stalled(self, status: RunStatus, stalls: Sequence[Stall]) -> Iterator[Alert]:
+        known, now = self._silent_since, status.at
+        self._silent_since = {text: known.get(text, now) for text in status.silent_hosts or ()}
+        hosts = [text for text, since in self._silent_since.items() if now - since >= SILENCE_TIME]
+        if stalls or hosts:
+            keys = *(f"{stall.group} {status.generation}" for stall in stalls), *hosts
+            waiting = (node.node for node in status.nodes if hosts and node.state == "unreachable")
+            nodes = *(stall.node for stall in stalls), *waiting
+            yield Alert("stalled", (*map(str, stalls), *hosts), dict.fromkeys(keys, 1), nodes)
 
     def _crash_loop(self, status: RunStatus) -> Iterator[Alert]:
         looping = {

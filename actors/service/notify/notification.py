@@ -24,7 +24,7 @@ Held = Mapping[str, int]
 _OCCURRENCES = {
     "job_failed": "failed job",
     "crash_loop": "failed start",
-    "stalled": "stalled update",
+    "stalled": "stall",
     "no_machines": "refused rental",
     "idle": "idle node",
     "machines_left": "failed removal",

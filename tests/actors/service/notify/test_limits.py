@@ -26,9 +26,10 @@ class Night:
     def hear(self, kind, node="w-0"):
         self.alerts.hear(ClusterEvent(self.now, kind, node, 1, "exited with code 1"))
 
-    def look(self, *nodes, blocked=None):
+    def look(self, *nodes, blocked=None, silent=()):
         """And then a minute passes."""
-        found = self.alerts.of_running(RunStatus(RUN, self.now, nodes=nodes), (), blocked)
+        status = RunStatus(RUN, self.now, nodes=nodes, silent_hosts=silent)
+        found = self.alerts.of_running(status, (), blocked)
         passed = self.deduplicator.passed(found, self.now)
         self.told += [(self.minute, alert.event, sum(held.values())) for alert, held in passed]
         self.minute += 1
@@ -140,6 +141,14 @@ def test_what_comes_back_is_told_again_but_not_within_the_pause():
     for minute in range(20):
         night.look(node(), blocked=None if minute == 3 else "no credit")
     assert night.told == [(0, "no_machines", 0), (10, "no_machines", 1)]
+
+
+def test_a_host_that_stays_silent_is_told_of_once_and_a_reboot_is_not():
+    night = Night()
+    for minute in range(200):
+        is_silent = minute < 8 or minute >= 20
+        night.look(node(), silent=("gpu1 does not answer",) if is_silent else ())
+    assert night.told == [(30, "stalled", 0)]
 
 
 def test_a_paid_machine_that_cannot_be_removed_is_told_of_while_the_run_goes_on():
