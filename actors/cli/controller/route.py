@@ -65,6 +65,8 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
         return _later("run", words) if options.controller else None
     if options.verb == "gc" and {*options.forget} & {run.host for run in runs}:
         return _later("forget", runs)
+    if options.verb == "gc" and not options.files and _lacks_nodes_on(options.forget):
+        options.run, options.names = None, []  # So the controller of this folder's run is asked.
     if "run" in options and options.verb != "up":
         chosen, names = _chosen(options, runs), options.names if options.verb == "apply" else []
         files = [word for word in names if word.lower().endswith(_SUFFIXES)]
@@ -80,6 +82,13 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
     if options.verb == "up" and options.finish:
         return None
     return _of_files(words, options, runs)
+
+
+def _lacks_nodes_on(hosts: list[str]) -> bool:
+    """Whether there are hosts, and this machine has given up no node on them."""
+    from cluster_reconciler.executors.providers.common.abandoned import given_up
+
+    return bool(hosts) and not any(node.login.host in hosts for node in given_up())
 
 
 def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Verb | None:

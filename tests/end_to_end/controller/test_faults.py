@@ -111,6 +111,26 @@ def test_the_record_stays_until_the_outputs_are_home(laptop, go):
     assert str(laptop.state) in json.loads(laptop("status", "--json").stdout)["run"]["folder"]
 
 
+def test_a_dead_host_of_the_run_is_forgotten_as_the_controller_advises(laptop):
+    # given a run that has ended without a host that died
+    worker = laptop.lab.host()
+    laptop.write(
+        "cluster.toml",
+        f'controller = "h0"\n[providers.ssh]\nhosts = ["{worker.name}"]\n'
+        f'ssh_config = "{laptop.lab.config}"\n'
+        '[groups.w]\nprovider = "ssh"\ncommand = "exec sleep 1000"\n',
+    )
+    laptop("up", "-d")
+    worker.power_off()
+    until(lambda: "does not answer" in laptop("status").said)
+    laptop("hosts", "gone", worker.name, code=4)  # No other host has room.
+    assert f"`gc --forget {worker.name}`" in laptop("down").said
+
+    # when, then
+    assert "is forgotten, with w-0" in laptop("gc", "--forget", worker.name).said
+    assert "no node was given up" in laptop("gc", "--forget", worker.name, code=2).said
+
+
 def test_a_run_that_is_up_here_does_not_start_there_too(laptop, go):
     edit(laptop, "controller", "# controller")
     laptop("up", "-d")
