@@ -113,7 +113,7 @@ def start_training(project, torch, steps):
     for name in ("train.py", "requirements.txt"):
         shutil.copy(EXAMPLE / name, project.folder)
     project.write(
-        f"unattended = '5m'\n{(EXAMPLE / 'cluster.toml').read_text()}\nargs = ['--steps', '{steps}']\n"
+        f"{(EXAMPLE / 'cluster.toml').read_text()}\nargs = ['--steps', '{steps}']\n"
         f"env.PYTHONPATH = '{torch}'\nenv.PIP_NO_INDEX = '1'"
     )
     project.up()

@@ -114,6 +114,7 @@ class Rig:
         driver.state = ClusterState(0, place.next_attempt, dict(place.nodes))
         driver.desired = self.setting.shapes[place.wanted]
         driver.queued = False
+        driver._handled_at = place.now  # A jump from another place is no standstill.
         self.told = list(place.unread)
 
     def after_news(self, place, news):
