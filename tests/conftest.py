@@ -57,7 +57,7 @@ def pytest_xdist_auto_num_workers(config):
     for about two thirds of their time."""
     if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
         return None
-    return len(os.sched_getaffinity(0)) + (4 if config.option.markexpr.startswith("slow") else 2)
+    return len(os.sched_getaffinity(0)) + (3 if config.option.markexpr.startswith("slow") else 2)
 
 
 @pytest.hookimpl(wrapper=True)

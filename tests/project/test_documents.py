@@ -33,7 +33,8 @@ FILE = re.compile(r"# (\w+\.\w+)\n")
 """Begins a block that the reader saves under this name."""
 SET_UP = "python3 -m venv .venv && "
 """Begins the two commands of the README that make an environment. `.ci/run` runs those."""
-SECONDS_MAX = 60
+SECONDS_MAX = 240
+"""Only ends a hang: the longest page needs 11 s of processor time, and shares the processors."""
 
 
 def headings(document):
@@ -72,6 +73,7 @@ RUNS = [
 ]
 
 
+@pytest.mark.timeout(SECONDS_MAX + 30)
 @pytest.mark.parametrize(("document", "words"), RUNS)
 def test_commands_and_snippets_run_and_leave_no_lease(document, words, tmp_path):
     work, state = tmp_path / "work", tmp_path / "state"

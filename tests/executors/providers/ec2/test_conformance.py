@@ -6,13 +6,26 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import MachinesProvider
-from cluster_reconciler.executors.conformance import ProviderLaws, Subject, check
+from cluster_reconciler.executors.conformance import LAWS, Subject, check, machine_laws
 from cluster_reconciler.executors.machines import Pace
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION
 from tests.kits.clouds.rack import Rack
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.slow
+
+OF_THE_CLOUD = [
+    *(law for law in LAWS if hasattr(machine_laws, f"law_{law}")),
+    "a_node_joins",
+    "a_start_on_a_destroyed_machine_fails",
+    "a_secret_is_in_no_answer",
+    "a_secret_is_in_no_error",
+    "a_running_life_is_taken_over",
+    "outputs_are_fetched",
+]
+ON_A_MACHINE = [law for law in LAWS if law not in OF_THE_CLOUD]
+"""These concern code that all rented machines share, so CI checks them at the fake Vast.ai."""
 
 
 def hasty_machines():
@@ -33,13 +46,17 @@ def test_the_law_for_the_four_methods_holds(tmp_path):
         check("list_compares_every_tag", Subject(hasty_machines, shape_of()))
 
 
-class TestEc2(ProviderLaws):
-    @pytest.fixture
-    def subject(self, tmp_path, monkeypatch):
-        monkeypatch.setattr(
-            "cluster_reconciler.executors.providers.remote.machines.addresses.GAP_S", 0.05
-        )
-        with Rack(tmp_path / "rack") as rack, cloud_in(tmp_path, rack) as cloud:
-            cloud.lag = 0.1
-            yield Subject(hasty_provider, shape_of(join_after=0.2), 30, 0.2)
-            assert not cloud.billing()
+@pytest.fixture
+def subject(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "cluster_reconciler.executors.providers.remote.machines.addresses.GAP_S", 0.05
+    )
+    with Rack(tmp_path / "rack") as rack, cloud_in(tmp_path, rack) as cloud:
+        cloud.lag = 0.1
+        yield Subject(hasty_provider, shape_of(join_after=0.2), 30, 0.2)
+        assert not cloud.billing()
+
+
+@pytest.mark.parametrize("law", [*OF_THE_CLOUD, *proofs(*ON_A_MACHINE)])
+def test_the_law_holds(subject, law):
+    check(law, subject)
