@@ -237,8 +237,9 @@ def outage(project, seconds):
 
 
 def subject():
+    """Each law has its own provider, and a listing costs kubectl 0.14 s of processor time."""
     shape = DesiredNodeShape(image=IMAGE, options={"join_after": "0.2"})
-    return Subject(lambda: KubernetesProvider(unattended=60), shape, 60, 0.5)
+    return Subject(lambda: KubernetesProvider(unattended=60, poll_interval=1.5), shape, 60, 0.5)
 
 
 @pytest.fixture
