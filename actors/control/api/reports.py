@@ -186,6 +186,8 @@ class NodeView(Struct, frozen=True, gc=False):
     """When its command wrote them."""
     is_torn: bool = False
     """The checkpoints among its `outputs` may be cut short, so they are not put back."""
+    values: dict[str, str] = {}
+    """Its row of the group's `matrix`."""
 
     def __post_init__(self) -> None:
         if self.wait_kind is None and self.waits_for:  # It is from an older reconciler.
