@@ -177,7 +177,9 @@ class Parser(argparse.ArgumentParser):
         try:
             import shtab  # noqa: PLC0415  # optional, no verb needs it
         except ModuleNotFoundError:
-            self.error("--completion needs the package shtab: `pip install shtab`")
+            from cluster_reconciler.executors.providers import extras  # noqa: PLC0415  # slow
+
+            self.error(f"--completion needs the package shtab: `{extras.install_command('shtab')}`")
         if shell == "bash":  # bash itself completes and quotes file names.
             name = PROGRAM.replace("-", "_")
             script = shtab.complete(self, shell, root_prefix=name).rstrip("\n")

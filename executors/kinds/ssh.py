@@ -146,7 +146,7 @@ class _Ssh(Kind):
         remedy = f"give the jobs parallel or after, {_ADD_CAPACITY}" if has_jobs else _ADD_CAPACITY
         capacities.setdefault(frozenset(hosts), _capacity(hosts, hosts, settings))
         for names, capacity in capacities.items():
-            inside = {groups[path].group_id for path, its in chosen.items() if its <= names}
+            inside = _must_fit([groups[path] for path, its in chosen.items() if its <= names])
             if (nodes := usage.most_at_once(lambda g: g.group_id in inside)) > capacity:  # noqa: B023
                 choosy = (
                     _choice_at(path, groups[path]) for path in chosen if chosen[path] == names
@@ -161,6 +161,12 @@ class _Ssh(Kind):
         has_further_slots = len(names) < _capacity(names, hosts, settings)
         may_share = has_further_slots or _has_no_limit(group, hosts, settings)
         return may_share and len(names) < group.at_once
+
+
+def _must_fit(groups: Collection[GroupTable]) -> set[str]:
+    """Jobs that are no gang take turns at the slots, unless they could keep a service waiting."""
+    has_service = any(one.count and one.of_lifecycle("restart") == "always" for one in groups)
+    return {one.group_id for one in groups if has_service or one.of_lifecycle("together")}
 
 
 def _hosts(settings: Values) -> dict[str, SshHost]:

@@ -19,11 +19,17 @@ def require(extra: str, package: str = "") -> str:
     found = find_spec(package)
     # A folder named `docker` in the user's project is found too, but has no origin.
     if found is None or found.origin is None:
-        install = f"{shlex.quote(sys.executable)} -m pip install {package}"
-        if find_spec("pip") is None:  # As in the environments that uv makes.
-            install = f"uv pip install --python {shlex.quote(sys.executable)} {package}"
-        cause, advice = f"{package} is not installed (the extra [{extra}])", f"run: {install}"
+        cause = f"{package} is not installed (the extra [{extra}])"
+        advice = f"run: {install_command(package)}"
         if extra == "ssh":
             cause, advice = "`ssh` is not installed", f"install OpenSSH's client, or {advice}"
         raise ProviderError(f"{cause}; {advice}")
     return package
+
+
+def install_command(package: str) -> str:
+    """For the environment of this program, which need not be the active one."""
+    python = shlex.quote(sys.executable)
+    if find_spec("pip") is None:  # As in the environments that uv makes.
+        return f"uv pip install --python {python} {package}"
+    return f"{python} -m pip install {package}"

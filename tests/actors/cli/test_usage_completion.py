@@ -106,5 +106,6 @@ def test_there_is_a_script_for_each_shell(shell, capsys):
 
 def test_without_the_package_it_says_where_that_comes_from(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "shtab", None)
+    monkeypatch.setitem(sys.modules, "pip", None)  # As under `uv tool`.
     assert main(["--completion", "bash"]) == 2
-    assert "`pip install shtab`" in capsys.readouterr().err
+    assert f"`uv pip install --python {sys.executable} shtab`" in capsys.readouterr().err

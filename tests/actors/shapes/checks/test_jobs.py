@@ -113,12 +113,24 @@ def test_a_group_in_python_is_refused_alike_but_may_wait_for_a_group_that_it_can
     assert Group("w", command="go", after="other").after == ("other",)
 
 
+SERVICE_ON_HOSTS = '[groups.web]\nprovider = "ssh"\ncommand = "go"'
+GANG_ON_HOSTS = (
+    '[groups.{}]\nprovider = "ssh"\ncommand = "go"\nrestart = "never"\ntogether = true\ncount = 2\n'
+)
+
+
 @pytest.mark.parametrize(
     ("keys", "warning"),
     [
         ('parallel = 2\nafter = "prepare"', None),
-        ("parallel = 2", "room for 2 of 4 nodes"),
-        ('after = "prepare"', "room for 2 of 50 nodes; give the jobs parallel"),
+        ("", None),
+        (f"parallel = 2\n{SERVICE_ON_HOSTS}", "room for 2 of 5 nodes"),
+        (
+            f'after = "prepare"\n{SERVICE_ON_HOSTS}',
+            "room for 2 of 51 nodes; give the jobs parallel",
+        ),
+        (GANG_ON_HOSTS.format("a"), None),
+        (GANG_ON_HOSTS.format("a") + GANG_ON_HOSTS.format("b"), "room for 2 of 4 nodes"),
     ],
 )
 def test_slots_are_needed_only_by_nodes_that_run_at_the_same_time(keys, warning):
