@@ -9,6 +9,7 @@ from cluster_reconciler.actors.shapes.checks.hidden_failures import judge_hidden
 from cluster_reconciler.actors.shapes.checks.imports import judge_imports
 from cluster_reconciler.actors.shapes.checks.jobs import judge_jobs
 from cluster_reconciler.actors.shapes.checks.kinds import judge_kind_keys, judge_providers
+from cluster_reconciler.actors.shapes.checks.launchers import judge_launcher
 from cluster_reconciler.actors.shapes.checks.notify import judge_notify
 from cluster_reconciler.actors.shapes.checks.ready import judge_readiness
 from cluster_reconciler.actors.shapes.checks.shell import judge_shell
@@ -72,6 +73,7 @@ def judge_groups(document: Document, checked: Checked) -> None:
         _judge_join_after(document, path, group)
         judge_shell(document, path, group)
         judge_hidden_failures(document, path, group)
+        judge_launcher(document, path, group)
     judge_imports(document, checked)
     _judge_names(document, checked.texts["group_id"])
     first: dict[str, Path] = {}

@@ -1,0 +1,108 @@
+"""Notices a gang whose command starts a launcher that would not join the members.
+
+It sees only the command line.  Where it cannot tell, it says nothing.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise, takewhile
+
+from cluster_reconciler.actors.shapes.faults import LoggedNotice
+from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+
+_TORCHRUN = re.compile(r"(?:^|[/;&|(])(?:torchrun|torch\.distributed\.(?:run|launch))$")
+_ACCELERATE = re.compile(r"(?:^|[\0/;&|(])accelerate(?:[\0-]|\.commands\.)launch$")
+"""For two words, with a NUL between them."""
+_FLAGS = {"--standalone", "-m", "--module", "--no_python", "--run_path", "--use_env"}
+"""The options of torchrun that take no value."""
+_JOINS_OTHERWISE = {"--config_file", "--cpu", "--mpirun_hostfile", "--deepspeed_hostfile"}
+"""With `--cpu`, accelerate reads the variables of the gang."""
+_JOINING = {
+    "--num_machines": "$WORLD_SIZE",
+    "--machine_rank": "$RANK",
+    "--main_process_ip": "$MASTER_ADDR",
+    "--main_process_port": "$MASTER_PORT",
+}
+
+
+def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
+    """Add the notice of one group."""
+    if not group.of_lifecycle("together") or group.count < 2:
+        return
+    line = group.short.get("command") or group.boot.start_swactor_command
+    words = [*_words(f"{line} {shlex.join(group.short.get('args', group.boot.args))}")]
+    # With it, a single process that accelerate starts joins the others by their variables.
+    has_local_rank = "LOCAL_RANK" in ascii((words, group.short.get("env"), group.boot.env))
+    found = []
+    for after, (before, word) in enumerate(pairwise(["", *words]), 1):
+        if _TORCHRUN.search(word):
+            found.append(_of_torchrun(words[after:]))
+        elif _ACCELERATE.search(f"{before}\0{word}"):
+            found.append("" if has_local_rank else _of_accelerate(words[after:]))
+        if found[1:]:  # Each may be for another member, or for a step that needs no gang.
+            return
+    if any(found):
+        long = (*path, "boot", "start_swactor_command")
+        place = (*path, "command") if "command" in group.short else long
+        hint = ", inside `sh -c '...'`" * (document.is_from_options and "$" in found[0])
+        document.caution(place, found[0] + hint, LoggedNotice)
+
+
+def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
+    """With those of the script of `sh -c`."""
+    with suppress(ValueError):
+        code = re.sub(r"\\\n|(?:^|\s)#.*", " ", line)
+        for before, word in pairwise(["", *shlex.split(code)]):
+            is_script = not is_inner and re.fullmatch(r"-[a-z]*c", before)
+            yield from _words(word, is_inner=True) if is_script else [word]
+
+
+def _option(word: str, following: str) -> tuple[str, str]:
+    """Its name, which both launchers take with `-` or `_`, and its value if it takes one."""
+    name, has_value, value = word.partition("=")
+    return name[:2] + name[2:].replace("-", "_"), value if has_value else following
+
+
+def _is_one_rank(options: dict[str, str], name: str) -> bool:
+    """Other backends number the members by themselves."""
+    return options.get(name, "").isdecimal() and options.get("--rdzv_backend", "static") == "static"
+
+
+def _of_torchrun(words: list[str]) -> str:
+    """It takes what joins the members from their variables, so only an option can undo that."""
+    options, rest = dict[str, str](), iter(words)
+    for word in takewhile(lambda one: one.startswith("-"), rest):
+        is_whole = "=" in word or _option(word, "")[0] in _FLAGS
+        options.update([_option(word, "" if is_whole else next(rest, ""))])
+    wrong = ["--standalone"] * ("--standalone" in options)
+    wrong += ["--nnodes"] * (options.get("--nnodes") in {"1", "1:1"})
+    wrong += ["--node-rank"] * _is_one_rank(options, "--node_rank")
+    if not wrong:
+        return ""
+    cause = "torchrun does not join the members of the gang, which then train alone or wait in vain"
+    return f"{cause}; remove {' and '.join(wrong)}, since the gang's variables say how to join"
+
+
+def _of_accelerate(words: list[str]) -> str:
+    own = [*takewhile(lambda word: not word.endswith(".py"), words), ""]
+    options = dict(_option(*pair) for pair in pairwise(own))
+    may_have_more = any(
+        word.startswith(("$", "`")) and _option(before, "")[0] not in {*_JOINING, "--num_processes"}
+        for before, word in pairwise(["", *own])
+    )
+    if options.get("--num_machines") == "1":
+        del options["--num_machines"]
+    if _is_one_rank(options, "--machine_rank"):
+        del options["--machine_rank"]
+    lacking = [name for name in _JOINING if name not in options]
+    if may_have_more or _JOINS_OTHERWISE & {*options} or lacking in ([], ["--main_process_port"]):
+        return ""
+    given = " ".join(f"{name} {_JOINING[name]}" for name in lacking)
+    return (
+        "accelerate is not told how to join the members of the gang, so each may train alone and "
+        f"succeed; give it `{given}`, with --multi_gpu and the --num_processes of all members"
+    )

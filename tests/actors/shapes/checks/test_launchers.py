@@ -1,0 +1,66 @@
+"""A notice for a gang whose launcher would not join its members."""
+
+import json
+import re
+
+import pytest
+
+from tests.kits.cli.shape_file_kit import read
+
+JOINED = "--num_machines $WORLD_SIZE --machine_rank $RANK --main_process_ip $MASTER_ADDR"
+PORT = "--main_process_port $MASTER_PORT"
+
+
+def notices(command, **keys):
+    group = {"restart": "never", "together": True, "count": 2, "command": command, **keys}
+    loading = read(json.dumps({"groups": {"w": group}}), "json")
+    assert loading.loaded and all(one.is_notice for one in loading.cautions)
+    return [one.text for one in loading.cautions]
+
+
+@pytest.mark.parametrize(
+    ("command", "remedy"),
+    [
+        ("accelerate launch x.py --lr $lr --cpu", f"`{JOINED} {PORT}`"),
+        ("cd a && .venv/bin/accelerate launch --num_processes $N x.py", f"`{JOINED} {PORT}`"),
+        ("python -m accelerate.commands.launch --num_machines=1 x.py", f"`{JOINED} {PORT}`"),
+        (f"accelerate launch {JOINED.replace('$RANK', '0')} {PORT} x.py", "`--machine_rank $RANK`"),
+        ("torchrun --nproc-per-node 2 \\\n --standalone x.py", "remove --standalone,"),
+        ("uv run torchrun --standalone --nnodes=1 x.py", "remove --standalone and --nnodes,"),
+        ("bash -lc 'torchrun --nnodes 2 --node_rank 0 x.py'", "remove --node-rank,"),
+    ],
+)
+def test_the_notice_names_what_to_change(command, remedy):
+    [notice] = notices(command)
+
+    assert remedy in notice
+    assert notices(command, count=1) == notices(command, together=False) == []
+
+
+def test_its_remedy_ends_the_notice():
+    [notice] = notices("accelerate", args=["launch", "x.py"])
+
+    assert notices(f"accelerate launch {re.search('`(.*?)`', notice)[1]} x.py") == []
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "torchrun x.py",
+        "torchrun --nproc-per-node gpu -m train --standalone --nnodes 1",
+        "torchrun --nnodes $WORLD_SIZE --node-rank=$RANK x.py",
+        "torchrun --rdzv-backend c10d --rdzv-endpoint $MASTER_ADDR --node-rank 0 x.py",
+        "torchrun x.py && torchrun --standalone score.py",
+        "torchrun x.py # or accelerate launch x.py",
+        f"accelerate launch --multi_gpu --num_processes $((8 * WORLD_SIZE)) {JOINED} x.py",
+        "accelerate launch --num-machines=2 --machine-rank=$RANK --main-process-ip=$MASTER_ADDR x.py",
+        "accelerate launch --config_file gang.yaml x.py",
+        "accelerate launch --config-file=gang.yaml x.py",
+        "accelerate launch --cpu x.py",
+        "accelerate launch --multi_gpu $OPTIONS x.py",
+        "LOCAL_RANK=0 accelerate launch x.py",
+        "python x.py --note 'accelerate launch'",
+    ],
+)
+def test_a_command_that_may_be_right_gets_no_notice(command):
+    assert notices(command) == []
