@@ -47,6 +47,7 @@ class Options(argparse.Namespace):
     setup_time: timedelta | None
     inputs: list[str]
     env_file: list[str]
+    inherit_env: bool
     outputs: list[str]
     checkpoints: list[str]
     checkpoint_every: timedelta | None
@@ -356,6 +357,7 @@ def _add_run(parser: Parser) -> None:
     many("-e", "--env", metavar="NAME[=TEXT]", help="set a variable, or pass yours on")
     many("--secret", metavar="NAME", help="pass a variable on, and mask its value")
     many("--env-file", metavar="FILE", help="set the variables of this .env file")
+    add("--inherit-env", action="store_true", help="pass all your variables on; not with --hosts")
     many("--hosts", metavar="HOST,...", help="one node on each SSH host, in a copy of this folder")
     add("--copy", metavar="FOLDER", help="run each node in its own copy of this folder")
     add("--setup", metavar="LINE", help="run this shell command first, once on each machine")

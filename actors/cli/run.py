@@ -77,6 +77,8 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         raise RequestRefused("--checkpoint-every: there is nothing to copy; add --checkpoints PATH")
     if options.outputs_to is not None and not fetches:
         raise RequestRefused("--outputs-to: there is nothing to fetch; add --outputs PATH")
+    if options.inherit_env and options.hosts:
+        raise RequestRefused("--inherit-env is for this machine; with --hosts, use -e or --secret")
     outputs_to = here / os.path.expanduser(options.outputs_to or OUTPUTS_TO)
     hosts = [*options.hosts]  # An entry may be a list in Slurm's notation: a,b[1-4,7].
     limit = options.time_limit
@@ -96,6 +98,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "setup_time": None if options.setup_time is None else _exactly(options.setup_time),
         "inputs": _inputs(options.inputs, here) or None,
         "env_file": [str(here / os.path.expanduser(file)) for file in options.env_file] or None,
+        "inherit_env": options.inherit_env or None,
         "outputs": options.outputs or None,
         "checkpoints": options.checkpoints or None,
         "checkpoint_every": None if every is None else _exactly(every),

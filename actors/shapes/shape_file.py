@@ -20,6 +20,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
 from cluster_reconciler.actors.shapes.checks.kind_choice import with_chosen_kinds
 from cluster_reconciler.actors.shapes.checks.rules import judge
 from cluster_reconciler.actors.shapes.checks.values import Checked
+from cluster_reconciler.actors.shapes.checks.variables import judge_variables
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, ShapeFileError
 from cluster_reconciler.actors.shapes.schema import keys
 from cluster_reconciler.actors.shapes.schema.group_keys import SHORT_FORMS
@@ -130,6 +131,7 @@ def load(
         judge_copies(document, checked, starts=starts)
         if starts and not document.faults:
             judge_missing_outputs(document, checked)
+            judge_variables(document, checked)
         if checked.file.controller and not is_controller():
             judge_on_laptop(document, starts=starts and not has_own_store)
         loaded = _loaded(document, checked, starts=starts) if not document.faults else None

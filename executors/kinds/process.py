@@ -34,6 +34,14 @@ class GroupKeys(common_keys.DeviceKeys, total=False):
             check=common_keys.check_folder,
         ),
     ]
+    inherit_env: Annotated[
+        bool | None,
+        Key(
+            "Give the nodes all variables of the reconciler, and not only a few.",
+            to="shape.options.inherit_env",
+            default="false",
+        ),
+    ]
 
 
 class _Settings:

@@ -16,7 +16,7 @@ ENABLE = "enable"
 """Its value has blanks between the names."""
 
 OF_GPUS = ("gpu", "ignore_gpu_use")
-OF_PROCESS = (*OF_GPUS, "copy", "workdir")
+OF_PROCESS = (*OF_GPUS, "copy", "workdir", "inherit_env")
 OF_SSH = (*OF_GPUS, "hosts")
 OF_DOCKER = (
     *OF_GPUS,

@@ -427,7 +427,7 @@ class ProcessProvider:
                 join_after=join_after_of(options.join_after, self._join_after),
                 verify_timeout=self._verify_timeout,
             )
-            spec = local_spec(spec, context, path, address)
+            spec = local_spec(spec, context, path, address, inherits_all=options.inherit_env)
             if folder.workdir:
                 spec["workdir"] = folder.workdir
             self._exec_sessions.note_start(identity, spec)

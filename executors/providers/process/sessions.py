@@ -1,6 +1,7 @@
 """The sessions of one provider: starts keepers, attaches to those that run, and ends them."""
 
 import os
+import re
 import threading
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -23,6 +24,11 @@ from cluster_reconciler.executors.providers.process.processes import KILL_SECOND
 from cluster_reconciler.executors.providers.process.reader import Reader
 from cluster_reconciler.executors.providers.process.session import HELLO, Session, kept_hello, terms
 from cluster_reconciler.executors.providers.process.spawning import Launcher
+from cluster_reconciler.executors.redaction.secret_references import (
+    LITERAL,
+    looks_like_secret,
+    parts_to_hide,
+)
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
 
 END_SECONDS = 0.5
@@ -60,7 +66,9 @@ INHERITED = (
     "TZ",
     *DEVICE_LIMITS,
 )
-"""A command inherits only these variables, because others may contain secrets."""
+"""Unless it asks for all, a command inherits only these, because others may contain secrets."""
+_NEVER_INHERITED = re.compile(r"CLUSTER_RECONCILER_.*|PWD|OLDPWD|SHLVL|_")
+"""They describe the reconciler's own shell, or the node in which it runs."""
 
 
 class Sessions:
@@ -242,16 +250,23 @@ def _all_ended(sessions: Sequence[Session], seconds: float) -> bool:
     return all(session.ended.wait(max(0.0, deadline - monotonic())) for session in sessions)
 
 
-def local_spec(spec: Spec, context: BootstrapContext, path: Path, address: str) -> Spec:
+def local_spec(
+    spec: Spec, context: BootstrapContext, path: Path, address: str, *, inherits_all: bool
+) -> Spec:
     """`path` is the lease's, and `address` is where other nodes reach this machine."""
     identity, ticket = context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
     if os.path.basename(spec.get("shell", [""])[0]) == "bash":  # What `export -f` has exported.
         inherited |= {key: text for key, text in os.environ.items() if key.startswith("BASH_FUNC_")}
+    others = os.environ.keys() - inherited.keys() if inherits_all else ()
+    more = {name: os.environ[name] for name in others if not _NEVER_INHERITED.fullmatch(name)}
+    # The output is stored, and must not show what the user has never named.
+    secrets = (text for name, text in more.items() if looks_like_secret(LITERAL + text, name))
     return {
         **spec,
         "folder": str(path),
-        "env": {**inherited, "CLUSTER_RECONCILER_ADDRESS": address, **spec["env"]},
+        "secrets": sorted({*spec["secrets"], *parts_to_hide(secrets)}),
+        "env": {**inherited, **more, "CLUSTER_RECONCILER_ADDRESS": address, **spec["env"]},
         "open_files": OPEN_FILES.callers_limit,
         "swarm": {
             "address": ticket.address,

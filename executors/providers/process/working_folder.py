@@ -42,6 +42,7 @@ class ProcessOptions(Options, frozen=True):
 
     copy: str = ""
     workdir: str = ""
+    inherit_env: bool = False
     join_after: str | None = None
 
 

@@ -1,0 +1,62 @@
+"""Notices variables that the user has set for a training, and that the nodes would not get."""
+
+import os
+import re
+from contextlib import suppress
+
+from cluster_reconciler.actors.shapes.checks.values import Checked
+from cluster_reconciler.actors.shapes.faults import LoggedNotice
+from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.redaction.secret_references import (
+    ReferenceUnresolved,
+    resolve_env,
+)
+from cluster_reconciler.executors.text import some
+
+_PLACES = (
+    "CUDA_HOME", "HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE", "LD_LIBRARY_PATH", "PYTHONPATH",
+    "TORCH_HOME", "TRANSFORMERS_CACHE", "WANDB_DIR",
+)  # fmt: skip
+"""They name folders of this machine, so other machines do not miss them."""
+_SETTINGS = (
+    "HF_DATASETS_OFFLINE", "HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_TOKEN", "MLFLOW_TRACKING_URI",
+    "PYTORCH_CUDA_ALLOC_CONF", "TRANSFORMERS_OFFLINE", "WANDB_API_KEY", "WANDB_ENTITY",
+    "WANDB_MODE", "WANDB_PROJECT", "XLA_FLAGS",
+)  # fmt: skip
+
+
+def judge_variables(document: Document, checked: Checked) -> None:
+    """For a start.  Groups that lack the same variables share a notice, which shows no value."""
+    lacking: dict[tuple[str, ...], list[Path]] = {}
+    for path, group in checked.groups.items():
+        provider = checked.providers[group.provider]
+        is_local = provider.kind == "process"
+        # A file for other machines says what they get, while `run` reads like a plain command.
+        is_judged = (is_local and not checked.file.controller) or document.is_from_options
+        if is_judged and group.count and group.option("inherit_env", provider.settings) is None:
+            known = sorted(filter(os.environ.get, _SETTINGS + _PLACES * is_local))
+            if names := known and _not_given(known, document.file, group):
+                lacking.setdefault(names, []).append(path)
+    for names, paths in lacking.items():
+        nodes = f"the nodes of {some([checked.groups[path].group_id for path in paths])}"
+        remedy = "name them in env, or set inherit_env to true for all, or to false for none"
+        if document.is_from_options:
+            nodes, remedy = "the nodes", "pass each on with -e NAME or --secret NAME"
+            is_local = checked.providers[checked.groups[paths[0]].provider].kind == "process"
+            remedy += ", or all with --inherit-env" * is_local
+        text = f"{nodes} do not get your variables {', '.join(names)}; {remedy}"
+        document.caution(paths[0], text, LoggedNotice)
+
+
+def _not_given(names: list[str], file: str, group: GroupTable) -> tuple[str, ...]:
+    given = {*(group.short.get("env") or group.boot.env)}
+    files = group.short.get("env_file") or group.boot.env_file
+    with suppress(ReferenceUnresolved):  # Another check reports it.
+        given.update(resolve_env({}, [full_path(file, each) for each in files]))
+    command = group.short.get("command") or group.boot.start_swactor_command
+    args = group.short.get("args") or group.boot.args
+    given.update(re.findall(r"\b(\w+)=", " ".join([command, *args])))
+    return tuple(name for name in names if name not in given)
