@@ -7,6 +7,7 @@ after the folder's inode, which a move keeps.
 """
 
 import os
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -20,6 +21,9 @@ from cluster_reconciler.executors.synced import sync_folder, write_synced
 
 ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earlier"
 IDS_MAX = 20
+
+Listing = Callable[[str], list[str]]
+"""`names_in`, or a cache of it for a search of many folders."""
 
 
 class Commit(Struct, frozen=True):
@@ -109,22 +113,29 @@ def _file_of(folder: str, beside: str = "") -> str:
     return path
 
 
-def places(folder: str) -> Iterator[str]:
+def names_in(folder: str) -> list[str]:
+    """Sorted.  Empty if the folder cannot be listed."""
+    with suppress(OSError):
+        return sorted(os.listdir(folder))
+    return []
+
+
+def places(folder: str, listed: Listing = names_in) -> Iterator[str]:
     """A node's folder, and then those to which its content may have moved, the latest first."""
     yield folder
     above, name = os.path.split(folder)
-    with suppress(OSError):
-        moved = (one for one in os.listdir(f"{above}/{EARLIER}") if one.startswith(f"{name}-"))
-        yield from (f"{above}/{EARLIER}/{one}" for one in sorted(moved, reverse=True))
+    names = listed(f"{above}/{EARLIER}")
+    moved = names[bisect_left(names, f"{name}-") : bisect_left(names, f"{name}.")]  # "." follows.
+    yield from (f"{above}/{EARLIER}/{one}" for one in reversed(moved))
 
 
-def find(folder: str, fetch: str) -> str | None:
+def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
     """Where the files are now that the fetch with this id has put into the folder.  None: gone.
 
     Failing that, a folder without a record counts.  The user has made it, or has copied it with a
     tool that drops the record.
     """
-    for place in places(folder):
+    for place in places(folder, listed):
         if (origin := read(place)) and fetch in origin.ids:
             return place
     return folder if os.path.isdir(folder) and read(folder) is None else None

@@ -61,6 +61,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """Those of `outputs` that are also copied while the command runs."""
     checkpoint_every: timedelta | None = None
     """The age of the copied files at which newer ones are copied.  None: `CHECKPOINT_EVERY`."""
+    summary: str = ""
+    """The one of `outputs` that is a JSON file with the job's numbers."""
 
     def __hash__(self) -> int:
         """It was released as hashable, which `inputs` is not."""
@@ -93,6 +95,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """After so many failures a job has failed."""
         return 1 if self.restart == "never" else self.retries + 1
 
+    def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
+        """The outputs that count as missing.  The table of results names a missing summary."""
+        return tuple(path for path in missing if path != self.summary)
+
     def of_the_command(self) -> "Lifecycle":
         """Without the fields that matter only before or after it, and so restart nothing."""
         return replace(
@@ -104,6 +110,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             setup_time=None,
             checkpoints=(),
             checkpoint_every=None,
+            summary="",
         )
 
 
@@ -157,6 +164,8 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
     for path in lifecycle.checkpoints:
         if path not in lifecycle.outputs:
             yield f"the checkpoint {path!r} is not in outputs; add it there too"
+    if lifecycle.summary and lifecycle.summary not in lifecycle.outputs:
+        yield f"the summary {lifecycle.summary!r} is not in outputs; add it there too"
     for name, source in lifecycle.inputs.items():
         if why := why_no_input(name, sorted(lifecycle.inputs.keys() - {name})):
             yield f"inputs cannot have the name {name!r}: {why}"

@@ -51,6 +51,7 @@ class Options(argparse.Namespace):
     outputs: list[str]
     checkpoints: list[str]
     checkpoint_every: timedelta | None
+    summary_file: str | None
     outputs_to: str | None
     name: str | None
     controller: str | None
@@ -93,6 +94,10 @@ class Options(argparse.Namespace):
     no_wait: bool
     abandon_outputs: bool
     force: bool
+
+    sort: str | None  # results
+    descending: bool
+    csv: bool
 
     port: int  # dashboard
     open: bool
@@ -304,6 +309,7 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     for new in logs, events:
         new.add_argument("-f", "--follow", action="store_true", help="keep printing until Ctrl-C")
         new.add_argument("-n", "--tail", type=count, metavar="N", help="only the last N lines")
+    _add_results(of_run("results", "show a table of the jobs' numbers", "--sort loss", *nodes))
     add = waits(of_run("apply", "change a run to match a file", "new.toml", *file)).add_argument
     add("-y", "--yes", action="store_true", help="do not ask")
     add("--dry-run", action="store_true", help="only show the plan")
@@ -325,10 +331,20 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     add("--abandon-outputs", action="store_true", help=about)
     does = "show the SSH hosts, or take some out of use"
     about = "drain HOST: empty it; gone HOST: it is off, so do not wait; resume HOST: use it again"
-    new = waits(of_run("hosts", does, "drain gpu3", "ACTION HOST", about), "none for a drain")
-    about = "drain at once, also running jobs, which start anew on other hosts"
-    new.add_argument("--force", action="store_true", help=about)
+    _add_hosts(waits(of_run("hosts", does, "drain gpu3", "ACTION HOST", about), "none for a drain"))
     _add_gc(verb("gc", "find machines that belong to no run", "old.toml --yes", data))
+
+
+def _add_results(parser: Parser) -> None:
+    add = parser.add_argument
+    add("--sort", metavar="COLUMN", help="sort by this column, the smallest first")
+    add("--descending", action="store_true", help="with --sort: the largest first")
+    add("--csv", action="store_true", help="print the table as CSV")
+
+
+def _add_hosts(parser: Parser) -> None:
+    about = "drain at once, also running jobs, which start anew on other hosts"
+    parser.add_argument("--force", action="store_true", help=about)
 
 
 def _add_gc(parser: Parser) -> None:
@@ -366,6 +382,8 @@ def _add_run(parser: Parser) -> None:
     many("--outputs", metavar="PATH", help="fetch this to outputs/NODE/; may be repeated")
     many("--checkpoints", metavar="PATH", help="an output that is also copied during the run")
     add("--checkpoint-every", type=duration, metavar="TIME", help="how often; default: 10m")
+    about = "a JSON file of the job, whose numbers `results` shows"
+    add("--summary", dest="summary_file", metavar="FILE", help=about)
     add("--outputs-to", metavar="FOLDER", help="fetch to FOLDER/NODE/ instead")
     many("--notify", metavar="TARGET", help="tell a webhook (env:NAME) or a command of the end")
     _add_controller(parser, "keep the reconciler there; needs --hosts")

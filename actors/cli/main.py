@@ -14,7 +14,7 @@ from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
 
 _MODULES = {
     **dict.fromkeys(("ps", "status", "logs", "events", "wait", "down", "fetch"), "running.command"),
-    **dict.fromkeys(("apply", "scale", "restart", "stop", "start"), "running.command"),
+    **dict.fromkeys(("apply", "scale", "restart", "stop", "start", "results"), "running.command"),
     **dict.fromkeys(("trace", "replay"), "trace.command"),
     **dict.fromkeys(("doctor", "offers"), "preflight"),
     "up": "up.command",

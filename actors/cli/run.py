@@ -72,7 +72,8 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         raise RequestRefused("a command is missing, as in `run -n 4 -- python train.py`")
     if options.count < 1:
         raise RequestRefused("-n: expected at least 1 node")
-    fetches, every = options.outputs or options.checkpoints, options.checkpoint_every
+    fetches = options.outputs or options.checkpoints or options.summary_file
+    every = options.checkpoint_every
     if every is not None and not options.checkpoints:
         raise RequestRefused("--checkpoint-every: there is nothing to copy; add --checkpoints PATH")
     if options.outputs_to is not None and not fetches:
@@ -102,6 +103,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "outputs": options.outputs or None,
         "checkpoints": options.checkpoints or None,
         "checkpoint_every": None if every is None else _exactly(every),
+        "summary": options.summary_file,
         "outputs_to": str(outputs_to) if fetches else None,
         "env": _variables(options),
         "provider": "hosts" if hosts else None,

@@ -19,7 +19,7 @@ VERBS_BY_TASK = {
     "watch it": ("ps", "status", "logs", "events", "dashboard"),
     "change it": ("apply", "scale", "restart", "stop", "start", "hosts"),
     "look inside a node": ("exec", "cp", "port-forward"),
-    "trace a result": ("origin",),
+    "compare and trace results": ("results", "origin"),
     "check before you start": ("validate", "plan", "doctor", "offers", "schema"),
     "clean up": ("gc",),
     "debug and measure": ("trace", "replay", "bench"),
@@ -58,14 +58,14 @@ _cluster_reconciler_names() {
   _shtab_cluster_reconciler "$@"
   local word="${COMP_WORDS[COMP_CWORD]}" kinds state file kind name run files=() chosen=()
   case "${COMP_WORDS[1]}" in
-    status|logs|events|restart|stop|start|exec|port-forward) kinds="run group node" ;;
+    status|logs|events|results|restart|stop|start|exec|port-forward) kinds="run group node" ;;
     scale) kinds="run group" ;;
     cp) kinds="group node" ;;
     wait|fetch|down) kinds="run" ;;
   esac
   case "${COMP_WORDS[COMP_CWORD-1]}" in
     -r|--run) kinds="run" ;;
-    --tail|--timeout|--parallel|=|:|*[\<\>]) return ;;
+    --tail|--timeout|--parallel|--sort|=|:|*[\<\>]) return ;;
     -n) [[ ${COMP_WORDS[1]} == exec ]] || return ;;
   esac
   [[ ${COMP_WORDS[1]} == exec && " ${COMP_WORDS[*]:2:COMP_CWORD-2} " == *" -- "* ]] && return

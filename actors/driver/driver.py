@@ -123,6 +123,7 @@ class Driver:
         """A pass is running."""
         self._history = NodeHistory()
         self.restarts = self._history.restarts
+        self.costs = self._history.costs
         self.totals = self._history.totals
         self.touched: set[LogicalNodeId] = set()
         """The nodes that the latest message changed."""
@@ -267,6 +268,7 @@ class Driver:
             failures=self._history.failures,
             restarts=self._history.restarts,
             exit_codes=self._history.exit_codes,
+            costs=self.costs,
             requeue_at=self._wake,
             warnings=warnings + self.planning.warnings + gang_warnings(self.state, self.desired),
             retry=self._retry,

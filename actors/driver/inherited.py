@@ -58,6 +58,8 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     """From now on, because it is gone.  To confirm that can take minutes."""
     stopped_price: float = 0.0
     """Per hour, for the time after `lasts`."""
+    cost: float | None = None
+    """Of the node's machines that are gone."""
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
@@ -87,6 +89,8 @@ def inherit(driver: Driver, inherited: Inherited, now: datetime, retry: RetryPol
                 bill = bill.doubted(bill.before - one.bill.before)
             node = replace(node, bill=replace(bill, rate=0.0) if one.costs_nothing else bill)
             account = account.changed(spec.group_id, None, node.bill, now)
+        if one.cost is not None:
+            driver.costs[node_id] = one.cost
         driver.state.nodes[node_id] = node
     driver.state = replace(driver.state, account=account)
     rules = LifeRules(driver.state, driver.desired, Groups(), now)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.api.reports import CopyResult as CopyResult
     from cluster_reconciler.actors.control.api.reports import ExecResult as ExecResult
     from cluster_reconciler.actors.control.api.reports import RunStatus as RunStatus
+    from cluster_reconciler.actors.control.api.result_table import ResultTable as ResultTable
     from cluster_reconciler.actors.control.client.all_runs import collect_garbage as collect_garbage
     from cluster_reconciler.actors.control.client.all_runs import list_runs as list_runs
     from cluster_reconciler.actors.control.client.port_forward import Forward as Forward
@@ -117,6 +118,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "ExecResult",
                 "RunStatus",
             ),
+            "cluster_reconciler.actors.control.api.result_table": ("ResultTable",),
             "cluster_reconciler.actors.control.client.port_forward": ("Forward",),
             "cluster_reconciler.actors.metrics.collector": ("MetricsCollector",),
             "cluster_reconciler.actors.metrics.server": ("MetricsServer", "serve_metrics"),

@@ -186,12 +186,14 @@ def _steps(new: ManagedNode, was: NodeRecord, at: datetime, restarts: int) -> li
 
 
 class NodeHistory:
-    """The restarts, latest failure and latest exit code of each node, until it is removed."""
+    """The restarts, cost, latest failure and latest exit code of each node, until it is removed."""
 
     def __init__(self) -> None:
         self.failures: dict[LogicalNodeId, FailureNote] = {}
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
+        self.costs: dict[LogicalNodeId, float] = {}
+        """Of its machines that are gone: its part of `Account.closed`."""
         self.totals: Counter[tuple[NodeGroupId, EventKind]] = Counter()
         """The restarts, failures and job results of each group, also of its removed nodes."""
 
@@ -209,7 +211,10 @@ class NodeHistory:
         cause: NodeObservation | None = None,
     ) -> list[ClusterEvent]:
         """Note a node's change, and return its events."""
+        if old and old.bill and old.bill.is_certain and new and new.bill is None:
+            self.costs[node_id] = round(self.costs.get(node_id, 0.0) + old.bill.cost(at), 6)
         if new is None:
+            self.costs.pop(node_id, None)
             self.failures.pop(node_id, None)
             self.exit_codes.pop(node_id, None)
             self.restarts.pop(node_id, None)

@@ -108,7 +108,9 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
                 yield News(EventKind.WARNING, f"{why}, so it would {then}")
             # An unfinished job is not expected to have its results.
             if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
-                yield News(EventKind.WARNING, f"has no output {listed(missing)}")
+                outputs = lifecycle_of(node).without_summary(missing)
+                what = f"output {listed(outputs)}" if outputs else f"summary {missing[0]}"
+                yield News(EventKind.WARNING, f"has no {what}")
         case NotFetched(reason):
             yield News(EventKind.WARNING, lost_outputs(reason), Step.OUTPUTS_LOST)
 

@@ -78,8 +78,8 @@ class Lives:
             found["outputs"], found["origin"] = outputs, life.origin or None
         if life.saved_to:
             found["checkpoint"], found["checkpoint_at"] = life.saved_to, life.saved_at
-        if type(life.fetch) is Fetched:
-            found["missing_outputs"] = life.fetch.missing
+        if lifecycle and type(life.fetch) is Fetched:
+            found["missing_outputs"] = lifecycle.without_summary(life.fetch.missing)
             found["is_torn"] = life.is_torn
         return found | self._versions.fields(node) if node else found
 

@@ -163,6 +163,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """It has been idle for five minutes, and costs money, holds GPUs or is a silent job or gang."""
     wait_kind: WaitKind | None = None
     """The code for `waits_for`.  None if that is None."""
+    cost: float | None = None
+    """Of a job with a result: the estimate for all its machines, in US dollars."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -239,6 +241,7 @@ def cluster_status(
     failures: Mapping[LogicalNodeId, FailureNote] | None = None,
     restarts: Mapping[LogicalNodeId, int] | None = None,
     exit_codes: Mapping[LogicalNodeId, int] | None = None,
+    costs: Mapping[LogicalNodeId, float] | None = None,
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
@@ -283,6 +286,8 @@ def cluster_status(
 
     ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
     nodes = _with_lives_and_stops(tuple(map(status_of, ids)), lives, desired)
+    if costs:
+        nodes = tuple(replace(n, cost=costs.get(n.node)) if n.result else n for n in nodes)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,

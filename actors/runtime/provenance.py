@@ -305,7 +305,8 @@ def _stamped(
     if type(outcome) is not Fetched or not os.path.isdir(folder):
         return outcome
     if not outcome.files:
-        if life is not None and life.has_succeeded and outcome.missing:
+        missing = lifecycle_of(node).without_summary(outcome.missing)
+        if life is not None and life.has_succeeded and missing:
             logger.warning("{}: none of its outputs exists; {}", name, _holds(folder))
         return outcome
     try:

@@ -60,6 +60,7 @@ def view_of_run(
             lifecycle.outputs,
             lifecycle.restart_on,
             g.shape.options.get("workdir") or None,
+            summary=lifecycle.summary or None,
         )
         for g in shape.groups
         for lifecycle in [g.boot.lifecycle or Lifecycle(restart_on="new-machine")]
@@ -151,6 +152,7 @@ def _view(node: NodeStatus) -> NodeView:
         missing_outputs=node.missing_outputs,
         has_old_code=node.has_old_code,
         price=node.price,
+        cost=node.cost,
         usage=usage,
         is_idle=node.is_idle,
         origin=node.origin,

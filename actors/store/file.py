@@ -83,6 +83,8 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """Without its peers, and without what only matters to the process that runs."""
     bill: Bill | None = None
     """Its `since` is the latest time at which the writer is known to have run."""
+    cost: float | None = None
+    """Of the node's machines that are gone."""
 
     @property
     def stopped_price(self) -> float | None:

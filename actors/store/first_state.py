@@ -326,6 +326,7 @@ def _joined(
         entry.trial_time,
         entry.life,
         bill=entry.bill or (bill_in(machine.lease) if machine else None),
+        cost=entry.cost,
     )
     lease = entry.lease or (machine.lease if machine else None)
     return EarlierAttempt(identity, node, lease, machine is not None)

@@ -62,6 +62,7 @@ class RunRecord:
                 one.node.addresses,
                 life=one.node.life,
                 bill=one.node.bill,
+                cost=one.node.cost,
             )
             for one in first.without_provider
         )
@@ -201,6 +202,7 @@ class RunRecord:
             node.trial_time,
             life and _lasting(life),
             node.bill,
+            cost=self._driver.costs.get(slot),
         )
 
     def _key(self, spec: LogicalNodeSpec) -> int:

@@ -58,12 +58,22 @@ class _Reading(Struct, frozen=True, forbid_unknown_fields=True):
     search: Annotated[str, Meta(max_length=1000)] = ""
     after: Annotated[str, Meta(max_length=100)] = ""
     previous: bool = False
+    sort: Annotated[str, Meta(max_length=1000)] = ""
+    descending: bool = False
 
 
 def as_response(answer: object, status: int = 200) -> web.Response:
     """In JSON."""
     body = msgspec.json.encode(answer)
     return web.Response(body=body, status=status, content_type="application/json")
+
+
+def _large(request: web.Request, json: bytes, packed: bytes) -> web.Response:
+    """Thousands of nodes are megabytes, through a tunnel."""
+    if "gzip" not in request.headers.get("Accept-Encoding", ""):
+        return web.Response(body=json, content_type="application/json")
+    headers = {"Content-Encoding": "gzip"}
+    return web.Response(body=packed, content_type="application/json", headers=headers)
 
 
 class Api:
@@ -74,7 +84,7 @@ class Api:
 
     def routes(self) -> list[web.RouteDef]:
         """All are below /api/."""
-        readers = self._timeline, self._events, self._logs
+        readers = self._timeline, self._events, self._logs, self._results
         changers = self._restart, self._rerun, self._quote, self._scale, self._down
         return [
             web.get("/api/runs", self._list),
@@ -91,10 +101,11 @@ class Api:
 
     async def _status(self, request: web.Request) -> web.Response:
         seen = await (await self._run(request)).status()
-        if "gzip" not in request.headers.get("Accept-Encoding", ""):
-            return web.Response(body=seen.json, content_type="application/json")
-        packed = {"Content-Encoding": "gzip"}  # Thousands of nodes are megabytes, through a tunnel.
-        return web.Response(body=seen.packed, content_type="application/json", headers=packed)
+        return _large(request, seen.json, seen.packed)
+
+    async def _results(self, request: web.Request) -> web.Response:
+        asked, run = _query(request), await self._run(request)
+        return _large(request, *await run.results(asked.sort, descending=asked.descending))
 
     async def _timeline(self, request: web.Request) -> web.Response:
         asked, run = _query(request), await self._run(request)

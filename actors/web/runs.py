@@ -20,6 +20,7 @@ from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
+from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.actors.web.access import Refusal
 from cluster_reconciler.actors.web.history import History, Timeline
 from cluster_reconciler.actors.web.logs import Lines, Logs, Query
@@ -117,6 +118,7 @@ class Watched:
         """What the last answer took.  A guess stands for the one before the first."""
         self._history, self._logs = History(folder.path), Logs()
         self._for_orders, self._for_files, self._for_logs = Lane(), Lane(), Lane()
+        self._summaries, self._for_results = Summaries(), Lane()
 
     def moved(self, folder: RunFolder) -> None:
         """Tell it where the run is now."""
@@ -207,6 +209,16 @@ class Watched:
         return await self._for_logs.run(
             lambda: self._logs.read(self._folder.path, query, cursor, self._known())
         )
+
+    async def results(self, sort: str, *, descending: bool) -> tuple[bytes, bytes]:
+        """The table as JSON, plain and packed."""
+
+        def encoded() -> tuple[bytes, bytes]:
+            table = self._summaries.table(self._known()).sorted_by(sort, descending=descending)
+            json = msgspec.json.encode(table.without_nan())
+            return json, gzip.compress(json, 1)
+
+        return await self._for_results.run(encoded)
 
     async def order(self, call: Callable[[Run], T]) -> T:
         """Raises ControlError."""

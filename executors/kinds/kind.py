@@ -37,8 +37,9 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
 
     @property
     def all_outputs(self) -> tuple[str, ...]:
-        """Its `outputs` and its `checkpoints`."""
-        return (*(self.of_lifecycle("outputs") or ()), *(self.of_lifecycle("checkpoints") or ()))
+        """Its `outputs`, its `checkpoints` and its `summary`."""
+        lists = self.of_lifecycle("outputs") or (), self.of_lifecycle("checkpoints") or ()
+        return (*lists[0], *lists[1], *filter(None, [self.of_lifecycle("summary")]))
 
     def option(self, key: str, settings: Values) -> Any:  # noqa: ANN401
         """In its short form, in `shape.options`, or as the provider's default.  Else None."""

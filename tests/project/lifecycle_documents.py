@@ -29,6 +29,7 @@ from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
 from cluster_reconciler.actors.control.api import reports
 from cluster_reconciler.actors.control.api.host_reports import HostList
+from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
 from cluster_reconciler.actors.service.conformance import ConformanceReport
 from cluster_reconciler.actors.service.doctor import DoctorReport
@@ -47,7 +48,7 @@ JSON = (
     ReplayReport, BenchReport, UsageFault, reports.RunList, reports.RunStatus, reports.RunEvent,
     reports.RunPlan, reports.DownReport, reports.GcReport, reports.ErrorReport, OffersReport,
     DoctorReport, ConformanceReport, reports.ExecReport, reports.CopyReport, reports.ForwardReport,
-    HostList, DashboardReport, reports.FetchReport,
+    HostList, DashboardReport, reports.FetchReport, ResultTable,
 )  # fmt: skip
 """What a line or a document of `--json` can be."""
 

@@ -142,6 +142,25 @@ def events(options: Options, output: Output) -> int:
 
 
 @reported
+def results(options: Options, output: Output) -> int:
+    """Print the table of the jobs.  What they have achieved does not affect the exit code."""
+    from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
+
+    if options.csv and options.json:
+        raise RequestRefused("--csv with --json: expected one of the two")
+    if options.descending and options.sort is None:
+        raise RequestRefused("--descending needs a column; add --sort COLUMN")
+    run, names = _run_and_words(options, output, results=True)
+    table = run.results(*names, sort=options.sort, descending=options.descending)
+    output.tell(*table.warnings)
+    if options.json:
+        output.data(as_json(table.without_nan()))
+    else:
+        output.data(as_csv(table) if options.csv else as_text(table))
+    return DONE
+
+
+@reported
 def apply(options: Options, output: Output) -> int:
     """Show the plan, ask, and change the run."""
     run, files = _run_and_words(options, output, most=1)

@@ -113,6 +113,8 @@ class GroupView(Struct, frozen=True):
     """same-machine or new-machine.  None: its reconciler is too old to tell."""
     workdir: str | None = None
     """The user's own folder in which its nodes work.  None: each has one that goes with it."""
+    summary: str | None = None
+    """The one of `outputs` whose numbers `results` shows."""
 
 
 class UsageView(Struct, frozen=True, gc=False):
@@ -188,6 +190,8 @@ class NodeView(Struct, frozen=True, gc=False):
     """The checkpoints among its `outputs` may be cut short, so they are not put back."""
     values: dict[str, str] = {}
     """Its row of the group's `matrix`."""
+    cost: float | None = None
+    """Of a job with a result: the estimate for all its machines.  None: not known."""
 
     def __post_init__(self) -> None:
         if self.wait_kind is None and self.waits_for:  # It is from an older reconciler.

@@ -28,6 +28,7 @@ from cluster_reconciler.actors.control.api.reports import (
     RunPlan,
     RunStatus,
 )
+from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client import hosts, teardown, waiting
 from cluster_reconciler.actors.control.client.connection import POLL_S, Connection
 from cluster_reconciler.actors.control.client.exec import (
@@ -51,8 +52,10 @@ from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, c
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
+from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import is_not_understood
 
@@ -98,6 +101,7 @@ class Run:
         """Use `connect`."""
         self._run = Connection(folder, progress)
         self.name = self._run.name
+        self._summaries = Summaries()
 
     def hint(self, verb: str, *words: str) -> str:
         """The subcommand for this run as a user would type it here, for messages."""
@@ -121,6 +125,31 @@ class Run:
             raise unknown_name(node, [group.group for group in status.groups])
         lines = OutputReader(self._run.readable().path).stream(node)
         return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
+
+    def results(
+        self, *names: str, sort: str | None = None, descending: bool = False
+    ) -> ResultTable:
+        """The table of these jobs or groups.  By default: of those with a matrix or a summary, or
+        else of all jobs.  `sort`: the name of a column."""
+        status = self.status(details=False)
+        groups = [group.group for group in status.groups]
+        for name in names:
+            if not (name in groups or _named(status, [name])):
+                raise unknown_name(name, groups)
+        table = self._summaries.table(status, names)
+        if not table.rows:
+            raise RequestRefused(
+                f"there is no job {'among these' if names else f'in run {self.name}'}; "
+                'a job is a group with restart = "on-failure" or "never"'
+            )
+        if status.run.pid is None and status.run.state != "ended":
+            table = replace(table, warnings=status.warnings)
+        # Until the first summary has arrived, nobody knows the names of its numbers.
+        is_early = not (table.numbers or status.finished) and any(g.summary for g in status.groups)
+        if sort is not None and sort not in table.columns and not is_early:
+            known = some(table.columns, 30)
+            raise RequestRefused(f"there is no column {sort}; the columns are: {known}")
+        return table.sorted_by(sort or "", descending=descending)
 
     def logs(
         self,

@@ -1,6 +1,7 @@
 """Names the folders in which outputs are now, after another run has moved them to `earlier/`."""
 
 import os
+from functools import cache
 
 from msgspec.structs import replace
 
@@ -17,11 +18,19 @@ def home_of(view: NodeView) -> str:
     return view.outputs or ""
 
 
+def place_of(view: NodeView, listed: origins.Listing = origins.names_in) -> str | None:
+    """Where its outputs are now.  None: it has none, or they are gone."""
+    if (folder := home_of(view)) and view.origin:
+        return origins.find(folder, view.origin, listed)
+    return folder if os.path.isdir(folder) else None
+
+
 def with_moves(status: RunStatus) -> RunStatus:
     """Outputs that are gone keep their path."""
+    listed = cache(origins.names_in)
 
     def moved(view: NodeView) -> NodeView:
-        place = view.outputs and view.origin and origins.find(home_of(view), view.origin)
+        place = view.origin and place_of(view, listed)
         return replace(view, outputs=place) if place else view
 
     return replace(status, nodes=tuple(map(moved, status.nodes)))

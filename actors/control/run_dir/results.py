@@ -12,6 +12,7 @@ from cluster_reconciler.actors.reports.versions import Versions
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ManagedNode, expand_shape
 from cluster_reconciler.decider.lives.results import Result, results_of
+from cluster_reconciler.decider.state import lifecycle_of
 from cluster_reconciler.messages import Fetched, LogicalNodeId
 
 
@@ -19,9 +20,11 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
     """The job with this result, and with what its last life tells.  Its state is left as it is."""
     life = node.life
     assert life is not None, f"{view.node} has a result"
+    missing = life.fetch.missing if type(life.fetch) is Fetched else ()
     return replace(
         view,
         attempt=node.attempt,
+        cost=view.cost if view.attempt == node.attempt else None,
         result=result.outcome.value,
         error=error_of(result),
         duration=None if life.duration is None else life.duration.total_seconds(),
@@ -31,7 +34,7 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
         checkpoint=life.saved_to or None,
         checkpoint_at=life.saved_at,
         is_torn=life.is_torn,
-        missing_outputs=life.fetch.missing if type(life.fetch) is Fetched else (),
+        missing_outputs=lifecycle_of(node).without_summary(missing),
         **versions.fields(node),
     )
 
@@ -57,6 +60,10 @@ def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeV
             view = with_result(view, nodes[name], results[name], versions)
             return replace(view, state=view.result, machine=None)
         # It may have been restarted or changed since the last status.
-        return replace(view, state="unknown", result=None, error=None) if view.result else view
+        return (
+            replace(view, state="unknown", result=None, error=None, cost=None)
+            if view.result
+            else view
+        )
 
     return tuple(map(updated, views))

@@ -31,7 +31,7 @@ from cluster_reconciler.actors.control.errors import (
 )
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import Record, RunFolder, is_command, runs_dir
-from cluster_reconciler.actors.control.run_dir.moved_outputs import home_of
+from cluster_reconciler.actors.control.run_dir.moved_outputs import home_of, place_of
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -39,7 +39,6 @@ from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider.life import Version
-from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 
@@ -141,7 +140,7 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
     for group in shape.groups:
         needed = (one for one in results.nodes if one.group in group.after and one.node in done)
         for one in needed if _members(group) - done else ():
-            if one.outputs and not _place_of(one):
+            if one.outputs and not place_of(one):
                 raise RequestRefused(
                     f"--failed: {group.group_id} needs the outputs of {one.node}, but "
                     f"what it fetched to {one.outputs} is gone; "
@@ -161,13 +160,6 @@ def _copy_of(job: NodeView) -> str:
     """Without it, as after the user has removed it, the job gets its outputs, unless torn."""
     folder = job.checkpoint or ""
     return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
-
-
-def _place_of(job: NodeView) -> str | None:
-    folder = home_of(job)
-    if job.origin:
-        return origins.find(folder, job.origin)
-    return folder if os.path.isdir(folder) else None
 
 
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:

@@ -1,6 +1,7 @@
 """Checks how the keys of jobs, gangs, outputs and `copy` go together, and their folders."""
 
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -35,6 +36,7 @@ _DECISIVE = (
     "start_swactor_command",
     "outputs",
     "checkpoints",
+    "summary",
     "group_id",
 )
 """A key with a fault looks as if it were left out, and conflicts would follow from that."""
@@ -46,6 +48,7 @@ OWN_FOLDERS = "use copy instead of workdir"
 SEARCH_S = 0.5
 """How long a mere check waits for the search of one folder.  A start reads all of it anyway."""
 _NAMED_MAX = 3
+_NO_FILE = re.compile(r"[*?[]|(^|/)\.?$")
 _Globs = tuple[str, ...]
 
 
@@ -181,9 +184,11 @@ def _meant(conflict: Conflict, group: GroupTable, checked: Checked) -> str | Non
 
 
 def output_entries(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[Path, str]]:
-    """Each entry of `outputs` and `checkpoints`, with its place."""
+    """Each entry of `outputs` and `checkpoints`, and the `summary`, with its place."""
     for key in ("outputs", "checkpoints"):
         yield from entries(document, place_of(document, path, key), group.of_lifecycle(key))
+    if summary := group.of_lifecycle("summary"):
+        yield place_of(document, path, "summary"), summary
 
 
 def _judge_group(document: Document, checked: Checked, path: Path) -> None:
@@ -193,14 +198,22 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
         if why := why_no_output(HOME.sub("~/", text)):
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
             document.fault(place, "a path in the node's working folder", quoted(text), hint=hint)
+    summary, of_summary = group.of_lifecycle("summary"), place_of(document, path, "summary")
+    if summary and _NO_FILE.search(summary) and not document.has_fault(of_summary):
+        hint = 'name one file without wildcards, such as "metrics.json"'
+        document.fault(of_summary, "the path of a JSON file", quoted(summary), hint=hint)
     if is_gang and (*path, "repair_share") in document.places:
         text = "this has no effect on a gang, which restarts as one; remove it"
         document.caution((*path, "repair_share"), text)
     # Of a gang, usually one member writes the results.
     if outputs and group.count > 1 and not is_gang and folder_of("workdir", checked, path)[1]:
         own_folders = "add `--copy .`" if document.is_from_options else OWN_FOLDERS
-        remedy = f"{own_folders}, unless each node writes files of its own"
-        document.notice(of_outputs, f"{SHARED_FOLDER}; {remedy}")
+        if summary:
+            cause = "all nodes run in one folder, so one would show the numbers of another"
+            document.conflict(of_summary, cause, own_folders)
+        else:
+            remedy = f"{own_folders}, unless each node writes files of its own"
+            document.notice(of_outputs, f"{SHARED_FOLDER}; {remedy}")
 
 
 def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[str, str, str]]:
@@ -222,6 +235,9 @@ def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tu
     if is_idle and is_written("checkpoint_every") and not document.was_tried("checkpoints", path):
         remedy = 'name them, such as checkpoints = ["ckpt"], or remove checkpoint_every'
         yield "checkpoint_every", "this group has no checkpoints", remedy
+    if restart == "always" and group.of_lifecycle("summary") and is_written("summary"):
+        cause = "this group is no job, so it has no result"
+        yield "summary", cause, 'write restart = "on-failure" or "never", or remove summary'
     for key in ("outputs_to", "fetch_timeout"):
         if not group.all_outputs and group.of_lifecycle(key) and is_written(key):
             remedy = f'name them, such as outputs = ["model.pt"], or remove {key}'
@@ -240,12 +256,10 @@ def judge_missing_outputs(document: Document, checked: Checked) -> None:
             cause = "a spot machine can be taken away at any time, with all that the job has saved"
             remedy = 'name its checkpoints, as in checkpoints = ["ckpt"], or write checkpoints = []'
             document.notice(path, f"{cause}; {remedy}")
-        if (
-            is_job
-            and not (is_declared or group.all_outputs)
-            and folder_of("copy", checked, path)[1]
-        ):
-            cause = "the job works in a copy on its machine, and no file that it makes is fetched"
+        is_declared = is_declared or group.of_lifecycle("checkpoints")
+        if is_job and not is_declared and folder_of("copy", checked, path)[1]:
+            what = "only its summary" if group.all_outputs else "no file that it makes"
+            cause = f"the job works in a copy on its machine, and {what} is fetched"
             document.notice(path, f"{cause}; name its results {how}")
 
 
@@ -264,10 +278,10 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
         if given and not document.has_fault(place):
             places.setdefault(folder := os.path.normpath(full_path(document.file, given)), place)
             inputs[folder] = inputs.get(folder, {*lifecycle.inputs}) & {*lifecycle.inputs}
-            keys = ("outputs", "checkpoints") if group.of_lifecycle("outputs") else ("checkpoints",)
-            place, *more = (place_of(document, path, key) for key in keys)
-            if lifecycle.outputs and not any(map(document.has_fault, (place, *more))):
-                outputs.setdefault(folder, {}).setdefault(tuple(lifecycle.outputs), place)
+            keys = filter(group.of_lifecycle, ("outputs", "checkpoints", "summary"))
+            written = [place_of(document, path, key) for key in keys]
+            if lifecycle.outputs and not any(map(document.has_fault, written)):
+                outputs.setdefault(folder, {}).setdefault(tuple(lifecycle.outputs), written[0])
     for folder, place in places.items():
         own = outputs.get(folder, {})
         limit = None if starts else SEARCH_S

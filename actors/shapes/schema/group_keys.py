@@ -276,6 +276,16 @@ class GroupKeys(TypedDict, total=False):
             expected=partial(expected_time, "checkpoint_every"),
         ),
     ]
+    summary: Annotated[
+        PathText,
+        Key(
+            "A small JSON file that a job writes.  It is fetched like an output, and `results` "
+            "shows its numbers.",
+            to="boot.lifecycle.summary",
+            replaces=False,
+            hint='such as summary = "metrics.json"',
+        ),
+    ]
     outputs_to: Annotated[
         PathText,
         Key(

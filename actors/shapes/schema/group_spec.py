@@ -110,6 +110,8 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     made = replace(long or Lifecycle(), **{k: v for k, v in given.items() if v not in EMPTY})
     if more := [one for one in made.checkpoints if one not in made.outputs]:
         made = replace(made, outputs=(*made.outputs, *more))
+    if made.summary and made.summary not in made.outputs:
+        made = replace(made, outputs=(*made.outputs, made.summary))
     has_place = long or "restart_on" in given or group.option("workdir", {})
     if made.together and made.checkpoints and not has_place:  # See `shares_checkpoints`.
         made = replace(made, restart_on="new-machine")

@@ -8,7 +8,7 @@ import { showRows } from "./rows.js";
 import { TABS } from "./run.js";
 
 const KEYS = [
-  ["1 2 3 4", "Nodes, timeline, logs, events"],
+  ["1 2 3 4 5", "Nodes, timeline, logs, events, results"],
   ["/", "Filter or search. Enter leaves the field, and Esc also clears it"],
   ["j k ↓ ↑", "Next or previous node"],
   ["Enter", "Open the node"],

@@ -70,6 +70,7 @@ function facts(status, node) {
     ["Memory", known(usage?.memory, bytes)],
     ["Last output", known(usage?.silent_for, (seconds) => `none for ${span(seconds)}`)],
     ["Price", known(node.price, (price) => `${dollars(price)} per hour`)],
+    ["Cost", known(node.cost, dollars)],
     ["Provider", node.provider],
     ["Host", node.host],
     ["Address", node.address !== node.host && node.address],

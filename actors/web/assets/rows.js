@@ -19,7 +19,8 @@ export function inView(nodes) {
 
 export const showRows = () => queueMicrotask(() => document.querySelector(".rows")?.focus());
 
-/** `columns` have `title`, `name` (a class) and `cell`, a function of a node. */
+/** `columns` have `title`, `name` (a class) and `cell`, a function of a node.  They may have a
+ * `key` that is not their name, a `style`, and the direction in which they `sort`. */
 export function rows(label, nodes, columns) {
   const { first, shown } = inView(nodes);
   const selected = route().node;
@@ -28,7 +29,7 @@ export function rows(label, nodes, columns) {
       key: node.node, id: `row-${node.node}`, role: "row", "aria-rowindex": first + index + 2,
       "aria-selected": node.node === selected, class: node.node === current && "current",
       onclick: () => getSelection().isCollapsed && open(node.node),
-    }, columns.map(({ name, cell }) => h("div", { key: name, class: name, role: "gridcell" }, cell(node))));
+    }, columns.map(({ name, key = name, style, cell }) => h("div", { key, class: name, style, role: "gridcell" }, cell(node))));
   return h("div.rows", {
     key: label, role: "grid", tabindex: 0, "aria-label": label, "aria-rowcount": nodes.length + 1,
     "aria-activedescendant": shown.some((node) => node.node === current) && `row-${current}` || null,
@@ -38,7 +39,7 @@ export function rows(label, nodes, columns) {
     after: follow,
   },
     h("div.row.head", { role: "row" },
-      columns.map(({ name, title }) => h("div", { key: name, class: name, role: "columnheader" }, title))),
+      columns.map(({ name, key = name, style, sort, title }) => h("div", { key, class: name, style, role: "columnheader", "aria-sort": sort || null }, title))),
     h("div", { role: "rowgroup", style: { height: `${nodes.length * ROW}px`, "padding-top": `${first * ROW}px` } },
       shown.map(row)));
 }
@@ -55,7 +56,7 @@ function open(name) {
 }
 
 function press(event, nodes) {
-  if (event.ctrlKey || event.metaKey || event.altKey) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || (event.key === "Enter" && event.target.matches("button"))) return;
   const list = event.currentTarget;
   const page = Math.floor(list.clientHeight / ROW) - 1;
   const step = {

@@ -9,6 +9,7 @@ import { logs } from "./logs.js";
 import { filtered, nodeTable } from "./nodes.js";
 import { notices } from "./notices.js";
 import { problems } from "./problems.js";
+import { results } from "./results.js";
 import { href, route } from "./route.js";
 import { summary } from "./summary.js";
 import { timeline } from "./timeline.js";
@@ -18,6 +19,7 @@ export const TABS = [
   { title: "Timeline", tab: "timeline", view: (status) => filtered(status, timeline) },
   { title: "Logs", tab: "logs", view: logs },
   { title: "Events", tab: "events", view: events },
+  { title: "Results", tab: "results", view: results, needsJobs: true },
 ];
 
 export function runPage(status, isFresh) {
@@ -26,7 +28,7 @@ export function runPage(status, isFresh) {
     heading(status),
     h("div.notices", { role: "status" }, notices(status)),
     summary(status, isFresh),
-    h("nav.tabs", { "aria-label": "Views" }, TABS.map((each) =>
+    h("nav.tabs", { "aria-label": "Views" }, TABS.filter((each) => status.run.jobs || !each.needsJobs || each === current).map((each) =>
       h("a", { href: href({ tab: each.tab }), "aria-current": each === current ? "page" : null }, each.title))),
     current === TABS[0] && [problems(status), groups(status)],
     h("section.box", { key: current.title }, current.view(status)),

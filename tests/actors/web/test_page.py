@@ -189,6 +189,29 @@ def test_markup_in_names_stays_text(page, address):
     page.unroute_all(behavior="ignoreErrors")
 
 
+def test_the_results_are_sorted_and_plotted_and_stay_text(page, desk, address):
+    losses = "0.5", "NaN", "0.25", "1e-5"
+    files = {f"{n}.json": f'{{"loss": {x}, "{MARKUP}": "{MARKUP}"}}' for n, x in enumerate(losses)}
+    group = 'count = 4\ncopy = "."\nrestart = "never"\nsummary = "m.json"'
+    command = 'command = "cp $CLUSTER_RECONCILER_INDEX.json m.json"'
+    desk.up("grid", f"[groups.t]\n{group}\n{command}\n", files=files)
+    desk.run("grid", "wait")
+    visit(page, address, "grid")
+
+    page.get_by_role("link", name="Results").click()
+    press(page, "loss")
+    expect(page.locator(".row .name")).to_have_text(["Node", "t-3", "t-2", "t-0", "t-1"])
+    page.keyboard.press("Enter")
+    page.reload()
+
+    expect(page.locator(".row .name")).to_have_text(["Node", "t-0", "t-2", "t-3", "t-1"])
+    expect(page.locator("#row-t-1")).to_contain_text(f"NaN{MARKUP}")
+    assert page.locator("main img, main b").count() == 0
+    expect(page.locator(".plot circle")).to_have_count(3)
+    page.locator(".plot circle", has_text="t-3").click()
+    expect(page.get_by_role("complementary", name="Node t-3")).to_be_visible()
+
+
 def test_no_script_turns_text_into_markup(repository):
     scripts = [path.read_text() for path in (repository / "actors/web/assets").glob("*.js")]
     sinks = r"(inner|outer|Adjacent|set)HTML|document\.write|DOMParser|srcdoc|\beval\("

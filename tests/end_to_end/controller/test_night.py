@@ -31,6 +31,7 @@ env = { TOKEN = "env:MY_TOKEN", KEY = "file:key.txt", NOTES = "plain-env:NOTES" 
 command = "sh task.sh"
 restart = "on-failure"
 outputs = ["result"]
+summary = "m.json"
 """
 TASK = """
 echo "$CLUSTER_RECONCILER_NODE" >> "$NOTES/starts"
@@ -38,6 +39,7 @@ echo "with $TOKEN $KEY $PASSWORD"
 until [ -e "$NOTES/night" ]; do sleep 0.05; done
 [ "$CLUSTER_RECONCILER_NODE" = task-2 ] && mkdir "$NOTES/failed" && exit 3
 echo "$(cat data/set tracked.bin) $(echo "$TOKEN $KEY $PASSWORD" | rev)" > result
+echo "{\\"index\\": $CLUSTER_RECONCILER_INDEX}" > m.json
 """
 SECRETS = "s3cret-of-variable", "s3cret-of-file", "s3cret-of-dotenv"
 
@@ -74,6 +76,8 @@ def test_a_sweep_goes_on_without_the_laptop_and_wait_brings_all_outputs_home(lap
     until(lambda: any(laptop.there.glob("ended-runs/*")))
     assert laptop.outputs("result") == {}
     assert "`fetch -r sweep` brings its outputs home" in laptop("ps").stderr
+    table = json.loads(laptop("results", "--sort", "index", "--descending", "--json").stdout)
+    assert [row["index"] for row in table["rows"]] == [3, 2, 1, 0]
     done = laptop("wait")
 
     # then each task was done once, and all results are here with their origin

@@ -1,0 +1,47 @@
+"""The table of `results` for a terminal, and for a spreadsheet."""
+
+import csv
+import io
+
+from cluster_reconciler.actors.cli.output import aligned
+from cluster_reconciler.actors.cli.results import duration_text
+from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable, is_number, spelled
+from cluster_reconciler.executors.text import printable
+from cluster_reconciler.messages.money import dollars
+
+_FORMULA_STARTS = ("=", "+", "-", "@")
+
+
+def as_text(table: ResultTable) -> str:
+    """With rounded numbers, and without a cost or a note if no job has one."""
+    unused = {name for name in ("cost", "note") if all(row[name] is None for row in table.rows)}
+    columns = [name for name in table.columns if name not in unused]
+    cells = [[_shown(name, row[name]) for name in columns] for row in table.rows]
+    return aligned([*map(printable, columns)], cells)
+
+
+def _shown(column: str, cell: Cell) -> str:
+    if cell is None:
+        return "" if column == "note" else "-"
+    if isinstance(cell := spelled(cell), float):
+        return {"duration": duration_text, "cost": dollars}.get(column, "{:.6g}".format)(cell)
+    return _plain(cell)
+
+
+def _plain(cell: Cell) -> str:
+    return str(cell).lower() if isinstance(cell, bool) else printable(str(spelled(cell)))
+
+
+def as_csv(table: ResultTable) -> str:
+    """With all columns and digits.  It lacks the last line's end."""
+    text = io.StringIO()
+    lines = table.columns, *(row.values() for row in table.rows)
+    csv.writer(text, lineterminator="\n").writerows(map(_field, line) for line in lines)
+    return text.getvalue().removesuffix("\n")
+
+
+def _field(cell: Cell) -> str:
+    """A spreadsheet takes what follows an apostrophe for text."""
+    text = "" if cell is None else _plain(cell)
+    is_formula = isinstance(cell, str) and text.lstrip().startswith(_FORMULA_STARTS)
+    return f"'{text}" if is_formula and not is_number(text) else text

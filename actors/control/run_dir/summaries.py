@@ -1,0 +1,180 @@
+"""Makes the table of results from a status and the summaries that were fetched."""
+
+import json
+import os
+import stat
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import islice
+from typing import Any
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
+from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable
+from cluster_reconciler.actors.control.run_dir.moved_outputs import place_of
+from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.text import shortened
+
+BYTES_MAX, DEPTH_MAX, NUMBERS_MAX, TEXT_MAX = 1_000_000, 10, 200, 200
+"""`NUMBERS_MAX` holds for the whole table too, since each job may have names of its own."""
+CLOCK_ERROR_S = 2.0
+_FIXED = ("node", "state", "duration", "cost", "note")
+
+
+class _Summary(Struct, frozen=True):
+    numbers: dict[str, Cell] = {}
+    fault: str = ""
+    path: str = ""
+    version: object = None
+    """Of the file when it was read.  None: it was not read."""
+
+
+class _Unusable(Exception):
+    """Its text follows the name of the file."""
+
+
+class Summaries:
+    """Reads a file again only when it has changed."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[str | None, str | None, str | None], _Summary] = {}
+
+    def table(self, status: RunStatus, names: Sequence[str] = ()) -> ResultTable:
+        """See `Run.results`.  No content of a file makes it raise."""
+        groups, jobs = {one.group: one for one in status.groups if one.summary}, jobs_of(status)
+        if names:
+            jobs = [job for job in jobs if job.node in names or job.group in names]
+        else:
+            jobs = [job for job in jobs if job.values or job.group in groups] or jobs
+        found = self._of(jobs, groups)
+        settings = _columns((name for job in jobs for name in job.values), "matrix", _FIXED)
+        given = dict.fromkeys(name for one in found.values() for name in one.numbers)
+        numbers = _columns(islice(given, NUMBERS_MAX), "summary", {*_FIXED, *settings.values()})
+        # Of a gang, usually one member writes the results.
+        written = {job.group for job in jobs if job.node in found and found[job.node].version}
+        gangs = {name for name in written if groups[name].together}
+
+        def row(job: NodeView) -> dict[str, Cell]:
+            summary = found.get(job.node) or _Summary()
+            is_lacking = not summary.version and (job.group in gangs or not job.result)
+            notes = (
+                "" if is_lacking else summary.fault,
+                f"only {NUMBERS_MAX} columns of summaries are shown"
+                * (not summary.numbers.keys() <= numbers.keys()),
+                "ran with older code" * (job.has_old_code and bool(job.result)),
+                "ran with an older command or env" * job.has_old_command,
+            )
+            return {
+                "node": job.node,
+                **{column: job.values.get(name) for name, column in settings.items()},
+                "state": job.state,
+                "duration": job.duration,
+                "cost": job.cost,
+                **{column: summary.numbers.get(name) for name, column in numbers.items()},
+                "note": "; ".join(filter(None, notes)) or None,
+            }
+
+        own, fetched = tuple(settings.values()), tuple(numbers.values())
+        columns = ("node", *own, "state", "duration", "cost", *fetched, "note")
+        return ResultTable(status.run.name, columns, own, fetched, tuple(map(row, jobs)))
+
+    def _of(self, jobs: Iterable[NodeView], groups: dict[str, GroupView]) -> dict[str, _Summary]:
+        """By node.  A job that runs again has the outputs of its last try, which do not count."""
+        before, known, found, listed = self._known, {}, {}, cache(origins.names_in)
+        for job in jobs:
+            if job.group in groups and job.state in {"succeeded", "failed", "stopped"}:
+                key = job.outputs, job.origin, groups[job.group].summary
+                if not (summary := before.get(key)) or not _is_current(summary):
+                    summary = _read(job, groups[job.group], listed)
+                known[key] = found[job.node] = summary
+        self._known = known
+        return found
+
+
+def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[str, str]:
+    """The column of each name.  One that is taken gets its source in front."""
+    columns = {name: name for name in names}
+    for name in [name for name in columns if name in taken]:
+        while columns[name] in taken or columns[name] in columns:
+            columns[name] = f"{source}.{columns[name]}"
+    return columns
+
+
+def _version(about: os.stat_result) -> object:
+    return about.st_ino, about.st_ctime_ns, about.st_mtime_ns, about.st_size
+
+
+def _is_current(summary: _Summary) -> bool:
+    with suppress(OSError):
+        return bool(summary.version) and _version(os.stat(summary.path)) == summary.version
+    return False
+
+
+def _read(job: NodeView, group: GroupView, listed: origins.Listing) -> _Summary:
+    if (folder := place_of(job, listed)) is None:
+        is_gone = job.outputs and not job.checkpoint
+        return _Summary(fault="its outputs are gone" if is_gone else f"{group.summary} is missing")
+    path, version = f"{folder}/{group.summary}", None
+    try:
+        version = _version(about := os.stat(path))
+        if not stat.S_ISREG(about.st_mode):
+            raise _Unusable("is no regular file")
+        is_direct = "/" not in str(group.summary) and not os.path.islink(path)
+        if not (is_direct or os.path.realpath(path).startswith(f"{os.path.realpath(folder)}/")):
+            raise _Unusable("is a link that leads out of its folder")
+        # From a folder that outlasts the job, the file of an earlier run is fetched too.
+        began = group.workdir and (origin := origins.read(folder)) and origin.began_at
+        if began and about.st_mtime < began.timestamp() - CLOCK_ERROR_S:
+            raise _Unusable("is older than the job's last start")
+        if about.st_size > BYTES_MAX:
+            raise _Unusable(f"is larger than {BYTES_MAX // 10**6} MB")
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
+            return _Summary(_numbers_in(file.read(about.st_size) or b""), "", path, version)
+    except (FileNotFoundError, NotADirectoryError):
+        fault = "is missing"
+    except OSError as error:
+        fault = f"cannot be read: {error.strerror}"
+    except _Unusable as error:
+        fault = str(error)
+    return _Summary({}, f"{group.summary} {fault}", path, version)
+
+
+def _numbers_in(content: bytes) -> dict[str, Cell]:
+    try:
+        # A longer integer would be too large for the conversions that follow.
+        tree = json.loads(content, parse_int=lambda text: float(text) if text[20:] else int(text))
+    except RecursionError:
+        raise _Unusable(f"has more than {DEPTH_MAX} levels") from None
+    except ValueError as error:
+        raise _Unusable(f"is no JSON: {error}" if content.strip() else "is empty") from None
+    if not isinstance(tree, dict):
+        raise _Unusable('is no JSON object, such as {"loss": 0.25}')
+    numbers: dict[str, Cell] = {}
+    for name, cell in islice(_flattened(tree, "", 1), NUMBERS_MAX + 1):
+        column = name
+        while column in numbers:  # {"a.b": 1, "a": {"b": 2}}
+            column += "'"
+        numbers[column] = cell
+    return numbers
+
+
+def _flattened(tree: dict[str, Any], above: str, depth: int) -> Iterator[tuple[str, Cell]]:
+    if depth > DEPTH_MAX:
+        raise _Unusable(f"has more than {DEPTH_MAX} levels")
+    for key, value in tree.items():
+        name = _text(above + key) or '""'
+        if isinstance(value, dict):
+            yield from _flattened(value, f"{name}.", depth + 1)
+        elif isinstance(value, list):
+            yield name, f"[list of {len(value)}]"
+        else:
+            yield name, _text(value) if isinstance(value, str) else value
+
+
+def _text(text: str) -> str:
+    """JSON may have half of a surrogate pair, which no encoding has."""
+    text = shortened(text, TEXT_MAX)
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()

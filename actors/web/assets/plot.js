@@ -1,0 +1,80 @@
+// A number of the results against a setting, with a point for each job.
+
+import { h } from "./dom.js";
+import { counted, figure } from "./format.js";
+import { go, route } from "./route.js";
+import { choice, empty, percent } from "./widgets.js";
+
+/** result_table.py judges alike. */
+const NUMBER = /^[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?$/i;
+const COLOURS = ["blue", "yellow", "green", "magenta", "cyan", "red"];
+const TICKS_MAX = 12;
+let drawn = {};
+
+const numberOf = (value) => (typeof value === "number" || NUMBER.test(value) ? Number(value) : NaN);
+const isNumber = (value) => Number.isFinite(numberOf(value));
+const distinct = (values) => [...new Set(values)].sort((a, b) => numberOf(a) - numberOf(b) || String(a).localeCompare(b, "en", { numeric: true }));
+
+/** Scrolling redraws the page, which must not place thousands of points again. */
+export function plot(table, titleOf, textOf) {
+  const { x, y, colour } = route();
+  const key = JSON.stringify([x, y, colour]);
+  if (drawn.table !== table || drawn.key !== key) drawn = { table, key, view: draw(table, titleOf, textOf) };
+  return drawn.view;
+}
+
+function draw({ rows, settings, numbers }, titleOf, textOf) {
+  const valuesOf = (name, among = rows) => among.map((row) => row[name]).filter((value) => value != null);
+  const varied = settings.filter((name) => new Set(valuesOf(name)).size > 1);
+  const amounts = [...numbers, "duration", "cost"].filter((name) => rows.some((row) => isNumber(row[name])));
+  const chosen = (key, options, usual) => (options.includes(route()[key]) ? route()[key] : usual ?? options[0]);
+  const across = [...settings, ...amounts];
+  const x = chosen("x", across, varied[0]);
+  // A summary often repeats the settings.
+  const y = chosen("y", amounts, amounts.find((name) => name !== x && !settings.includes(name.replace(/^summary\./, ""))));
+  const kinds = ["state", ...varied.filter((name) => new Set(valuesOf(name)).size <= COLOURS.length)];
+  const colour = chosen("colour", kinds, kinds.slice(1).find((name) => name !== x));
+  const points = rows.filter((row) => (settings.includes(x) ? row[x] != null : isNumber(row[x])) && isNumber(row[y]));
+  const classes = distinct(valuesOf(colour, points));
+  const colourOf = (value) => (value === "failed" && colour === "state" ? "red" : value === "succeeded" ? "blue" : COLOURS[classes.indexOf(value)] ?? "faint");
+  const select = (text, key, options, value) =>
+    h("label", text, choice(`${key} of the plot`, options.map((name) => [name, titleOf(name)]), value, (name) => go({ [key]: name }, { replace: true })));
+  const [left, up] = [axis(valuesOf(x, points), (value) => textOf(x, value), settings.includes(x)), axis(valuesOf(y, points), (value) => textOf(y, value))];
+  const spots = new Map(points.map((row) => [`${Math.round(300 * left.at(row[x]))} ${Math.round(80 * up.at(row[y]))} ${row[colour]}`, row]));
+  const about = (row) => [row.node, ...new Set([...settings, x, y])].map((name, index) => (index ? `${titleOf(name)} = ${textOf(name, row[name])}` : name)).join("\n");
+  return [
+    h("div.toolbar",
+      select("Plot", "y", amounts, y), select("against", "x", across, x), select("coloured by", "colour", kinds, colour),
+      h("span.legend", classes.map((value) => h("span", h("i.dot", { class: colourOf(value) }), textOf(colour, value)))),
+      h("span.note", points.length < rows.length && `${counted(rows.length - points.length, "job")} without a point`)),
+    !points.length ? empty("No job has a finite number to plot.") : h("div.plot",
+      h("svg", { role: "img", "aria-label": `${titleOf(y)} against ${titleOf(x)}` },
+        up.ticks.map(([share, text]) => [h("line", { x2: "100%", y1: percent(1 - share), y2: percent(1 - share) }), h("text.up", { x: -8, y: percent(1 - share) }, text)]),
+        left.ticks.map(([share, text]) => [h("line", { y2: "100%", x1: percent(share), x2: percent(share) }), h("text", { x: percent(share), y: "100%", dy: 16 }, text)]),
+        h("text.title", { x: "50%", y: "100%", dy: 34 }, titleOf(x), left.isLog && " (log scale)"),
+        h("text.title.start", { dy: -10 }, titleOf(y), up.isLog && " (log scale)"),
+        [...spots.values()].map((row) =>
+          h("circle", { key: row.node, class: colourOf(row[colour]), cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 5, onclick: () => go({ node: row.node }) },
+            h("title", about(row)))))),
+  ];
+}
+
+/** `at` gives the share of a value, and `ticks` are pairs of a share and a text. */
+function axis(values, textOf, isSetting) {
+  const levels = distinct(values);
+  const own = (at) => levels.filter((_, index) => index % Math.ceil(levels.length / TICKS_MAX) === 0).map((value) => [at(value), textOf(value).slice(0, 20)]);
+  if (levels.length < 2 || (isSetting && !levels.every(isNumber))) {
+    const shares = new Map(levels.map((value, index) => [value, (index + 0.5) / levels.length]));
+    return { at: (value) => shares.get(value), ticks: own((value) => shares.get(value)) };
+  }
+  const [least, most] = [levels[0], levels.at(-1)].map(numberOf);
+  const isLog = least > 0 && most / least >= (isSetting ? 16 : 100);
+  const scaled = (value) => (isLog ? Math.log10(numberOf(value)) : numberOf(value));
+  const extent = scaled(most) - scaled(least) || 1;
+  const at = (value) => 0.05 + (0.9 * (scaled(value) - scaled(least))) / extent;
+  const isSparse = levels.length <= TICKS_MAX && levels.every((value, index) => !index || at(value) - at(levels[index - 1]) > 0.04);
+  if (isSetting && isSparse) return { at, isLog, ticks: own(at) };
+  const step = [1, 2, 5, 10].map((each) => each * 10 ** Math.floor(Math.log10(extent / 6))).find((each) => each >= Math.max(extent / 6, isLog ? 1 : 0)) ?? 1;
+  const marks = Array.from({ length: 9 }, (_, index) => (Math.floor(scaled(least) / step) + index) * step).map((mark) => (isLog ? 10 ** mark : mark));
+  return { at, isLog, ticks: marks.filter((mark) => at(mark) >= 0 && at(mark) <= 1).map((mark) => [at(mark), isSetting ? figure(mark) : textOf(mark)]) };
+}

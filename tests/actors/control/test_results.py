@@ -1,0 +1,256 @@
+"""The table of results: from made-up statuses and files, and from real runs."""
+
+import csv
+import json
+import math
+import os
+import shutil
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import ClusterShape, Group, connect
+from cluster_reconciler.actors.cli.output import as_json
+from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
+from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.run_dir import summaries
+from cluster_reconciler.actors.control.run_dir.summaries import Summaries
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.shape import first_node
+from cluster_reconciler.messages.spec_changes import SpecChange, change_between
+from tests.kits.cli.process_kit import until
+from tests.kits.control.customer import shop
+from tests.kits.control.jobs import starts, write_jobs
+
+__all__ = ["shop"]
+
+NOW = datetime.now(UTC)
+GROUP = GroupView("t", "process", 1, 1, 0, is_job=True, summary="m.json")
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def job(index, content=None, *, fetch="a", state="succeeded", **values):
+    """A job whose fetch has brought this summary."""
+    (folder := Path(f"outputs/t-{index}").absolute()).mkdir(parents=True)
+    if content is not None:
+        (folder / "m.json").write_bytes(content.encode() if isinstance(content, str) else content)
+    known = {"run": "r", "run_id": 1, "node": folder.name, "attempt": 1}
+    origins.write(str(folder), origins.Origin(ids=(fetch,), fetched_at=NOW, began_at=NOW, **known))
+    view = NodeView(folder.name, "t", "process", state, is_job=True, values=values, duration=1.5)
+    result = state if state in {"succeeded", "failed"} else None
+    return replace(view, result=result, outputs=str(folder), origin=fetch)
+
+
+def table_of(*jobs, group=GROUP, reader=None):
+    status = RunStatus(RunInfo("r", "r", "", "running", 1), NOW, groups=(group,), nodes=jobs)
+    return (reader or Summaries()).table(status)
+
+
+def column(table, name):
+    return [row[name] for row in table.rows]
+
+
+def test_values_and_numbers_stand_under_their_own_names():
+    first = job(0, '{"loss": 0.123456789, "val": {"ok": true}, "curve": [1, 2]}', lr="1e-3")
+    second = replace(job(1, '{"loss": NaN}', state="failed", lr="1e-4"), cost=0.25)
+
+    assert as_text(table_of(first, second)).split("\n") == [
+        "node  lr    state      duration  cost   loss      val.ok  curve",
+        "t-0   1e-3  succeeded  1.5s      -      0.123457  true    [list of 2]",
+        "t-1   1e-4  failed     1.5s      $0.25  NaN       -       -",
+    ]
+
+
+def test_a_name_that_is_taken_loses_nothing():
+    numbers = '{"lr": 1, "summary.lr": 2, "cost": 3, "a.b": 4, "a": {"b": 5}}'
+    one = replace(job(0, numbers), values={"lr": "x", "node": "y"})
+
+    assert table_of(one).rows[0] == {
+        "node": "t-0", "lr": "x", "matrix.node": "y", "state": "succeeded", "duration": 1.5,
+        "cost": None, "summary.summary.lr": 1, "summary.lr": 2, "summary.cost": 3, "a.b": 4,
+        "a.b'": 5, "note": None,
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("content", "note"),
+    [
+        (None, "is missing"),
+        ("\n", "is empty"),
+        ('{"loss": 0.', "is no JSON: Expecting"),
+        (b'{"\xff": 1}', "is no JSON"),
+        ("0.25", "is no JSON object"),
+        ('{"a": 1}' + " " * 10**6, "is larger than 1 MB"),
+        ('{"a":' * 11 + "1" + "}" * 11, "has more than 10 levels"),
+        ('{"a":' + "[" * 200_000, "has more than 10 levels"),
+        (os.mkfifo, "is no regular file"),
+        (os.mkdir, "is no regular file"),
+        (lambda path: os.symlink("../t-1/m.json", path), "is a link that leads out"),
+        (lambda path: os.symlink("m.json", path), "cannot be read"),
+    ],
+    ids=lambda value: str(value)[:20] * (not callable(value)),
+)
+def test_a_summary_that_cannot_be_used_is_named_and_affects_no_other(content, note):
+    jobs = job(0, None if callable(content) else content), job(1, '{"loss": 1}')
+    if callable(content):
+        content("outputs/t-0/m.json")
+
+    table = table_of(*jobs)
+
+    assert table.rows[0]["note"].startswith(f"m.json {note}")
+    assert column(table, "loss") == [None, 1]
+
+
+def test_too_many_columns_are_cut_and_named():
+    many = json.dumps({f"n{index}": index for index in range(300)})
+
+    table = table_of(job(0, '{"loss": 1}'), job(1, many))
+
+    assert len(table.numbers) == 200
+    assert column(table, "note") == [None, "only 200 columns of summaries are shown"]
+
+
+@pytest.mark.parametrize(
+    ("descending", "losses", "rates"),
+    [(False, [2, 3, 4, 1, 5, 0], [1, 0, 3, 2, 4, 5]), (True, [3, 2, 4, 1, 5, 0], [2, 3, 0, 1, 4, 5])],
+)  # fmt: skip
+def test_numbers_sort_first_in_both_directions(descending, losses, rates):
+    found = "null", "NaN", "-2", "1e3", '"n/a"', "-" + "9" * 5000
+    given = "1e-3", "2e-4", "10", "9", "auto", "auto"
+    table = table_of(*(job(n, f'{{"loss": {found[n]}}}', lr=given[n]) for n in range(6)))
+
+    for name, order in ("loss", losses), ("lr", rates):
+        nodes = column(table.sorted_by(name, descending=descending), "node")
+        assert nodes == [f"t-{index}" for index in order]
+
+
+def test_text_stays_text_in_each_format():
+    numbers = {"=a": " =1+1", "b": "\x1b[2J\n\ud800", "c": -0.5, "d": -math.inf}
+    table = table_of(job(0, json.dumps(numbers), flag="--fast", shift="-1e-3"))
+
+    assert next(csv.DictReader(as_csv(table).split("\n"))) == {
+        "node": "t-0", "flag": "'--fast", "shift": "-1e-3", "state": "succeeded", "duration": "1.5",
+        "cost": "", "'=a": "' =1+1", "b": r"\x1b[2J\n\ud800", "c": "-0.5", "d": "-Infinity",
+        "note": "",
+    }  # fmt: skip
+    assert r"\x1b[2J\n" in as_text(table)
+    [row] = json.loads(as_json(table.without_nan()), parse_constant=pytest.fail)["rows"]
+    assert (row["=a"], row["d"]) == (" =1+1", "-Infinity")
+
+
+def test_a_job_never_shows_the_numbers_of_another_run_and_a_file_is_read_once(monkeypatch):
+    reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summaries._numbers_in
+    monkeypatch.setattr(summaries, "_numbers_in", lambda text: reads.append(text) or read(text))
+    assert table_of(ours, reader=reader) == table_of(ours, reader=reader)
+    assert len(reads) == 1
+
+    os.renames("outputs/t-0", "outputs/earlier/t-0-20260101-000000")
+    job(0, '{"loss": 2}', fetch="b")
+    assert column(table_of(ours, reader=reader), "loss") == [1]
+
+    shutil.rmtree("outputs/earlier")
+    table = table_of(ours, reader=reader)
+    assert (table.numbers, column(table, "note")) == ((), ["its outputs are gone"])
+
+
+def test_what_an_earlier_try_or_run_has_written_does_not_count():
+    again, old = job(0, '{"loss": 1}', state="running"), job(1, '{"loss": 2}')
+    os.utime("outputs/t-1/m.json", (0, (NOW - timedelta(minutes=1)).timestamp()))
+
+    table = table_of(again, old, group=replace(GROUP, workdir="/project"))
+
+    assert table.numbers == ()
+    assert column(table, "note") == [None, "m.json is older than the job's last start"]
+
+
+def test_in_a_gang_one_summary_is_enough():
+    gang, members = replace(GROUP, together=True), (job(0), job(1, '{"loss": 1}'))
+
+    assert column(table_of(*members, group=gang), "note") == [None, None]
+    assert column(table_of(members[0], group=gang), "note") == ["m.json is missing"]
+
+
+def test_the_key_is_an_output_that_restarts_nothing_and_needs_no_new_store():
+    keys = {"command": "go", "restart": "never", "outputs": "model"}
+    before, after = Group("w", **keys), Group("w", summary=Path("m.json"), **keys)
+
+    assert after.boot.lifecycle.outputs == ("model", "m.json")
+    assert change_between(first_node(before), first_node(after)) is SpecChange.IN_PLACE
+    assert version_of(Stored(ClusterShape(0, 1, (after,)))) == 2
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ('restart = "never"\nsummary = "../m.json"', "leads out"),
+        ('restart = "never"\nsummary = "*.json"', "without wildcards"),
+        ('restart = "never"\nsummary = "."', "name one file"),
+        ('restart = "never"\nsummary = ["m.json"]', "summary"),
+        ('restart = "never"\nsummary = "m.json"\ncount = 2\nworkdir = "."', "use copy"),
+        ('summary = "m.json"', "is no job"),
+    ],
+)
+def test_a_mistake_in_the_key_is_named(keys, cause):
+    Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{keys}\n')
+
+    [fault] = load("shape.toml").faults
+
+    assert cause in str(fault)
+
+
+@pytest.mark.slow
+def test_the_table_grows_during_a_run_and_stays_after_it(user):
+    # given three jobs: one writes no summary, and one waits
+    command = """i=$CLUSTER_RECONCILER_INDEX; [ $i = 1 ] && exit
+until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}" > m.json"""
+    write_jobs(user, command, 'restart = "never"\nsummary = "m.json"', count=3)
+    user("up -d")
+    until(lambda: connect().status(details=False).run.succeeded == 2)
+    assert column(connect().results(), "loss") == [0, None, None]
+
+    # when the last one ends
+    Path("go").touch()
+    assert "missing output" not in user("wait")
+
+    # then
+    rows = user.json("results --sort loss")["rows"]
+    assert [(row["node"], row["state"], row["loss"], row["note"]) for row in rows] == [
+        ("task-2", "succeeded", -2, None),
+        ("task-0", "succeeded", 0, None),
+        ("task-1", "succeeded", None, "m.json is missing"),
+    ]
+    assert user("results job task-2 --csv").endswith(",,-2,\n")
+    assert "the columns are: node, state, duration, cost, loss" in user("results --sort los", 2)
+    assert "no node or group" in user("results tusk", 2)
+    assert len(starts()) == 3
+
+
+@pytest.mark.slow
+def test_the_costs_of_the_jobs_add_up_also_through_a_takeover(shop, user):
+    # given a job that has succeeded on its second machine, and one that goes on
+    line = "if [ $CLUSTER_RECONCILER_INDEX = 0 ]; then ! mkdir FOLDER/tried; else "
+    line += "until [ -e FOLDER/go ]; do sleep 0.05; done; fi"
+    shop.write(f'command = "{line}"\nrestart = "on-failure"\nrestart_on = "new-machine"')
+    user("up -d --yes")
+    until(lambda: connect().status(details=False).run.succeeded == 1)
+    first, unknown = column(connect().results(), "cost")
+    assert (first > 0, unknown) == (True, None)
+
+    # when another reconciler ends the run
+    user.kill()
+    user("up -d --yes")
+    (shop.folder / "go").touch()
+    total = user.json("wait")["run"]["spend"]["total"]
+
+    # then
+    costs = column(connect().results(), "cost")
+    assert costs[0] >= first
+    assert sum(costs) == pytest.approx(total, abs=1e-5)
