@@ -6,6 +6,7 @@ That needs no program in the image, and works in a container that has stopped.
 import base64
 import io
 import json
+import re
 import tarfile
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -60,6 +61,12 @@ class Disk:
         """The type of each mount, by its path in the container."""
         mounts = self.container.get("Mounts") or ()
         return {one["Destination"].rstrip("/"): one["Type"] for one in mounts}
+
+    def has_own_shm(self) -> bool:
+        """Whether all of /dev/shm is this container's alone, so that `shm_size` is its limit."""
+        is_mounted = any(re.fullmatch("/dev(/shm(/.*)?)?", path) for path in self.mounts())
+        ipc = self.container["HostConfig"].get("IpcMode") or "private"
+        return ipc in {"private", "shareable"} and not is_mounted
 
     def mounts_in_folder(self) -> list[str]:
         """The relative paths of the mounts below the working folder."""

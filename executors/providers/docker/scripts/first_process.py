@@ -164,7 +164,11 @@ cr_clock() {{
 }}
 cr_kill() {{ (kill "$@") 2>/dev/null; }}
 cr_end_nap() {{ [ -z "$cr_nap" ] || cr_kill -PIPE $cr_nap; }}
+cr_filled_shm() {{
+  [ $cr_code != 0 ] && (exec 2>/dev/null; [ "$(stat -f -c %a /dev/shm)" = 0 ])
+}}
 cr_say_ended() {{
+  if cr_filled_shm; then cr_say shm-full; fi
   if cr_lacked_memory; then cr_say out-of-memory; fi
   cr_say ended $cr_end $cr_code
 }}

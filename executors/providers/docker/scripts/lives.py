@@ -8,6 +8,7 @@ More files in memory:
 - `given`: the job's life, digest, stop time and time limit.  Times are hundredths of a second.
 - `since`: when the command began.
 - `stop`: the cause for which the provider ends the life, and its reason.
+- `shm`, and `shm-NAME` for each entry of /dev/shm: what was there before the command first ran.
 
 And in `KEPT`:
 
@@ -140,13 +141,24 @@ cr_list() {{
 }}
 cr_count=0; cr_list ''"""
 
+# A command that was killed leaves its segments, and the next would have no room.  What `setup` has
+# put there stays, since that does not run again.
+_EACH_SEGMENT = f"for cr_x in /dev/shm/* /dev/shm/.[!.]*; do cr_y={FOLDER}/shm-${{cr_x##*/}}"
+_CLEAR_SHM = f"""[ ! -e {FOLDER}/shm ] || {_EACH_SEGMENT}
+  [ -e "$cr_y" ] || [ ! -e "$cr_x" ] || rm -rf "$cr_x"
+done"""
+_NOTE_SHM = f"""[ -e {FOLDER}/shm ] || {_EACH_SEGMENT}; true >"$cr_y"; done; true >{FOLDER}/shm"""
+_FORGET_SHM = f"[ ! -e {FOLDER}/shm ] || rm -f {FOLDER}/shm*"
+
 
 def listing(mounts: Iterable[str]) -> str:
     """Prints the working folder's first files, each with a NUL.  `mounts` in it are left out."""
     return _LIST.replace("|$2", "".join(f"|{quote(f'/{one}/')}" for one in mounts))
 
 
-def start(spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: bool) -> str:
+def start(
+    spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: bool, has_own_shm: bool
+) -> str:
     """Gives the life to the first process, unless that is busy.  Raises ProviderError."""
     life, times = spec["life"], (spec["stop_time"], spec.get("time_limit", 0))
     given = [life["number"], life["digest"], *(math.ceil(one * 100) for one in times)]
@@ -155,6 +167,8 @@ def start(spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: boo
     last = [f"cr_clock; echo $cr_now >{FOLDER}/since; kill -USR1 1"]
     lines = [f": >{FOLDER}/stop; echo {' '.join(map(str, given))} >{FOLDER}/given"]
     lines += [write_job(spec, first, last)]
+    if has_own_shm:
+        lines += [_CLEAR_SHM, _FORGET_SHM if is_setup else _NOTE_SHM]
     before = f"{KEPT}/before"
     if is_setup:
         lines += [f"true >{before}"]

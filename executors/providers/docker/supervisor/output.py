@@ -58,7 +58,7 @@ FIRST_LINE_S = 0.25
 _TURN = threading.Lock()
 """Nodes take turns by the piece.  Threads that compete for each line are several times slower."""
 _STREAMS = {1: Stream.STDOUT, 2: Stream.STDERR}
-_WORDS = rb"(verifying|running|killed|out-of-memory|before-stop \w+|ended (\S+) (\d+))\n"
+_WORDS = rb"(verifying|running|killed|out-of-memory|shm-full|before-stop \w+|ended (\S+) (\d+))\n"
 _TOLD = re.compile(re.escape(MARK.encode()) + _WORDS)
 
 
@@ -83,6 +83,8 @@ class Output:
         self.was_killed = False
         self.lacked_memory = False
         """Whether a process of the job was killed for memory.  Set before `end`."""
+        self.filled_shm = False
+        """Whether /dev/shm was full when the job failed.  Set before `end`."""
         self.numbers: Counter[Stream] = Counter()
         self.last: dict[Stream, deque[str]] = {one: deque(maxlen=LAST_LINES) for one in Stream}
         self._stages = dict.fromkeys(Stream, b"")
@@ -255,7 +257,8 @@ class Output:
                 self._recent.add(stream, MARK + fault)
                 logger.warning("{}: {}", self._context.identity.node, fault)
             return
-        if word in {b"killed", b"out-of-memory"}:
+        if word in {b"killed", b"out-of-memory", b"shm-full"}:
+            self.filled_shm |= word == b"shm-full"
             self.was_killed |= word == b"killed"
             self.lacked_memory |= word == b"out-of-memory"
             return

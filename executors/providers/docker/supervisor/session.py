@@ -41,7 +41,14 @@ from cluster_reconciler.messages.uncoded import split_reason
 
 _NEEDS_FIRST = re.compile(r"(?i)\b(pid|process) ?1\b|telinit|to run as user manager")
 """What s6, init and systemd print when they are not the first process."""
+_BUS_ERROR = 128 + 7
+"""By the number that SIGBUS has on Linux."""
 _NOT_FOUND = re.compile(r"(?i)not found|no such file|no module named|cannot find module")
+_LACKS_SHM = re.compile(
+    r"(?i)bus error|sigbus|creating shared memory segment"
+    r"|^(?=.*no space left).*(?:/dev/shm|</torch_)"
+)
+"""What PyTorch and NCCL print.  They remove their segments, so /dev/shm is not full afterwards."""
 
 
 class Session(Reporter):
@@ -203,12 +210,22 @@ class Session(Reporter):
             cause = reasons.exited(code, ran, self._last_words(stage))
             if code != 0:
                 cause += _image_advice(self.replaced, code, ran, self._last_lines())
+        if code != 0 and not is_killed:
+            cause += self._shm_advice(found, code)
         if lacked_memory and not is_killed:
             cause = self.for_memory(cause)
         if stage.startswith("verify"):
             return End(self.with_details(f"`verify` {cause}", stage))
         # From an engine, a negative code is no signal.
         return End(self.with_details(cause, stage), code if code >= 0 else None)
+
+    def _shm_advice(self, found: Json, code: int) -> str:
+        is_full, size = self.output.filled_shm, found["HostConfig"].get("ShmSize")
+        is_likely = code == _BUS_ERROR or any(map(_LACKS_SHM.search, self._last_lines()))
+        if not ((is_full or is_likely) and size and self.disk.has_own_shm()):
+            return ""
+        how = "is full" if is_full else "may be too small"
+        return f"; /dev/shm {how} (the limit is {size / 2**20:.0f} MiB); raise shm_size"
 
     def _command(self, stage: str) -> str:
         verify = {f"verify-{number}": line for number, line in enumerate(self.spec["verify"])}
@@ -265,7 +282,8 @@ def session_for(
         script = node_scripts.start(spec, digest_of(start.boot))
     else:
         mounts, has_outputs = disk.mounts_in_folder(), bool(lifecycle.outputs)
-        script = lives.start(spec, mounts, is_setup=life.is_setup, has_outputs=has_outputs)
+        has = {"has_outputs": has_outputs, "has_own_shm": disk.has_own_shm()}
+        script = lives.start(spec, mounts, is_setup=life.is_setup, **has)
     session = Session(disk, spec, context, uploader, script)
     session.replaced = () if spec["command"].startswith(join(replaced)) else replaced
     return session
