@@ -1,5 +1,6 @@
 """What the status says of nodes that have lives: their phase, their wait and their result."""
 
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -39,8 +40,14 @@ from cluster_reconciler.messages import (
 class Lives:
     """The nodes with lives of a cluster at one moment."""
 
-    def __init__(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> None:
-        self._state, self._desired, self._now = state, desired, now
+    def __init__(
+        self,
+        state: ClusterState,
+        desired: ExpandedShape,
+        now: datetime,
+        costs: Mapping[LogicalNodeId, float],
+    ) -> None:
+        self._state, self._desired, self._now, self._costs = state, desired, now, costs
         self.groups = Groups.of(state, desired, now)
         self._versions = Versions(desired)
         self._skipped = self.groups.skipped(desired)
@@ -65,7 +72,7 @@ class Lives:
         found: dict[str, Any] = {"is_job": bool(lifecycle and lifecycle.is_job)}
         if result := self._results.get(node_id):
             found["result"], found["verdict"] = str(result.outcome), error_of(result)
-            found["last_error"] = None
+            found["last_error"], found["cost"] = None, self._costs.get(node_id)
         elif self._is_skipped(group, has):
             found |= {"result": "skipped", "verdict": f"{self._skipped[group]} has failed"}
         else:

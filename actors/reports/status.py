@@ -255,7 +255,7 @@ def cluster_status(
     exhausted = plan is not None and plan.allocator_exhausted
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
-    changes, lives = Changes(state, desired, now), Lives(state, desired, now)
+    changes, lives = Changes(state, desired, now), Lives(state, desired, now, costs or {})
     order = StopOrder.of(state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
@@ -286,8 +286,6 @@ def cluster_status(
 
     ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
     nodes = _with_lives_and_stops(tuple(map(status_of, ids)), lives, desired)
-    if costs:
-        nodes = tuple(replace(n, cost=costs.get(n.node)) if n.result else n for n in nodes)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
