@@ -387,6 +387,7 @@ def _add_run(parser: Parser) -> None:
     add("--outputs-to", metavar="FOLDER", help="fetch to FOLDER/NODE/ instead")
     many("--notify", metavar="TARGET", help="tell a webhook (env:NAME) or a command of the end")
     _add_controller(parser, "keep the reconciler there; needs --hosts")
+    add("-d", "--detach", action="store_true", help="start in the background, and return")
     add("--name", help="the name of the run; default: a new one")
     add("--failed", action="store_true", help="with --name: only what did not succeed last time")
     add("--metrics", metavar="ADDRESS", help="serve Prometheus metrics, as at 127.0.0.1:9464")
@@ -397,7 +398,7 @@ def _add_run(parser: Parser) -> None:
         once=True,
         logs=True,
         drain_timeout=DRAIN_TIMEOUT,
-        **dict.fromkeys(("watch", "detach", "service", "keep", "handed_over"), False),
+        **dict.fromkeys(("watch", "service", "keep", "handed_over"), False),
         **dict.fromkeys(("timeout", "unattended", "run", "report_to", "finish")),
         **dict.fromkeys(("trace", "log_file")),
     )

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.actors.shapes.schema.notify_targets import is_webhook
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds.paths import full_reference
 
 GROUP = "job"
@@ -32,10 +33,14 @@ def run(options: Options, output: Output) -> int:
     """Returns what `up` does."""
     with declared(options, output) as (loading, name):
         options.file = loading.file
-        return up(options, output, rerun=rerun_text(options, name))
+        if options.detach:
+            from cluster_reconciler.actors.cli.up import detached  # noqa: PLC0415  # slow
+
+            return detached.up(options, output)
+        return up(options, output, rerun=_rerun_text(options, name))
 
 
-def rerun_text(options: Options, name: str) -> str:
+def _rerun_text(options: Options, name: str) -> str:
     """How to run the failed jobs again."""
     flags = shlex.join([*(() if options.name else ("--name", name)), "--failed"])
     return "the same command" if options.failed else f"the same command with `{flags}`"
@@ -116,7 +121,9 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         else one.strip() and in_folder(here) + one
         for one in options.notify
     ]
-    return {"name": name, "notify": notify, "providers": providers, "groups": {GROUP: group}}
+    # The user has no file in which to ask for it.
+    top = {"name": name, "unattended": FINISH} if options.detach else {"name": name}
+    return {**top, "notify": notify, "providers": providers, "groups": {GROUP: group}}
 
 
 def _exactly(span: timedelta) -> str:

@@ -38,7 +38,7 @@ def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
         except BlockingIOError:
             raise RequestRefused(f"run {name} is up already; choose another --name") from None
         try:
-            _refuse_taken(name, file)
+            _refuse_taken(name, file, content)
             _write(file, content)
             yield file
         finally:
@@ -67,9 +67,12 @@ def _write(file: Path, content: str) -> None:
         raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
 
 
-def _refuse_taken(name: str, file: Path) -> None:
+def _refuse_taken(name: str, file: Path, content: str) -> None:
+    """A run in the background holds no lock on its file, which must stay as it is."""
+    is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
     for folder in run_folders():
-        if (origin := folder.origin()).name == name and origin.own_file != str(file):
+        origin, is_free = folder.origin(), is_same or folder.pid() is None
+        if origin.name == name and not (origin.own_file == str(file) and is_free):
             end = hint(folder, "down", anywhere=True)
             raise RequestRefused(f"there is a run {name}; choose another --name, or end it: {end}")
     if (project := current_project()) and declared_name(project) == name:

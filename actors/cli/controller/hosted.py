@@ -122,9 +122,9 @@ def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
 
 
 def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output) -> int:
-    from cluster_reconciler.actors.cli.results import rerun_hint
-    from cluster_reconciler.actors.cli.run import GROUP, in_folder, rerun_text
+    from cluster_reconciler.actors.cli.run import GROUP, in_folder
     from cluster_reconciler.actors.cli.running.reporting import reported
+    from cluster_reconciler.actors.cli.up import detached
     from cluster_reconciler.actors.service.command_file import command_file
 
     group, here = shape["groups"][GROUP], Path(mirror.of(mirror.directory))
@@ -138,9 +138,7 @@ def _run(shape: dict[str, Any], mirror: Mirror, options: Options, output: Output
     def started(options: Options, output: Output) -> int:
         with command_file(shape["name"], here, json.dumps(shape, ensure_ascii=False)) as file:
             options.file = str(file)
-            if (code := _attached(options, output)) == exit_codes.JOBS_FAILED:
-                output.tell(rerun_hint(rerun_text(options, shape["name"])))
-            return code
+            return (detached.up if options.detach else _attached)(options, output)
 
     return started(options, output)
 

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control import errors
 from cluster_reconciler.actors.control.api.costs import way_on
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import ErrorReport, RunEvent, RunStatus
-from cluster_reconciler.actors.control.client.selection import hint
+from cluster_reconciler.actors.control.client.selection import hint, rerun_of
 from cluster_reconciler.actors.control.client.waiting import in_queues, remains_of
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted
@@ -76,9 +76,8 @@ def _tell_rerun(status: RunStatus, output: Output) -> None:
     run, folder = status.run, RunFolder(Path(status.run.folder))
     if run.state != "ended":
         output.tell(results.rerun_hint(hint(folder, "restart --failed")))
-    elif run.file and not folder.origin().is_command:
-        again = rerun_command(run.file, background=run.background)
-        output.tell(results.rerun_hint(again))
+    elif run.file:
+        output.tell(results.rerun_hint(rerun_of(folder, run.file, background=run.background)))
 
 
 def _tell_late(status: RunStatus, output: Output) -> None:

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.cli.running import reporting
 from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, tell_address
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo
-from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.client.waiting import successful
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -32,7 +32,7 @@ from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 def up(options: Options, output: Output) -> int:
     """Returns 0 when all nodes run and jobs have begun, 4 if they do not in time, and 2 if nothing
     was started.  If it only completes the end of an earlier run, it returns what `wait` would."""
-    if options.logs:
+    if options.logs and options.verb == "up":
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
     metrics_address(options)
     loading = load(options.file, starts=True)
@@ -65,7 +65,9 @@ def up(options: Options, output: Output) -> int:
     if status.run.jobs and not options.quiet:
         if (record := folder.record()) and (text := queue_at_night(loaded, record, status)):
             output.say(printable(text))
-        wait, logs, down = map(Run(folder).hint, ("wait", "logs -f", "down"))
+        # The next `run` in this folder would change what a command without the name means.
+        named = partial(hint, Connection(folder, None).readable(), anywhere=options.verb == "run")
+        wait, logs, down = map(named, ("wait", "logs -f", "down"))
         end = "" if status.finished and status.ends_with_jobs else f", {down} ends the run"
         output.tell(f"{wait} gives the results, {logs} shows the output{end}")
     elif status.run.state != "ended" and not options.quiet:

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.host_reports import HostList
-from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import (
     CopyResult,
     DownReport,
@@ -40,7 +39,7 @@ from cluster_reconciler.actors.control.client.exec import (
     why_failed,
 )
 from cluster_reconciler.actors.control.client.port_forward import Forward
-from cluster_reconciler.actors.control.client.selection import current_project, find_run
+from cluster_reconciler.actors.control.client.selection import current_project, find_run, rerun_of
 from cluster_reconciler.actors.control.errors import (
     CommandFailed,
     ControlError,
@@ -292,9 +291,7 @@ class Run:
         if self.has_ended() and (results := self._run.readable().results()) and results.run.jobs:
             run = results.run
             if run.file:
-                again = rerun_command(run.file, background=run.background)
-                if self._run.readable().origin().is_command:
-                    again = "the same `run` with its `--name` and `--failed`"
+                again = rerun_of(self._run.readable(), run.file, background=run.background)
                 raise RequestRefused(
                     f"run {run.name} has ended; {again} runs its failed jobs again"
                 )

@@ -208,15 +208,20 @@ def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
     if results is None or not results.run.file:
         return ""
     rest = [job for job in jobs_of(results) if job.state != "succeeded"]
-    again = rerun_command(results.run.file, background=background)
-    if (origin := ended.origin()).is_command:
-        again = f"the same `run` with `{shlex.join(['--name', origin.name, '--failed'])}`"
+    again = rerun_of(ended, results.run.file, background=background)
     if rest and (done := results.run.succeeded):
         kept = "the job that has" if done == 1 else f"the {done} jobs that have"
         return f"{again} keeps {kept} succeeded in the last run, and runs only the rest"
     if any((job.outputs and not job.is_torn) or job.checkpoint for job in rest):
         return f"{again} gives the jobs of the last run their fetched outputs back"
     return ""
+
+
+def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
+    """What runs the jobs that have not succeeded in this run."""
+    if (origin := ended.origin()).is_command:
+        return f"the same `run` with `{shlex.join(['--name', origin.name, '--failed'])}`"
+    return rerun_command(file, background=background)
 
 
 def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:

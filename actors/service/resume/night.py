@@ -55,10 +55,9 @@ def queue_at_night(loaded: LoadedShape, record: Record, status: RunStatus) -> st
     is_remote = any(_is_elsewhere(entry, record) for entry in entries)
     if not (queued and is_remote and record.finishes_jobs) or is_controller():
         return ""
-    return (
-        f"queued jobs ({some(queued)}) do not start while this computer is off or asleep; "
-        'for that, set controller = "HOST" at the top of the file'
-    )
+    how = "add -H HOST" if record.is_command else 'set controller = "HOST" at the top of the file'
+    cause = f"queued jobs ({some(queued)}) do not start while this computer is off or asleep"
+    return f"{cause}; for that, {how}"
 
 
 def _is_elsewhere(entry: ProviderEntry, record: Record) -> bool:

@@ -174,6 +174,12 @@ def test_run_detaches_at_ctrl_c_and_is_found_again(laptop, tmp_path):
         "run", "-H", "h0", "--hosts", "h0", "--", "sh", "-c", "echo bad; exit 3", code=5
     )
     assert "bad" in failed.stdout and "--failed`" in failed.stderr
+    (tmp_path / "go").unlink()
+    words = "-d", "--name", "far", *words, "--", "sh", "-c", script, "later"
+    assert "`wait -r far`" in laptop("run", "-H", "h0", "--hosts", "h0", *words).stderr
+    (tmp_path / "go").touch()
+    laptop("wait", "-r", "far")
+    assert laptop.outputs("out") == {"job-0": "later cifar s3cret"}
     (laptop.host.home / ".ssh").unlink()
 
 
