@@ -20,6 +20,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.addresses import Addresses, References
+from cluster_reconciler.messages.shape import node_name
 
 UNASSIGNED = NodeAttemptId(0)
 """A placeholder in the decision of one node; `reconcile` replaces it by the next free id."""
@@ -191,6 +192,10 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     """The groups that have a lifecycle."""
     followers: dict[NodeGroupId, tuple[NodeGroupId, ...]] = {}
     """Each job that an `after` names, with the groups that name it."""
+    members: dict[NodeGroupId, tuple[LogicalNodeId, ...]] = {}
+    """The nodes of each group in the order of their indexes, also the stopped ones."""
+    removed: frozenset[LogicalNodeId] = frozenset()
+    """The tasks whose rows were taken out of a `matrix`."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
@@ -203,6 +208,11 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
             if before is not None and before == spec:
                 nodes[node_id] = before
     shape = shape.canonical()
+    members: dict[NodeGroupId, list[LogicalNodeId]] = {g.group_id: [] for g in shape.groups}
+    for node_id, spec in nodes.items():
+        members[spec.group_id].append(node_id)
+    known = (node_name(name, n) for name, rows in shape.rows.items() for n in range(len(rows)))
+    removed = frozenset(node_id for node_id in known if node_id not in nodes)
     stopped = {node_id: nodes.pop(node_id) for node_id in shape.stopped}
     most = {g.group_id: g.max_unavailable for g in shape.groups if g.max_unavailable}
     paced = {n: spec.group_id for n, spec in nodes.items() if spec.group_id in most} if most else {}
@@ -218,7 +228,10 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     for group in lives.values():
         for job in group.after:
             after[job] = (*after.get(job, ()), group.group_id)
-    return ExpandedShape(shape, nodes, references, naming, stopped, most, paced, lives, after)
+    ids = {group: tuple(names) for group, names in members.items()}
+    return ExpandedShape(
+        shape, nodes, references, naming, stopped, most, paced, lives, after, ids, removed
+    )
 
 
 def _restarts_in_turn(spec: LogicalNodeSpec) -> bool:

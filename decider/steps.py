@@ -42,6 +42,7 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     StartBootstrap,
 )
+from cluster_reconciler.messages.boot import LITERAL
 from cluster_reconciler.messages.spec_changes import COPY
 
 NOTHING = NodeDecision()
@@ -249,6 +250,9 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
     assert record.connection is not None, f"{record.logical_node_id}: a bootstrap needs an endpoint"
     life = node.life
     boot = record.desired.boot if life is None else _boot_of(life, record.desired.boot)
+    if values := record.desired.values:  # In `env`, they override an `env_file`.
+        texts = {name: LITERAL + text if ":" in text else text for name, text in values.items()}
+        boot = replace(boot, env=boot.env | texts)
     return BootstrapSessionSpec(
         run_id=record.run_id,
         logical_node_id=record.logical_node_id,

@@ -275,7 +275,10 @@ def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
     )
     fresh = fresh_node(action.new_attempt, action.desired, now)
     if fresh.life is not None and node.life is not None:
-        fresh = replace(fresh, life=_carried_over(node.life, renews=action.cause == "change"))
+        # With other values it is another task, which must not get this one's checkpoint.
+        is_same = node.record.desired.values == action.desired.values
+        life = node.life if is_same else Life(node.life.number)
+        fresh = replace(fresh, life=_carried_over(life, renews=action.cause == "change"))
     return replace(
         fresh, retry=retry, under_repair=node.under_repair, failed_rentals=node.failed_rentals
     )

@@ -63,6 +63,8 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     code: str = ""
     """The fingerprint of `copy`."""
     commit: Commit | None = None
+    values: dict[str, str] = {}
+    """The task's row of its group's `matrix`."""
 
 
 def read(folder: str) -> Origin | None:

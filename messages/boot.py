@@ -9,6 +9,9 @@ from msgspec.structs import asdict, astuple, replace
 
 from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
 
+LITERAL = "literal:"
+"""What follows this in a value of `env` is plain text, whatever it looks like."""
+
 DEFAULT_STOP_TIME = timedelta(seconds=10)
 KILL_TIME = timedelta(seconds=4)
 """What a provider may need after `stop_time`, to kill a node and to see that it is gone."""

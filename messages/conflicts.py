@@ -9,6 +9,7 @@ from msgspec import Struct
 from cluster_reconciler.messages.addresses import group_of, references_in
 from cluster_reconciler.messages.ids import NodeGroupId
 from cluster_reconciler.messages.lifecycle import GANG_MAX, Lifecycle
+from cluster_reconciler.messages.matrix import why_no_matrix
 
 if TYPE_CHECKING:  # That module imports this one.
     from cluster_reconciler.messages.shape import RunNodeGroupSpec
@@ -28,12 +29,13 @@ class Conflict(Struct, frozen=True, gc=False):
 def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
     """All of them, within groups and between groups."""
     if not any(
-        g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout for g in groups
+        g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout or g.matrix
+        for g in groups
     ):
         return
     named = {group.group_id: group for group in groups}
     for group in groups:
-        for key, cause, remedy in (*_within(group), *_between(group, named)):
+        for key, cause, remedy in (*_within(group), *_of_matrix(group), *_between(group, named)):
             yield Conflict(group.group_id, key, cause, remedy)
     yield from _circle(groups)
 
@@ -64,6 +66,20 @@ def _within(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
         yield "gather_timeout", "only a gang waits for all its machines", remedy
     if lifecycle.together and group.count > GANG_MAX:
         yield "count", f"a gang has at most {GANG_MAX} nodes", "lower count, or remove together"
+
+
+def _of_matrix(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
+    if not (size := len(group.matrix)):
+        return
+    if group.count != size:
+        cause = f"matrix makes {size} tasks, so the count cannot be {group.count}"
+        yield "count", cause, "leave the count alone, and edit matrix"
+    if lifecycle_of(group).together:
+        yield "matrix", "the members of a gang run one task", "remove matrix or together"
+    elif not lifecycle_of(group).is_job:
+        yield "matrix", "matrix makes tasks, and a service never ends", f"add {_MAKE_A_JOB}"
+    if why := why_no_matrix(group.matrix, group.boot.env):
+        yield "matrix", *why
 
 
 def _between(

@@ -5,7 +5,7 @@ afterwards.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -32,6 +32,7 @@ from cluster_reconciler.messages.ids import (
     RoleId,
     RunId,
 )
+from cluster_reconciler.messages.matrix import Row, Rows, extended, indexes_in
 from cluster_reconciler.messages.money import Budget, faults_of_budget
 
 NODES_MAX = 1_000_000
@@ -144,6 +145,8 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     gather_timeout: timedelta | None = None
     """How long a gang may hold machines while it lacks others.  Default: 15 minutes.  A change of
     this replaces nothing."""
+    matrix: Rows = ()
+    """The variables of each task, for a job whose tasks differ.  `count` is their number."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -163,6 +166,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             after: Sequence[str] = ...,
             replace_after: timedelta | None = ...,
             gather_timeout: timedelta | None = ...,
+            matrix: Sequence[Mapping[str, str]] = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -189,6 +193,8 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
     shape: DesiredNodeShape = DesiredNodeShape()
     boot: BootSpec = BootSpec()
     swarm_join: SwarmJoinSpec = SwarmJoinSpec()
+    values: Row = {}
+    """Its row of the group's `matrix`."""
 
 
 class ProviderLimits(Struct, frozen=True, gc=False):
@@ -219,6 +225,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
     """The latest snapshot of each group's `copy`.  A cluster fills it in.  A change of it alone
     restarts nothing."""
     budget: Budget | None = None
+    rows: dict[NodeGroupId, Rows] = {}
+    """All rows that each `matrix` has had in this run, by the indexes of their nodes.  A cluster
+    fills it in.  A row that is no longer known is empty."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -233,6 +242,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
             restart_lives: dict[str, int] | dict[LogicalNodeId, int] = ...,
             code: dict[str, str] | dict[NodeGroupId, str] = ...,
             budget: Budget | None = ...,
+            rows: dict[str, Rows] | dict[NodeGroupId, Rows] = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -245,7 +255,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
         shape = self.canonical()
         nodes: dict[LogicalNodeId, LogicalNodeSpec] = {}
         for group in shape.groups:
-            for spec in expand_node_group(group):
+            for spec in shape.specs_of(group):
                 if spec.logical_node_id in nodes:
                     raise ShapeError(
                         f"group {group.group_id!r}: node id {spec.logical_node_id!r} is already "
@@ -253,6 +263,25 @@ class ClusterShape(Struct, frozen=True, gc=False):
                     )
                 nodes[spec.logical_node_id] = spec
         return nodes
+
+    def tasks_of(self, group: RunNodeGroupSpec) -> dict[LogicalNodeId, Row]:
+        """The nodes of one of its groups in the order of their indexes, each with its values."""
+        if not group.matrix:
+            return {node_name(group.group_id, index): {} for index in range(group.count)}
+        known = extended(self.rows.get(group.group_id, ()), group.matrix)
+        return {node_name(group.group_id, n): known[n] for n in indexes_in(known, group.matrix)}
+
+    def specs_of(self, group: RunNodeGroupSpec) -> tuple[LogicalNodeSpec, ...]:
+        """The specs of these nodes."""
+        return tuple(_node(group, name, row) for name, row in self.tasks_of(group).items())
+
+    def with_rows(self, known: Mapping[NodeGroupId, Rows]) -> "ClusterShape":
+        """This shape, in which the known rows keep their indexes."""
+        if not (known or self.rows or any(group.matrix for group in self.groups)):
+            return self
+        known, grids = {**self.rows, **known}, (group for group in self.groups if group.matrix)
+        rows = {g.group_id: extended(known.get(g.group_id, ()), g.matrix) for g in grids}
+        return replace(self, rows=rows)
 
     def group_ids(self) -> set[NodeGroupId]:
         """Also of the groups without nodes."""
@@ -265,7 +294,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return {g.group_id: found for g in used if (found := references_among(g.boot.env, ids))}
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
-        """This shape with the other one's stops and restarts, and its code where this has none."""
+        """This shape with the other one's stops, restarts and rows, and its code where this has
+        none."""
         code = other.code | self.code if isinstance(self.code, dict) else self.code
         return replace(
             self,
@@ -273,6 +303,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
             restarts=other.restarts,
             restart_lives=other.restart_lives,
             code=code,
+            rows=other.rows,
         )
 
     def canonical(self) -> "ClusterShape":
@@ -291,12 +322,13 @@ class ClusterShape(Struct, frozen=True, gc=False):
         groups = (replace(g, run_id=run) if g.run_id == OF_ITS_SHAPE else g for g in copy.groups)
         copy = replace(copy, generation=generation, groups=tuple(groups))
         _check(copy)
+        copy = copy.with_rows({})
         return _without_old_orders(copy) if copy.stopped or copy.restarts or copy.code else copy
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
     """An order ends when its node is removed, and a restart also when its node is stopped."""
-    nodes = {f"{g.group_id}-{index}" for g in shape.groups for index in range(g.count)}
+    nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
     stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
     restarts = {n: at for n, at in shape.restarts.items() if n in nodes and n not in stopped}
     return replace(
@@ -312,12 +344,7 @@ def with_their_gangs(nodes: set[LogicalNodeId], shape: ClusterShape) -> set[Logi
     """These nodes, and all others of their gangs: an order for one member is for all."""
     named = set(map(group_of, nodes))
     gangs = (g for g in shape.groups if g.boot.lifecycle and g.boot.lifecycle.together)
-    return nodes | {
-        LogicalNodeId(f"{gang.group_id}-{index}")
-        for gang in gangs
-        if gang.group_id in named
-        for index in range(gang.count)
-    }
+    return nodes.union(*(shape.tasks_of(gang) for gang in gangs if gang.group_id in named))
 
 
 def _plain(value: object) -> object:
@@ -345,26 +372,31 @@ def _field(name: str, value: object) -> object:
 
 def expand_node_group(group: RunNodeGroupSpec) -> tuple[LogicalNodeSpec, ...]:
     """The group's nodes, called `{group_id}-{index}` from 0 on."""
-    return tuple(_node(group, index) for index in range(group.count))
+    return ClusterShape(groups=()).specs_of(group)
 
 
 def first_node(group: RunNodeGroupSpec) -> LogicalNodeSpec:
     """It stands for all nodes of the group in a comparison, also if there are none."""
-    return _node(group, 0)
+    return _node(group, node_name(group.group_id, 0), {})
 
 
-def _node(group: RunNodeGroupSpec, index: int) -> LogicalNodeSpec:
-    node_id = LogicalNodeId(f"{group.group_id}-{index}")
+def node_name(group: str, index: int) -> LogicalNodeId:
+    """The name of a node."""
+    return LogicalNodeId(f"{group}-{index}")
+
+
+def _node(group: RunNodeGroupSpec, name: LogicalNodeId, values: Row) -> LogicalNodeSpec:
     join = group.swarm_join
     return LogicalNodeSpec(
         run_id=group.run_id,
-        logical_node_id=node_id,
+        logical_node_id=name,
         group_id=group.group_id,
         role=group.role,
         provider=group.provider,
         shape=group.shape,
         boot=group.boot,
-        swarm_join=SwarmJoinSpec(join.orch_swactor_addr, join.join_token_ref, node_id),
+        swarm_join=SwarmJoinSpec(join.orch_swactor_addr, join.join_token_ref, name),
+        values=values,
     )
 
 

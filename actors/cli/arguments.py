@@ -34,6 +34,7 @@ class Options(argparse.Namespace):
     command: list[str]  # init, run and exec
 
     count: int  # run
+    matrix: list[str]
     together: bool
     parallel: int | None
     retries: int
@@ -370,6 +371,8 @@ def _add_run(parser: Parser) -> None:
     add("--retries", type=count, default=0, metavar="N", help="retries after a failure; default: 0")
     add("--time-limit", type=duration, metavar="TIME", help="stop and fail a try that takes longer")
     many = partial(add, action="append", default=[])
+    about = "one task for each combination of values; '$NAME' in the command stands for one"
+    many("--matrix", metavar="NAME=A,B", help=about)
     many("-e", "--env", metavar="NAME[=TEXT]", help="set a variable, or pass yours on")
     many("--secret", metavar="NAME", help="pass a variable on, and mask its value")
     many("--env-file", metavar="FILE", help="set the variables of this .env file")

@@ -8,8 +8,9 @@ from cluster_reconciler.actors.reports import events
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.system.text import counted, joined_lines
 from cluster_reconciler.executors.durations import format_duration
-from cluster_reconciler.executors.text import some
+from cluster_reconciler.executors.text import shortened, some
 from cluster_reconciler.messages import WaitKind
+from cluster_reconciler.messages.matrix import row_text
 
 COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")
 
@@ -83,7 +84,8 @@ def _cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
     waits = events.waits_for(node)
     if waits and node.until is not None:
         waits += f", at most {_seconds(node.until - now)}"
-    return joined_lines(node.node), _state(node), str(node.restarts), age, joined_lines(waits)
+    name = f"{node.node} {shortened(row_text(node.values), 40)}".strip()
+    return joined_lines(name), _state(node), str(node.restarts), age, joined_lines(waits)
 
 
 def _seconds(span: timedelta) -> str:

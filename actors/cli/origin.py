@@ -11,6 +11,7 @@ from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.matrix import row_text
 
 
 def origin(options: Options, output: Output) -> int:
@@ -35,6 +36,7 @@ def _facts(found: origins.Origin) -> Iterator[tuple[str, str]]:
     yield "run", found.run
     yield "file", found.file
     yield "node", f"{found.node} of {found.count}, attempt {found.attempt}, on {found.provider}"
+    yield "values", row_text(found.values)
     for name, at in (("began", found.began_at), ("fetched", found.fetched_at)):
         yield name, f"{at.astimezone():%Y-%m-%d %H:%M:%S}" if at else ""
     yield "exit code", "" if found.exit_code is None else str(found.exit_code)

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.matrix import row_text
 
 ROWS_MAX = 20
 """With more jobs than this, the nodes of a group that have ended alike share a row."""
@@ -29,7 +30,12 @@ def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
     jobs = jobs_of(status)
     rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
     cells = [[*map(printable, _cells(row))] for row in rows]
-    heading, *lines = aligned(_COLUMNS, cells).split("\n")
+    columns = [*_COLUMNS]
+    if any(len(row) == 1 and row[0].values for row in rows):
+        columns.insert(1, "VALUES")
+        for row, own in zip(rows, cells, strict=True):
+            own.insert(1, printable(row_text(row[0].values if len(row) == 1 else {})) or "-")
+    heading, *lines = aligned(columns, cells).split("\n")
     yield heading
     for row, line in zip(rows, lines, strict=True):
         yield line

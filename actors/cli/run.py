@@ -5,10 +5,12 @@ Each run has a name and a file of its own, so it meets neither another `run` nor
 
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import starmap
 from pathlib import Path
 
 from cluster_reconciler.actors.cli.arguments import Options
@@ -26,6 +28,7 @@ from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds.paths import full_reference
 
 GROUP = "job"
+_RUNS_CODE = re.compile(r"(?:\S*/)?(?:(?:ba|da|k|z)?sh|python[\d.]*) -[a-z]*c")
 
 
 @reported
@@ -62,6 +65,11 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
         for caution in loading.cautions:
             if ".args" not in caution.path:  # The user's shell has expanded what was meant to be.
                 output.say(_of_option(caution))
+        for unnamed in _unnamed(options):
+            output.say(
+                f"warning: --matrix: the command has no ${unnamed}, so only its environment has "
+                f"the value; if your shell has replaced it, write '${unnamed}' in single quotes"
+            )
         yield loading, name
 
 
@@ -89,9 +97,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
     hosts = [*options.hosts]  # An entry may be a list in Slurm's notation: a,b[1-4,7].
     limit = options.time_limit
     keys = {
-        "count": options.count,
-        "command": f"exec {shlex.quote(words[0])}",
-        "args": words[1:],
+        **_tasks(options, words),
         "copy" if options.copy or hosts else "workdir": str(here / (options.copy or "")),
         "restart": "on-failure" if options.retries else "never",
         "retries": options.retries or None,
@@ -124,6 +130,44 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
     # The user has no file in which to ask for it.
     top = {"name": name, "unattended": FINISH} if options.detach else {"name": name}
     return {**top, "notify": notify, "providers": providers, "groups": {GROUP: group}}
+
+
+def _tasks(options: Options, words: list[str]) -> dict[str, object]:
+    """The keys that say what runs, and how often."""
+    if not options.matrix:
+        return {
+            "count": options.count,
+            "command": f"exec {shlex.quote(words[0])}",
+            "args": words[1:],
+        }
+    if options.count != 1:
+        raise RequestRefused("-n: --matrix sets the number of tasks; remove one of the two")
+    matrix: dict[str, list[str]] = {}
+    for text in options.matrix:
+        name, _, values = text.partition("=")
+        if "" in values.split(","):
+            raise RequestRefused(f"--matrix {name}: a value is missing, as in lr=1e-3,1e-4")
+        matrix.setdefault(name, []).extend(values.split(","))
+    names = "|".join(map(re.escape, matrix))
+    variable = re.compile(rf"(\$(?:{names})(?!\w)|\$\{{(?:{names})\}})")
+
+    def quoted(number: int, word: str) -> str:
+        """The code of `sh -c` reads the variables itself.  Put into it, a value would be run."""
+        is_code = _RUNS_CODE.fullmatch(" ".join(words[max(0, number - 2) : number]))
+        parts = [word] if is_code else variable.split(word)
+        return (
+            "".join(f'"{p}"' if n % 2 else p and shlex.quote(p) for n, p in enumerate(parts))
+            or "''"
+        )
+
+    return {"matrix": matrix, "command": " ".join(["exec", *starmap(quoted, enumerate(words))])}
+
+
+def _unnamed(options: Options) -> list[str]:
+    """The variables of `--matrix` that the command does not name."""
+    line = " ".join([*options.command, options.setup or ""])
+    names = dict.fromkeys(text.partition("=")[0] for text in options.matrix)
+    return [name for name in names if not re.search(rf"\$\{{?{name}\b|['\"]{name}['\"]", line)]
 
 
 def _exactly(span: timedelta) -> str:

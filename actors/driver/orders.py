@@ -165,10 +165,11 @@ def _is_meant(order: OrderNodes, node: ManagedNode, shape: ClusterShape) -> bool
 def _nodes_called(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:
     if name in desired.nodes or name in desired.stopped:
         return {LogicalNodeId(name)}
-    counts = {group.group_id: group.count for group in desired.shape.groups}
-    if name in counts:
-        return {LogicalNodeId(f"{name}-{index}") for index in range(counts[NodeGroupId(name)])}
-    known = f"the groups are: {listed(list(counts)) or 'none'}"
-    if count := counts.get(group := group_of(name)):
-        known = f"the last node of {group} is {group}-{count - 1}"
+    if name in desired.members:
+        return {*desired.members[NodeGroupId(name)]}
+    known = f"the groups are: {listed(list(desired.members)) or 'none'}"
+    if name in desired.removed:
+        known = "its row was taken out of the matrix"
+    elif members := desired.members.get(group := group_of(name)):
+        known = f"the last node of {group} is {members[-1]}"
     raise ShapeError(f"there is no node or group {name!r}; {known}")

@@ -15,6 +15,7 @@ from cluster_reconciler.decider.lives.results import result_of
 from cluster_reconciler.decider.state import is_live, is_unread, lifecycle_of
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched, Step
+from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.uncoded import is_wall_time, repeats_cause
 
 
@@ -51,12 +52,14 @@ def life_events(
     elif now.end and was.may_run and not now.may_run and is_unread(replace(node, life=was)):
         yield failure_news(now.end.reason, None, at, restarts)  # Its machine knew no better.
     if now.result is not was.result:
+        task = f" ({row_text(values)})" if (values := node.record.desired.values) else ""
         if now.result is JobResult.SUCCEEDED:
-            yield News(EventKind.SUCCEEDED, f"succeeded{_after(now.end.ran if now.end else None)}")
-        else:
             yield News(
-                EventKind.GIVEN_UP, f"failed, and is not tried again: {cause_of(now.verdict)}"
+                EventKind.SUCCEEDED, f"succeeded{_after(now.end.ran if now.end else None)}{task}"
             )
+        else:
+            cause = cause_of(now.verdict)
+            yield News(EventKind.GIVEN_UP, f"failed{task}, and is not tried again: {cause}")
     if now.saved_at and now.saved_to != was.saved_to:
         yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
     if now.fetch != was.fetch:

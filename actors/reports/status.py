@@ -165,6 +165,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """The code for `waits_for`.  None if that is None."""
     cost: float | None = None
     """Of a job with a result: the estimate for all its machines, in US dollars."""
+    values: dict[str, str] = {}
+    """Its row of the group's `matrix`."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -284,7 +286,13 @@ def cluster_status(
         count, code = restarted.get(node_id, 0), codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    ids = sorted(state.nodes.keys() | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
+    gone = {
+        n
+        for n in desired.removed & state.nodes.keys()
+        if state.nodes[n].record.stage is NodeStage.DESTROYED
+    }
+    present = state.nodes.keys() - gone
+    ids = sorted(present | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
     nodes = _with_lives_and_stops(tuple(map(status_of, ids)), lives, desired)
     return ClusterStatus(
         at=now,
@@ -385,6 +393,7 @@ def _missing(
         consecutive_failures=0,
         last_error=None,
         last_failure=failure,
+        values=spec.values,
     )
 
 
@@ -424,6 +433,7 @@ def _node_status(
         address=location.address(record),
         ports=location.ports(record),
         price=node.bill.price if node.bill and node.bill.is_certain else None,
+        values=record.desired.values,
     )
 
 

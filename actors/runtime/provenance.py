@@ -286,6 +286,7 @@ class Provenance:
             env_file=spec.boot.env_file,
             inputs=lifecycle_of(node).inputs,
             count=life.size,
+            values=spec.values,
             source=spec.shape.options.get(COPY) or spec.shape.options.get("workdir", ""),
             code=code.fingerprint_in(life.code),
             commit=commit_of(life.code) if life.code else None,

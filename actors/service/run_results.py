@@ -19,7 +19,7 @@ from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.reports.versions import Versions
 from cluster_reconciler.actors.service.resume.earlier_run import stored_in
 from cluster_reconciler.decider import ManagedNode, expand_shape
-from cluster_reconciler.decider.lives.results import is_current, results_of
+from cluster_reconciler.decider.lives.results import is_current, result_of, results_of
 from cluster_reconciler.decider.state import lifecycle_of, owes_outputs
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NotFetched
@@ -56,7 +56,27 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
     status = _with_lives(status, before.nodes, before)
     nodes = (before.nodes.get(LogicalNodeId(job.node)) for job in jobs_of(status) if not job.result)
     outdated = (node for node in nodes if node and not is_current(node, before.desired))
-    return replace(status, outdated=tuple(node.record.logical_node_id for node in outdated))
+    return replace(
+        status,
+        outdated=tuple(node.record.logical_node_id for node in outdated),
+        removed=tuple(_removed(before)),
+    )
+
+
+def _removed(before: BeforeDrain) -> Iterator[NodeView]:
+    """See `RunStatus.removed`."""
+    versions = Versions(before.desired)
+    for name in sorted(before.desired.removed & before.nodes.keys()):
+        node = before.nodes[name]
+        spec, life = node.record.desired, node.life
+        if life is None or not spec.values:
+            continue
+        view = NodeView(
+            name, spec.group_id, spec.provider, "stopped", is_job=True, values=spec.values
+        )
+        view = with_result(view, node, result_of(life), versions)
+        is_done = life.is_done and view.result == "succeeded" and not owes_outputs(node)
+        yield replace(view, state="succeeded") if is_done else replace(view, result=None)
 
 
 def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStatus:

@@ -162,4 +162,5 @@ def _view(node: NodeStatus) -> NodeView:
         checkpoint=node.checkpoint,
         checkpoint_at=node.checkpoint_at,
         is_torn=node.is_torn,
+        values=node.values,
     )

@@ -145,6 +145,7 @@ def plan_report(old: Loading | None, new: Loading) -> plans.PlanReport:
         return replace(report, valid=False, faults=faults)
     was = before.shape if before else ClusterShape(after.shape.run_id, 0, ())
     shape = shape_file.next_generation(was, after) if before else after.shape
+    shape = shape.with_rows(was.rows)
     groups, nodes = _groups(was, shape, _SHORT if after.is_short else _ALWAYS_SHORT)
     groups = _with_named_nodes(tuple(_with_keys(group, after) for group in groups), nodes, shape)
     settings = _settings(before, after) if before else ()
@@ -198,20 +199,26 @@ def _groups(
     removed = [group for name, group in before.items() if name not in after]
     groups, nodes = [], []
     for name in after | before:
-        was = before.get(name) or replace(after[name], count=0)
-        becomes = after.get(name) or replace(was, count=0)
-        stay = min(was.count, becomes.count)
+        was = before.get(name) or replace(after[name], count=0, matrix=())
+        becomes = after.get(name) or replace(was, count=0, matrix=())
+        had, has = old.tasks_of(was), new.tasks_of(becomes)
+        staying = had.keys() & has.keys()
+        stay = len(staying)
         changes = _changes(_spelt_out(was), _spelt_out(becomes), short) if stay else ()
         changes = tuple(one for one in changes if one.path != _ENABLE) or changes
         effect = _effect(was, becomes) if stay else SpecChange.NONE
+        if stay and bool(was.matrix) != bool(becomes.matrix):
+            effect = SpecChange.NEW_MACHINE
         both: NodeChange = "replaced" if effect is SpecChange.NEW_MACHINE else "kept"
         restarted = stay if effect is SpecChange.NEW_LIFE else 0
-        more, fewer = becomes.count - stay, was.count - stay
-        fates = [both] * stay + ["added"] * more + ["removed"] * fewer
+        fates: dict[str, NodeChange] = {
+            node: both if node in staying else "added" if node in has else "removed"
+            for node in sorted(had | has, key=lambda node: int(node.rpartition("-")[2]))
+        }
         counts = was.count if name in before else None, becomes.count if name in after else None
         others = removed if name not in before else ()
         same = (each.group_id for each in others if replace(each, group_id=name) == becomes)
-        of_each = plans.ChangeCounts(**Counter[str](fates))
+        of_each = plans.ChangeCounts(**Counter[str](fates.values()))
         lifecycle = becomes.boot.lifecycle or _NO_LIFECYCLE
         planned = GroupPlan(
             name,
@@ -230,7 +237,8 @@ def _groups(
         )
         groups.append(planned)
         nodes += [
-            NodePlan(f"{name}-{n}", name, fate, n < restarted) for n, fate in enumerate(fates)
+            NodePlan(node, name, fate, bool(restarted) and node in staying)
+            for node, fate in fates.items()
         ]
     return tuple(groups), tuple(nodes)
 
@@ -249,6 +257,8 @@ def _keeps_successes(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
     lifecycle = new.boot.lifecycle or _NO_LIFECYCLE
     if not lifecycle.is_job or (lifecycle.together and old.count != new.count):
         return False
+    if bool(old.matrix) != bool(new.matrix):
+        return False
     return is_same_work(first_node(old), first_node(new))
 
 
@@ -263,9 +273,9 @@ def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
 
 
 def _spelt_out(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """The group for `_changes`: without its count, and with the defaults of its lifecycle."""
+    """The group for `_changes`: without its tasks, and with the defaults of its lifecycle."""
     lifecycle = asdict(group.boot.lifecycle or _NO_LIFECYCLE)
-    return replace(group, count=0, boot=replace(group.boot, lifecycle=lifecycle))
+    return replace(group, count=0, matrix=(), boot=replace(group.boot, lifecycle=lifecycle))
 
 
 def _waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> tuple[dict[str, object], ...]:

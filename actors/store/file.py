@@ -6,7 +6,8 @@ new version, unless an older release would do harm without it.
 A sweep would write all its results again for each task.  So from `RESTING_MANY` results on, changes
 are appended to `FILE.changes` until that is twice as large as the file.  Each line is such an
 object, with only the new results, and with the `series` of the file that it continues.  A
-damaged line therefore costs at most its own results.
+damaged line therefore costs at most its own results.  The rows of a `matrix` are only in the file,
+which is replaced when a shape with one changes.
 """
 
 import fcntl
@@ -41,6 +42,7 @@ from cluster_reconciler.messages import (
     Spend,
 )
 from cluster_reconciler.messages.addresses import Addresses
+from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.money import MARGIN, UNTIL_SPENT
 
 VERSION = 5
@@ -85,6 +87,8 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """Its `since` is the latest time at which the writer is known to have run."""
     cost: float | None = None
     """Of the node's machines that are gone."""
+    values: Row = {}
+    """Those of its spec."""
 
     @property
     def stopped_price(self) -> float | None:
@@ -110,7 +114,7 @@ class Stored(Struct, frozen=True):
     """A drain has begun.  It is complete if there are no attempts."""
     attempts: tuple[StoredAttempt, ...] = ()
     specs: dict[int, LogicalNodeSpec] = {}
-    """Those of the attempts, without the node's id, so that a group needs only one."""
+    """Those of the attempts, without the node's id and values, so that a group needs only one."""
     restarts: dict[LogicalNodeId, int] = {}
     notes: dict[str, Any] = {}
     """See `RunStore.note`."""
@@ -166,13 +170,18 @@ class Stored(Struct, frozen=True):
 
     def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
         """What the attempt was made for."""
-        return spec_for(attempt.node, self.specs[attempt.spec])
+        return replace(spec_for(attempt.node, self.specs[attempt.spec]), values=attempt.values)
 
 
 def spec_for(node: LogicalNodeId, spec: LogicalNodeSpec) -> LogicalNodeSpec:
     """The same spec for another node."""
     join = replace(spec.swarm_join, expected_logical_node_id=node)
     return replace(spec, logical_node_id=node, swarm_join=join)
+
+
+def shared_part(spec: LogicalNodeSpec) -> LogicalNodeSpec:
+    """The spec as `Stored.specs` has it."""
+    return replace(spec_for(LogicalNodeId(""), spec), values={})
 
 
 class _Versioned(Struct):
@@ -193,6 +202,7 @@ class _Written(Struct):
     series: str
     resting: tuple[StoredAttempt, ...]
     bytes_left: int
+    shape: ClusterShape
 
 
 def encoded(stored: Stored, series: str = "") -> bytes:
@@ -206,7 +216,7 @@ def version_of(stored: Stored) -> int:
     """An older release ignores the fields that it does not know, so it must refuse such a file."""
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
-    if any(one.checkpoints or one.checkpoint_every for one in lifecycles):
+    if stored.shape.rows or any(one.checkpoints or one.checkpoint_every for one in lifecycles):
         return 5
     if any(boot.env_file for boot in boots) or any(e.inputs or e.setup_time for e in lifecycles):
         return 5
@@ -247,7 +257,7 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
     """A job's result is stored before its machine is destroyed.  So the results of a damaged line
     (None) are also among the attempts of the line before it."""
-    resting, specs = list(stored.resting), dict(stored.specs)
+    resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape
     recovered: dict[LogicalNodeId, StoredAttempt] = {}
     for later in changes:
         if later is None:
@@ -262,7 +272,12 @@ def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
     )
     used = {one.spec for one in (*stored.attempts, *resting)}
     specs = {key: spec for key, spec in specs.items() if key in used or key in stored.specs}
-    return replace(stored, resting=tuple(resting), specs=specs)
+    shape = first if first.rows else stored.shape
+    return replace(stored, shape=shape, resting=tuple(resting), specs=specs)
+
+
+def _without_rows(shape: ClusterShape) -> ClusterShape:
+    return replace(shape, groups=tuple(replace(g, matrix=()) for g in shape.groups), rows={})
 
 
 def _decoded(content: bytes, name: object) -> tuple[Stored, str]:
@@ -386,7 +401,10 @@ class RunStore:
         known = len(written.resting)
         if written.bytes_left <= 0 or stored.resting[:known] != written.resting:
             return False
-        line = encoded(replace(stored, resting=stored.resting[known:]), written.series)
+        if (stored.shape.rows or written.shape.rows) and stored.shape != written.shape:
+            return False
+        change = replace(stored, shape=_without_rows(stored.shape), resting=stored.resting[known:])
+        line = encoded(change, written.series)
         try:
             self.path.stat()
             write_synced(self._changes, os.O_APPEND, line)
@@ -418,4 +436,4 @@ class RunStore:
             self._changes.unlink(missing_ok=True)
             return None
         os.truncate(self._changes, 0)
-        return _Written(series, stored.resting, 2 * len(content))
+        return _Written(series, stored.resting, 2 * len(content), stored.shape)

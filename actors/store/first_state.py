@@ -133,6 +133,7 @@ def first_state(
     if stored is not None and not (shape.stopped or shape.restarts):
         shape = shape.with_orders_of(stored.shape).canonical()
     if stored is not None:
+        shape = shape.with_rows(stored.shape.rows)
         shape = replace(shape, code=code_that_stays(stored.shape, shape))
     expanded = expand_shape(shape)
     wanted = expanded.nodes

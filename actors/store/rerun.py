@@ -6,8 +6,8 @@ from datetime import datetime, timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
-from cluster_reconciler.decider import Ending, JobResult, Life, expand_shape
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt, shared_part
+from cluster_reconciler.decider import Ending, ExpandedShape, JobResult, Life, expand_shape
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -17,6 +17,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     NodeAttemptId,
 )
+from cluster_reconciler.messages.matrix import Row
 
 
 class EarlierJob(Struct, frozen=True):
@@ -32,20 +33,22 @@ class EarlierJob(Struct, frozen=True):
     saved_to: str = ""
     """It is put back in place of `outputs`."""
     saved_at: datetime | None = None
+    values: Row = {}
 
 
 def continued(
     shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime, spent: float = 0.0
 ) -> Stored:
-    """Names that are no jobs of the shape are ignored.  New attempts are numbered above the earlier
-    ones, whose logs the run keeps.  `spent`: what the ended run has cost."""
+    """Jobs that the shape does not know by this name and these values are ignored.  New attempts
+    are numbered above the earlier ones, whose logs the run keeps.  `spent`: what the ended run has
+    cost."""
     desired = expand_shape(shape)
     keys = {name: key for key, name in enumerate(desired.lives, 1)}
     specs: dict[int, LogicalNodeSpec] = {}
     resting: list[StoredAttempt] = []
-    for node_id, spec in desired.nodes.items():
+    for node_id, spec in (desired.nodes | _removed(desired)).items():
         job, lifecycle = jobs.get(node_id), spec.boot.lifecycle
-        if job is None or lifecycle is None or not lifecycle.is_job:
+        if job is None or job.values != spec.values or lifecycle is None or not lifecycle.is_job:
             continue
         life = Life(1, fetch=Fetched(), fetched_to=job.outputs, origin=job.origin)
         if job.is_done:
@@ -59,7 +62,17 @@ def continued(
         elif not job.outputs:
             continue
         key, attempt = keys[spec.group_id], NodeAttemptId(job.attempt)
-        specs[key] = spec_for(LogicalNodeId(""), spec)
-        resting.append(StoredAttempt(node_id, attempt, key, ending=True, life=life))
+        specs[key] = shared_part(spec)
+        resting.append(
+            StoredAttempt(node_id, attempt, key, ending=True, life=life, values=spec.values)
+        )
     following = max((job.attempt for job in jobs.values()), default=0) + 1
     return Stored(desired.shape, following, specs=specs, resting=tuple(resting), spent=spent)
+
+
+def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
+    """The tasks that were taken out of a `matrix`, as they would be if they came back."""
+    shape = desired.shape
+    whole = (replace(desired.lives[name], matrix=rows) for name, rows in shape.rows.items())
+    specs = (spec for group in whole for spec in shape.specs_of(group))
+    return {one.logical_node_id: one for one in specs if one.logical_node_id in desired.removed}

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt, shared_part
 from cluster_reconciler.actors.store.first_state import RESERVED_IDS, FirstState
 from cluster_reconciler.decider import Life, ManagedNode
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX, DESTROYED, is_live, lifecycle_of
@@ -63,6 +63,7 @@ class RunRecord:
                 life=one.node.life,
                 bill=one.node.bill,
                 cost=one.node.cost,
+                values=one.node.spec.values,
             )
             for one in first.without_provider
         )
@@ -203,10 +204,11 @@ class RunRecord:
             life and _lasting(life),
             node.bill,
             cost=self._driver.costs.get(slot),
+            values=record.desired.values,
         )
 
     def _key(self, spec: LogicalNodeSpec) -> int:
-        shared, known = spec_for(LogicalNodeId(""), spec), self._specs.setdefault(spec.group_id, {})
+        shared, known = shared_part(spec), self._specs.setdefault(spec.group_id, {})
         for key, other in known.items():
             if other == shared:
                 return key

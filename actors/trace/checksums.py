@@ -119,7 +119,7 @@ def _summed_boot(boot: BootSpec) -> object:
 
 
 def _summed_spec(spec: LogicalNodeSpec) -> Struct:
-    return replace(spec, boot=_summed_boot(spec.boot))
+    return _unless_set(replace(spec, boot=_summed_boot(spec.boot)), "values")
 
 
 class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):

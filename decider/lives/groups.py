@@ -399,11 +399,11 @@ def _holding(node: ManagedNode, has_machine: bool) -> list[Condition]:
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Whether a node that is not desired stays in the state: `start` must not repeat a success,
-    and gives unfinished work its outputs back."""
-    life = node.life or Life()
+    """Whether a node that is not desired stays in the state: `start`, or a row that comes back,
+    must not repeat a success, and gives unfinished work its outputs back."""
+    life, node_id = node.life or Life(), node.record.logical_node_id
     has_history = life.result or life.has_succeeded or life.goes_on_from
-    return bool(has_history) and node.record.logical_node_id in desired.stopped
+    return bool(has_history) and (node_id in desired.stopped or node_id in desired.removed)
 
 
 def _is_prepared(node: ManagedNode, life: Life, spec: LogicalNodeSpec, now: datetime) -> bool:

@@ -288,8 +288,8 @@ class LifeRules:
         """See `LifeSpec.shared`."""
         if group not in self._shared:
             spec = self._desired.lives[group]
-            count = spec.count if (spec.boot.lifecycle or Lifecycle()).shares_checkpoints else 0
-            nodes = (self._observed.nodes.get(LogicalNodeId(f"{group}-{n}")) for n in range(count))
+            shares = (spec.boot.lifecycle or Lifecycle()).shares_checkpoints
+            nodes = map(self._observed.nodes.get, self._desired.members[group] if shares else ())
             folders = (node.life.goes_on_from for node in nodes if node and node.life)
             self._shared[group] = tuple(filter(None, folders))
         return self._shared[group]
@@ -298,9 +298,8 @@ class LifeRules:
         """The folders that the jobs in the group's `after` have filled in this run.  What a failed
         one has left is no result."""
         if group not in self._inputs:
-            groups = self._desired.lives
-            jobs = (groups[job] for job in groups[group].after)
-            ids = (LogicalNodeId(f"{job.group_id}-{n}") for job in jobs for n in range(job.count))
+            jobs = self._desired.lives[group].after
+            ids = (node_id for job in jobs for node_id in self._desired.members[job])
             lives = (node.life for node in map(self._observed.nodes.get, ids) if node)
             usable = (life for life in lives if life and life.outcome is not JobResult.FAILED)
             self._inputs[group] = tuple(life.fetched_to for life in usable if life.fetched_to)
@@ -314,7 +313,7 @@ class LifeRules:
 
     def _gang(self, group: NodeGroupId) -> _Gang:
         if group not in self._gangs:
-            ids = [LogicalNodeId(f"{group}-{n}") for n in range(self._desired.lives[group].count)]
+            ids = self._desired.members[group]
             nodes = {n: self._observed.nodes[n] for n in ids if n in self._observed.nodes}
             lives = {node_id: node.life or Life() for node_id, node in nodes.items()}
             ends = {n: life.end for n, life in lives.items() if life.end is not None}

@@ -1,13 +1,11 @@
-"""One task of the sweep: scores a k-nearest-neighbours regression.  Its index selects k."""
+"""One task of the sweep: scores a k-nearest-neighbours regression.  Its argument is k."""
 
 import json
 import sys
 from pathlib import Path
 from statistics import fmean
 
-NEIGHBOURS = (1, 2, 3, 5, 8, 12, 20, 30, 50, 80, 120, 200)
-
-k = NEIGHBOURS[int(sys.argv[1])]
+k = int(sys.argv[1])
 data = json.loads(Path("outputs/prepare-0/data.json").read_text())
 
 

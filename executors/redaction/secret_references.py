@@ -15,11 +15,11 @@ from pathlib import Path
 
 from cluster_reconciler.executors.redaction.handed_over import HELD, environment, is_controller
 from cluster_reconciler.messages.addresses import named_node
+from cluster_reconciler.messages.boot import LITERAL as LITERAL  # noqa: PLC0414 - one of the forms
 
 FILE_BYTES_MAX = 64 * 1024
 """A larger file is probably a wrong path."""
 
-LITERAL = "literal:"
 PLAIN_ENV = "plain-env:"
 AS_TEXT = f'if it is meant as text, put "{LITERAL}" before it'
 

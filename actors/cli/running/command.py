@@ -40,6 +40,7 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import Step
+from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.uncoded import is_kept_for_outputs
 
 WATCH_S = 0.5
@@ -116,8 +117,11 @@ def logs(options: Options, output: Output) -> int:
         follow=options.follow,
         idle=partial(_check_reader, output),
     )
-    width = max(map(len, run.node_names(*names)), default=0)
+    values = run.node_values(*names)
+    width = max(map(len, values), default=0)
     for line in lines:
+        if (row := values.pop(line.node, None)) and not options.json:
+            output.say(printable(f"{line.node}: {row_text(row)}"))
         width = max(width, len(line.node))
         head = "" if names == [line.node] else f"{printable(line.node):<{width}} | "
         at = f"{line.at.astimezone():%F %T} " if options.timestamps else ""

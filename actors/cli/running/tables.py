@@ -30,6 +30,7 @@ from cluster_reconciler.actors.system.text import counted, listed, printable, si
 from cluster_reconciler.executors.durations import FINISH, format_duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import WaitKind
+from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import devices_in
 
@@ -156,7 +157,9 @@ def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
     """A table.  Failing nodes come first and then idle ones, each with a line below it."""
     nodes = sorted(nodes, key=lambda node: (node.error is None, not node.is_idle))
     optional = [
-        _usage_cells(n) | {"TIME LEFT": n.details.get("time_left"), "CHECKPOINT": _saved(n, now)}
+        _usage_cells(n)
+        | {"TIME LEFT": n.details.get("time_left"), "CHECKPOINT": _saved(n, now)}
+        | {"VALUES": row_text(n.values) or None}
         for n in nodes
     ]
     titles = [key for key in (optional[0] if nodes else ()) if any(row[key] for row in optional)]
@@ -182,6 +185,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
     failure = node.last_failure and f"{_age(node.last_failure_at, now)} ago: {node.last_failure}"
     facts = {
         "node": node.node,
+        "values": row_text(node.values),
         "state": node.state,
         "waits for": _wait(node, now),
         "age": None if node.result else _age(node.started_at, now),

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.messages import Step, WaitKind
+from cluster_reconciler.messages import ClusterShape, NodeGroupId, Step, WaitKind
+from cluster_reconciler.messages.matrix import Row
 
 NOTHING_TO_RUN = "there is no job to run: each group has count = 0"
 PROGRESS_EVERY = timedelta(seconds=2)
@@ -22,6 +23,17 @@ _ORDER = ("succeeded", "failed", "skipped", "running", "finishing", "setup", "st
 def jobs_of(status: RunStatus) -> list[NodeView]:
     """The nodes whose command is meant to end."""
     return [node for node in status.nodes if node.is_job]
+
+
+def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
+    """The shape, in which the tasks of the status keep their names."""
+    known: dict[NodeGroupId, dict[int, Row]] = {}
+    for task in (node for node in (*status.removed, *status.nodes) if node.values):
+        if (index := task.node.rpartition("-")[2]).isdecimal():
+            known.setdefault(NodeGroupId(task.group), {})[int(index)] = task.values
+    return shape.with_rows(
+        {name: tuple(rows.get(n, {}) for n in range(max(rows) + 1)) for name, rows in known.items()}
+    )
 
 
 def stopped_jobs(status: RunStatus) -> list[str]:

@@ -281,6 +281,9 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """Those `warnings` that give the way around a host for which nodes wait.  None: not told."""
     outdated: tuple[str, ...] = ()
     """The jobs that were to run again when the run's end began, after a change or a restart."""
+    removed: tuple[NodeView, ...] = ()
+    """Of a run that is ending or has ended: the tasks that were taken out of a `matrix` after they
+    had begun.  `up --failed` goes on from them if their rows come back."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):

@@ -204,7 +204,11 @@ class Run:
 
     def node_names(self, *names: str) -> list[str]:
         """The nodes of these groups, or all, as stored last.  It never waits for the reconciler."""
-        return [node.node for node in _named(self._run.readable().last_status(), names)]
+        return [*self.node_values(*names)]
+
+    def node_values(self, *names: str) -> dict[str, dict[str, str]]:
+        """The same nodes, each with its row of the group's `matrix`."""
+        return {n.node: n.values for n in _named(self._run.readable().last_status(), names)}
 
     def events(
         self,

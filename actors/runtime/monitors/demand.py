@@ -72,8 +72,7 @@ class RunDemand:
         return sum(map(_is_at_work, self._members(group))) >= group.parallel
 
     def _members(self, group: RunNodeGroupSpec) -> Iterator[ManagedNode | None]:
-        nodes = self._state().nodes
-        return (nodes.get(LogicalNodeId(f"{group.group_id}-{n}")) for n in range(group.count))
+        return map(self._state().nodes.get, self._desired().members.get(group.group_id, ()))
 
 
 def _is_at_work(node: ManagedNode | None) -> bool:

@@ -39,7 +39,8 @@ def counts_of(shape: ClusterShape) -> dict[str, int]:
 
 
 def with_counts(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
-    """The other groups keep theirs."""
+    """The other groups keep theirs, as does one with a `matrix`."""
+    counts = {**counts, **{each.group_id: each.count for each in shape.groups if each.matrix}}
     groups = (replace(each, count=counts.get(each.group_id, each.count)) for each in shape.groups)
     return replace(shape, groups=tuple(groups))
 
@@ -52,7 +53,7 @@ def with_scales(new: ClusterShape, old: ClusterShape, running: ClusterShape) -> 
 
 def successor(running: ClusterShape, new: ClusterShape) -> ClusterShape:
     """The new shape with the stopped nodes, and with a generation that the run accepts."""
-    same = replace(new.with_orders_of(running), generation=running.generation)
+    same = replace(new.with_orders_of(running).with_rows({}), generation=running.generation)
     return replace(same, generation=max(new.generation, running.generation + (same != running)))
 
 

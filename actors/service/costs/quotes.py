@@ -40,7 +40,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.money import UNTIL_SPENT, Budget, dollars
-from cluster_reconciler.messages.shape import expand_node_group
+from cluster_reconciler.messages.shape import first_node
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 OFFERS_TIMEOUT = timedelta(seconds=45)
@@ -128,7 +128,7 @@ def refuse_unlimited(shape: ClusterShape, providers: Sequence[Provider], *, fini
 
 def _left_alone(group: RunNodeGroupSpec, providers: Sequence[Provider]) -> Alone | None:
     timers = by_kind(providers, lambda can: can.timers).get(group.provider)
-    return timers.left_alone(expand_node_group(replace(group, count=1))[0]) if timers else None
+    return timers.left_alone(first_node(group)) if timers else None
 
 
 def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
@@ -163,7 +163,7 @@ def _covers(old: Need, new: Need) -> bool:
 def machines_last(shape: ClusterShape, providers: Sequence[Provider]) -> timedelta | None:
     """How long the last rented machine lasts without a reconciler.  None: for ever."""
     named = {provider.kind: provider for provider in providers}
-    specs = (expand_node_group(replace(group, count=1))[0] for group in _rented(shape, providers))
+    specs = (first_node(group) for group in _rented(shape, providers))
     spans = [ends_after(named[spec.provider], spec) for spec in specs]
     return None if None in spans else max(filter(None, spans), default=None)
 
@@ -239,7 +239,7 @@ def _needs_of(
     by_node, stopped = {one.spec.logical_node_id: one for one in known}, {*shape.stopped}
     for group in groups:
         kept, waiting = list[float | None](), list[str]()
-        for spec in expand_node_group(group):
+        for spec in shape.specs_of(group):
             one = by_node.get(spec.logical_node_id)
             change = change_between(one.spec, spec) if one else SpecChange.NEW_MACHINE
             if spec.logical_node_id in stopped:

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.service.notify.notification import Alert
 from cluster_reconciler.actors.shapes.schema.notify_targets import Event
 from cluster_reconciler.actors.system.text import counted, listed
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.money import dollars
 from cluster_reconciler.messages.uncoded import command_and_output, node_in_failure
 
@@ -174,8 +175,10 @@ class Alerts:
 
     def _cause(self, status: RunStatus, job: NodeView) -> tuple[str, ...]:
         cause = status.failure or f"{job.node}: {job.error}"
-        first = self._failures.get(node_in_failure(cause), _Failures())
-        return cause, *_details(first.details, cause)
+        name = node_in_failure(cause)
+        tasks = (node for node in status.nodes if node.node == name and node.values)
+        values = (f"values: {row_text(task.values)}" for task in tasks)
+        return cause, *values, *_details(self._failures.get(name, _Failures()).details, cause)
 
 
 def _details(details: str, cause: str) -> list[str]:

@@ -37,10 +37,11 @@ from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued
-from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.matrix import identity_of
 
 RETRY_TIMEOUT_S = 10.0
 """How long a start waits for a reconciler whose drain has failed already."""
@@ -77,6 +78,7 @@ def complete_ending(
         if results is None or not results.finished or folder.store.exists():
             if not folder.store.exists():
                 _warn_of_repeated_work(last, say)
+                _warn_of_repeated_rows(last, loaded.shape, say)
             return None
     elif is_own and (was_spent or (results is not None and (reruns or results.finished))):
         run_identity.refuse_other_run(loaded, folder, named)
@@ -99,7 +101,7 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, Run
             "without --failed all jobs run"
         )
     before, now = len(results.nodes), sum(group.count for group in loaded.shape.groups)
-    if is_command(loaded.file) and before != now:
+    if is_command(loaded.file) and before != now and not loaded.shape.rows:
         raise RequestRefused(f"--failed: the earlier run had -n {before}; give the same options")
     spend, total = results.run.spend, loaded.shape.budget and loaded.shape.budget.total
     used_up = (spend.budget_total or 0) if spend and spend.is_spent else 0
@@ -117,8 +119,25 @@ def _warn_of_repeated_work(last: RunFolder, say: Callable[[str], None]) -> None:
         say(printable(f"warning: this start runs all jobs anew; {way}"))
 
 
+def _warn_of_repeated_rows(
+    last: RunFolder, shape: ClusterShape, say: Callable[[str], None]
+) -> None:
+    """Who adds values to a grid hardly wants the old ones again."""
+    if not shape.rows or (results := last.results()) is None:
+        return
+    wanted = {(name, identity_of(row)) for name, rows in shape.rows.items() for row in rows}
+    had = {(node.group, identity_of(node.values)): node.state for node in results.nodes}
+    done = sum(had.get(task) == "succeeded" for task in wanted)
+    if done and wanted - had.keys():
+        say(
+            f"warning: this start repeats {counted(done, 'task')} of the last run; "
+            "`up --failed` runs only what is new or has not succeeded"
+        )
+
+
 def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:
-    """Let a new run begin with the results, spend and logs of the last.  Raises RequestRefused."""
+    """Let a new run begin with the results, spend and logs of the last.  `shape` must be
+    `with_rows_of` the results.  Raises RequestRefused."""
     done = _done(results, shape)
     jobs = {
         node.node: EarlierJob(
@@ -133,13 +152,14 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
             Version(node.code or "", node.command_digest or ""),
             _copy_of(node),
             node.checkpoint_at,
+            node.values,
         )
-        for node in results.nodes
+        for node in (*results.nodes, *results.removed)
         if node.attempt is not None
     }
     for group in shape.groups:
         needed = (one for one in results.nodes if one.group in group.after and one.node in done)
-        for one in needed if _members(group) - done else ():
+        for one in needed if shape.tasks_of(group).keys() - done else ():
             if one.outputs and not place_of(one):
                 raise RequestRefused(
                     f"--failed: {group.group_id} needs the outputs of {one.node}, but "
@@ -165,19 +185,21 @@ def _copy_of(job: NodeView) -> str:
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
     """The jobs that need not run again.  A gang counts only as a whole, and a step only if no job
     before it runs, which happens when a sweep has grown."""
-    done = {node.node for node in results.nodes if node.state == "succeeded"}
+    tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
+    values = {str(name): row for some in tasks.values() for name, row in some.items()}
+    done = {
+        node.node
+        for node in (*results.nodes, *results.removed)
+        if node.state == "succeeded" and node.values == values.get(node.node, node.values)
+    }
     groups = {group.group_id: group for group in shape.groups}
     for name in TopologicalSorter({name: one.after for name, one in groups.items()}).static_order():
         group = groups[name]
         is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
         needed = (*group.after, name) if is_gang else group.after
-        if any(_members(groups[one]) - done for one in needed):
-            done -= _members(group)
+        if any(tasks[one].keys() - done for one in needed):
+            done -= tasks[name].keys()
     return done
-
-
-def _members(group: RunNodeGroupSpec) -> set[str]:
-    return {f"{group.group_id}-{index}" for index in range(group.count)}
 
 
 def mark_told(results: RunStatus) -> None:

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
@@ -41,6 +42,10 @@ def restore_results(folder: RunFolder, shape: ClusterShape, say: Callable[[str],
         return
     events = EventReader(folder.path).read()
     base = stored or Stored(shape)
+    if shape.rows and not base.shape.rows:  # Only lines of changes are left, which have none.
+        base = replace(base, shape=shape)
+    if shape.rows and loss:
+        base = replace(base, shape=with_rows_of(folder.last_status(), base.shape))
     lost = _lacking(base, _successes(events))
     if not loss and any(one.is_destroyed for one in lost.values()):
         loss = f"{store.path} is older than the run's events"
@@ -93,11 +98,14 @@ def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Succe
 
 
 def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Stored:
-    outputs_to = {group.group: group.outputs_to for group in folder.last_status().groups}
+    status = folder.last_status()
+    outputs_to = {group.group: group.outputs_to for group in status.groups}
+    values = {node.node: node.values for node in status.nodes}
 
     def job(node: str, one: _Success) -> EarlierJob:
         root = one.is_fetched and outputs_to.get(node.rpartition("-")[0])
-        return EarlierJob(one.attempt, True, None, f"{root}/{folder_name(node)}" if root else "")
+        outputs = f"{root}/{folder_name(node)}" if root else ""
+        return EarlierJob(one.attempt, True, None, outputs, values=values.get(node, {}))
 
     jobs = {node: job(node, one) for node, one in lost.items()}
     found, shift = continued(stored.shape, jobs, datetime.now(UTC)), max(stored.specs, default=0)

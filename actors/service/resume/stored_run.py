@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.connection import damaged
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
@@ -291,6 +292,7 @@ def _resumed(
 
 def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
     shape = with_counts(shape, {each.group: each.count for each in status.groups})
+    shape = with_rows_of(status, shape)
     stopped = tuple(node.node for node in status.nodes if node.state == "stopped")
     return replace(shape, stopped=stopped).canonical()
 

@@ -38,6 +38,7 @@ _DECISIVE = (
     "checkpoints",
     "summary",
     "group_id",
+    "matrix",
 )
 """A key with a fault looks as if it were left out, and conflicts would follow from that."""
 
@@ -154,7 +155,7 @@ def _reached(name: str, waits: Mapping[NodeGroupId, Sequence[NodeGroupId]]) -> s
 def _has_such_keys(group: GroupTable) -> bool:
     is_short = not LIFECYCLE_KEYS.keys().isdisjoint(group.short)
     stays = group.kind_restarts_on == "same-machine"
-    has_own = group.after or group.parallel or group.gather_timeout
+    has_own = group.after or group.parallel or group.gather_timeout or group.matrix
     return bool(is_short or stays or group.boot.lifecycle or has_own)
 
 

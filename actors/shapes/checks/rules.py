@@ -10,6 +10,7 @@ from cluster_reconciler.actors.shapes.checks.imports import judge_imports
 from cluster_reconciler.actors.shapes.checks.jobs import judge_jobs
 from cluster_reconciler.actors.shapes.checks.kinds import judge_kind_keys, judge_providers
 from cluster_reconciler.actors.shapes.checks.launchers import judge_launcher
+from cluster_reconciler.actors.shapes.checks.matrix import judge_matrix
 from cluster_reconciler.actors.shapes.checks.notify import judge_notify
 from cluster_reconciler.actors.shapes.checks.ready import judge_readiness
 from cluster_reconciler.actors.shapes.checks.shell import judge_shell
@@ -72,6 +73,7 @@ def judge_groups(document: Document, checked: Checked) -> None:
             document.caution((*path, "env"), _ENV)
         _judge_join_after(document, path, group)
         judge_shell(document, path, group)
+        judge_matrix(document, path, group)
         judge_hidden_failures(document, path, group)
         judge_launcher(document, path, group)
     judge_imports(document, checked)

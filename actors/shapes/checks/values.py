@@ -13,6 +13,7 @@ from typing import Any, get_args, get_origin
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.shapes.checks.matrix import rows_in
 from cluster_reconciler.actors.shapes.faults import described
 from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS
 from cluster_reconciler.actors.shapes.schema.group_spec import set_ignored_aside
@@ -91,6 +92,8 @@ class Checked:
             return None
         if key.word and value == key.word:
             return value
+        if key is GROUP_KEYS["matrix"]:
+            return rows_in(self._document, path, value)
         form, inner = _form(key, value)
         if form is tuple and str in key.types and isinstance(value, str):
             value = [value]
@@ -192,11 +195,17 @@ class Checked:
         own = {name: value for name, value in table.items() if name not in below}
         if kinds.kind_of(kind).sets_any_variable and isinstance(own.get("env"), dict):
             own["env"] = dict(_dotted(own["env"]))
+        if own.get("matrix") == [] and "count" in own:  # As in a spec that a program has written.
+            del own["matrix"]
         values = self._values(RunNodeGroupSpec, keys, own, path)
         if "group_id" not in values:
             hint = "or leave out the list, in YAML the dash" if below else None
             self._document.fault((*path, "group_id"), "this key", "nothing", hint=hint)
-        found: dict[str, Any] = {"count": 1, "provider": "" if "provider" in values else provider}
+        count = len(values.get("matrix") or ()) or 1
+        found: dict[str, Any] = {
+            "count": count,
+            "provider": "" if "provider" in values else provider,
+        }
         found |= {name: value for name, value in values.items() if value is not None}
         short = {name: found.pop(name) for name in [*found] if keys[name].to}
         restart_on = kinds.kind_of(kind).restart_on

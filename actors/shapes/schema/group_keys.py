@@ -23,6 +23,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.boot import expected_signal, expected_time
 from cluster_reconciler.messages.lifecycle import RestartPlace, RestartPolicy
+from cluster_reconciler.messages.matrix import Rows
 
 VERIFY_TIME = timedelta(minutes=30)
 """The default of `verify_time`: enough to download a model."""
@@ -36,6 +37,7 @@ READY_HINT = (
 )
 
 _Table = Mapping[str, object]
+_Value = PathText | float
 
 
 class GroupKeys(TypedDict, total=False):
@@ -46,6 +48,14 @@ class GroupKeys(TypedDict, total=False):
     role: Annotated[str, Key("A label for your own programs.  Default: the name of the group.")]
     count: Annotated[
         int, Key("The number of nodes.  Default: 1.", bounds=(0, NODES_MAX), replaces=False)
+    ]
+    matrix: Annotated[
+        Rows | Mapping[str, Sequence[_Value] | _Value] | Sequence[Mapping[str, _Value]],
+        Key(
+            "In place of count: one task for each combination of these lists, or for each table "
+            "of a list.  The command gets the values as variables.",
+            replaces=False,
+        ),
     ]
     provider: Annotated[str, Key(f"A name from [providers], or a kind.  Default: {DEFAULT}.")]
     shape: Annotated[DesiredNodeShape | _Table, Key("The machine that each node needs.")]

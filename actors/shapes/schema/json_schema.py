@@ -116,6 +116,10 @@ def _of_key(key: Key, tables: Schema) -> Schema:
         schema["items"]["type"] = ["string", "integer"]
     if key.name == "env":
         schema["additionalProperties"]["type"] = ["string", "integer"]
+    if key.name == "matrix":
+        value = schema["items"]["additionalProperties"] = {"type": ["string", "number", "boolean"]}
+        axis = {"type": [*value["type"], "array"], "items": value}
+        schema.update(type=["object", "array"], additionalProperties=axis)
     if others and key.types[0] is not timedelta:
         schema["type"] = [schema.get("type", "object"), *others]
     if key.word:

@@ -3,6 +3,7 @@
 import re
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property, lru_cache
 
 from msgspec import Struct
@@ -136,6 +137,18 @@ class Document(Struct, dict=True):
         key_and_digits = re.compile(r"[^:=\n]*[:=]\s*(-?\d+)(?![\w.])")
         written = key_and_digits.match(self.text, self._place(path)[0])
         return not self.text or bool(written and written[1] == str(number))
+
+    def spelling(self, path: Path, number: float) -> str | None:
+        """The decimal number at this path as it is written.  None: that is not known."""
+        if not self.text:
+            return repr(number)
+        key = "" if isinstance(path[-1], int) else r"[^:=\n]*[:=]"
+        value = re.compile(rf"{key}\s*(?:- +)?([-+]?[\d.][-+\deE.]{{0,400}})(?![\w:])")
+        written = value.match(self.text, self._place(path)[0])
+        with suppress(ValueError):
+            if written and type(number)(written[1]) == number:
+                return written[1]
+        return None
 
     def caution_at(self, at: int, text: str) -> None:
         """Add a warning at this position of the text."""

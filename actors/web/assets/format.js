@@ -51,3 +51,6 @@ export function some(names, most = 3) {
   const more = names.length - most;
   return names.slice(0, most).join(", ") + (more > 0 ? ` and ${number(more)} more` : "");
 }
+
+/** A task's row of its matrix. */
+export const valuesOf = (node) => Object.entries(node.values ?? {}).map(([name, value]) => `${name}=${value}`).join(" ");

@@ -1,7 +1,7 @@
 // The table of nodes, and the filter that it shares with the timeline.
 
 import { h } from "./dom.js";
-import { bytes, cores, counted, dollars, number, secondsBetween, span } from "./format.js";
+import { bytes, cores, counted, dollars, number, secondsBetween, span, valuesOf } from "./format.js";
 import { oldCodeOf, TONES } from "./health.js";
 import { useLastLines } from "./logs.js";
 import { go, route } from "./route.js";
@@ -20,7 +20,7 @@ export function filtered(status, view) {
   const shared = cause && status.nodes.find((node) => node.node === cause)?.cause;
   const nodes = status.urgent.filter((node) =>
     (!show || node.tone === show) && (!shared || node.cause === shared) &&
-    words.every((word) => `${node.node} ${node.state} ${node.host ?? ""} ${node.why} ${node.has_old_code ? OLD_CODE : ""}`.toLowerCase().includes(word)),
+    words.every((word) => `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${node.why} ${node.has_old_code ? OLD_CODE : ""}`.toLowerCase().includes(word)),
   ).slice(0, MOST_ROWS);
   const tones = Object.keys(TONES).filter((tone) => status.tones.has(tone) || tone === show);
   return [
@@ -43,6 +43,7 @@ export function nodeTable(status, nodes) {
   return rows("Nodes", nodes, [
     NAME,
     STATE,
+    optional("values", "Values", (node) => valuesOf(node) || null, (text) => h("span", { title: text }, text)),
     { name: "why", title: "Detail", cell: (node) => [detail(status, node), node.has_old_code && h("span.tag", { title: oldCodeOf(node) }, OLD_CODE)] },
     optional("host", "Host", (node) => (node.host === LOOPBACK ? null : node.host), String),
     optional("gpu", "GPU", (node) => node.usage?.gpu, (use, node) => [meter(use / 100, node.is_idle ? "idle" : ""), h("span", `${Math.round(use)}%`)]),

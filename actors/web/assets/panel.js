@@ -2,7 +2,7 @@
 
 import { actionButton, restart } from "./actions.js";
 import { h } from "./dom.js";
-import { bytes, cores, dollars, secondsBetween, span } from "./format.js";
+import { bytes, cores, dollars, secondsBetween, span, valuesOf } from "./format.js";
 import { oldCodeOf, waitOf } from "./health.js";
 import { excerpt, useLastLines } from "./logs.js";
 import { checkpointAge, timeOf } from "./nodes.js";
@@ -59,6 +59,7 @@ function facts(status, node) {
   const { usage } = node;
   const failedAgo = (at) => `${span(secondsBetween(at, status.at))} ago: ${plain(node.last_failure ?? "")}`;
   return [
+    ["Values", valuesOf(node)],
     [node.result ? "Ran for" : "Age", known(timeOf(node, status), span)],
     ["Code", oldCodeOf(node)],
     ["Restarts", node.restarts],

@@ -11,8 +11,6 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 from time import monotonic
 
-from msgspec.structs import replace
-
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.images import Image, ImagePins
@@ -73,7 +71,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
     SwactorId,
 )
-from cluster_reconciler.messages.shape import expand_node_group
+from cluster_reconciler.messages.shape import first_node
 
 
 class DockerProvider:
@@ -198,7 +196,7 @@ class DockerProvider:
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`."""
         requests: dict[str, Json] = {}
-        for spec in (expand_node_group(replace(group, count=1))[0] for group in groups):
+        for spec in (first_node(group) for group in groups):
             request = containers.describe(spec, *self._settings, {}, 0)
             # `gpu` needs the same of an engine as `gpus`.
             requests[spec.group_id] = with_gpus(request, 1) if needs_gpu(spec) else request

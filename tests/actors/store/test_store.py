@@ -14,6 +14,8 @@ from cluster_reconciler.actors.store import writer
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, decoded
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import JobResult, Life
+from cluster_reconciler.messages import ClusterShape
+from tests.kits.decider.lives_kit import grid
 from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
 from tests.kits.runtime.keeping import Keeping
@@ -187,6 +189,22 @@ def test_the_changes_count_without_their_file(store, fault):
     assert store.loss.startswith(f"{store.path} {fault}")
     aside = [file.read_text() for file in store.path.parent.glob("*.refused-1")]
     assert aside == ["torn"] * (fault == "is damaged")
+
+
+def test_the_rows_of_a_matrix_are_written_once_and_not_with_each_change(store):
+    def of(count, *values):
+        shape = ClusterShape(7, groups=(grid(*values),)).canonical()
+        return replace(sweep(count), shape=shape)
+
+    changes = Path(f"{store.path}.changes")
+    for count in (60, 61):
+        store.write(of(count, "first"))
+    assert store.read() == of(61, "first") and b'"version":5' in store.path.read_bytes()
+    assert changes.read_bytes() and b"first" not in changes.read_bytes()
+
+    store.write(of(62, "first", "second"))
+
+    assert store.read() == of(62, "first", "second")
 
 
 def test_missing_changes_are_told_unless_none_could_follow(store):

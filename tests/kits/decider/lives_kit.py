@@ -27,6 +27,11 @@ def job(name="g", count=1, **keys):
     return service(name, count, **{"restart": "on-failure", **keys})
 
 
+def grid(*values, name="g", **keys):
+    """A job with a task for each value of `x`."""
+    return replace(job(name, len(values), **keys), matrix=tuple({"x": one} for one in values))
+
+
 def gang(name="g", count=3, **keys):
     return job(name, count, together=True, **keys)
 

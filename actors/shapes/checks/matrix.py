@@ -1,0 +1,76 @@
+"""Turns a `matrix` as it is written, a grid or a list, into rows of text, and checks its use."""
+
+import math
+import re
+from itertools import product
+
+from cluster_reconciler.actors.shapes.faults import described
+from cluster_reconciler.actors.shapes.syntax.document import Document
+from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.messages import NODES_MAX
+from cluster_reconciler.messages.matrix import Row, Rows
+
+_HINT = 'such as matrix = { lr = ["1e-3", "1e-4"], seed = [1, 2, 3] }'
+
+
+def rows_in(document: Document, path: Path, written: object) -> Rows:
+    """Empty after a fault."""
+    if isinstance(written, dict) and written:
+        rows = _grid(document, path, written)
+    elif isinstance(written, list) and written:
+        rows = tuple(_row(document, (*path, n), row) for n, row in enumerate(written))
+    else:
+        found = "an empty one" if isinstance(written, dict | list) else described(written)
+        document.fault(path, "a table of lists, or a list of tables", found, hint=_HINT)
+        return ()
+    return () if document.has_fault(path) else rows
+
+
+def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
+    """Warn of a variable in `args`: each task would get its name in place of a value."""
+    names = {name for row in group.matrix for name in row}
+    for number, word in enumerate(group.short.get("args", ()) if names else ()):
+        found = re.fullmatch(r"[^\s$]*\$\{?(\w+)\S*", word)
+        if found and found[1] in names:
+            text = f'${found[1]} stays as it is in args; write "${found[1]}" in command instead'
+            document.caution((*path, "args", number), text)
+
+
+def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
+    """The last name changes fastest, as in nested loops."""
+    axes = {name: _axis(document, (*path, name), values) for name, values in table.items()}
+    size = math.prod(map(len, axes.values()))
+    if size > NODES_MAX:
+        found = str(size) if size < 10**18 else "far more"
+        document.fault(path, f"at most {NODES_MAX} combinations", found, hint="remove values")
+        return ()
+    return tuple(dict(zip(axes, values, strict=True)) for values in product(*axes.values()))
+
+
+def _axis(document: Document, path: Path, values: object) -> list[str]:
+    if not isinstance(values, list):
+        return [_text(document, path, values)]
+    if not values:
+        document.fault(path, "at least one value", "an empty list")
+    return [_text(document, (*path, n), value) for n, value in enumerate(values)]
+
+
+def _row(document: Document, path: Path, row: object) -> Row:
+    if not isinstance(row, dict):
+        document.fault(path, "a table of values", described(row), hint='such as { lr = "1e-3" }')
+        return {}
+    return {name: _text(document, (*path, name), value) for name, value in row.items()}
+
+
+def _text(document: Document, path: Path, value: object) -> str:
+    """A number stays as it is written: 3.10 is another version than 3.1."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int | float) and (written := document.spelling(path, value)):
+        return written
+    expected = "a string, a decimal number, true or false"
+    document.fault(path, expected, described(value), hint="put it in quotes")
+    return ""

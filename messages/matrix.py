@@ -1,0 +1,60 @@
+"""The rows of a group's `matrix`.  Each is one task, which is known by its values.
+
+A row keeps its index for as long as the run lasts, also after it was taken out.  Otherwise a new
+value in the middle of a grid would repeat finished tasks, and give one the checkpoint of another.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+
+Row = dict[str, str]
+"""The values of one task, by the names of their variables."""
+Rows = tuple[Row, ...]
+
+_NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_WORD = re.compile(r"""[^\s'"]+""")
+_RESERVED = "CLUSTER_RECONCILER_"
+
+
+def identity_of(row: Mapping[str, str]) -> frozenset[tuple[str, str]]:
+    """The order of the names does not count."""
+    return frozenset(row.items())
+
+
+def extended(known: Rows, rows: Rows) -> Rows:
+    """The known rows at their indexes, and then the new ones."""
+    seen = set(map(identity_of, known))
+    return (*known, *(row for row in rows if identity_of(row) not in seen))
+
+
+def indexes_in(known: Rows, rows: Rows) -> list[int]:
+    """Where the rows are among the known ones, in ascending order."""
+    wanted = set(map(identity_of, rows))
+    return [index for index, row in enumerate(known) if identity_of(row) in wanted]
+
+
+def row_text(row: Mapping[str, str]) -> str:
+    """Such as `lr=1e-3 note='a b'`."""
+    texts = (value if _WORD.fullmatch(value) else repr(value) for value in row.values())
+    return " ".join(f"{name}={text}" for name, text in zip(row, texts, strict=True))
+
+
+def why_no_matrix(rows: Sequence[Row], env: Mapping[str, str]) -> tuple[str, str] | None:
+    """The first cause for which these rows cannot be used, and its remedy."""
+    for name in dict.fromkeys(name for row in rows for name in row):
+        if not _NAME.fullmatch(name):
+            return f"{name!r} cannot be a variable", "use letters, digits and _, no digit first"
+        if name.startswith(_RESERVED):
+            return f"names that begin with {_RESERVED} are reserved", f"rename {name}"
+        if name in env:
+            return f"{name} is both in matrix and in env", "remove it from one"
+    seen = set()
+    for row in rows:
+        if not row:
+            return "a row of matrix has no values", "give it one, or remove it"
+        if any("\0" in value for value in row.values()):
+            return "a value of matrix has a NUL character", "remove that"
+        if (identity := identity_of(row)) in seen:
+            return f"matrix has {row_text(row)} twice", "remove one, or add a value such as a seed"
+        seen.add(identity)
+    return None

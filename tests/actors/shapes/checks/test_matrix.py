@@ -1,0 +1,94 @@
+"""How a `matrix` is written, and which ones are refused."""
+
+import json
+
+import jsonschema
+import pytest
+
+from cluster_reconciler import Group, load_shape
+from cluster_reconciler.actors.shapes.faults import ShapeFileError
+from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
+from cluster_reconciler.actors.shapes.shape_file import load
+
+JOB = 'command = "train"\nrestart = "never"'
+WIDE = ", ".join(f"n{number} = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]" for number in range(40))
+
+
+def write(tmp_path, keys):
+    (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\n{keys}\n")
+    return str(file)
+
+
+def rows(file):
+    [group] = load_shape(file).shape.groups
+    assert group.count == len(group.matrix)
+    return [" ".join(row.values()) for row in group.matrix]
+
+
+@pytest.mark.parametrize(
+    ("matrix", "expected"),
+    [
+        ("{ a = [1e-3, 3.10], b = [-1, true], c = 'x' }", ["1e-3 -1 x", "1e-3 true x", "3.10 -1 x", "3.10 true x"]),
+        ("[{ a = 1.50, b = 'env:X' }, { a = 2 }]", ["1.50 env:X", "2"]),
+    ],
+)  # fmt: skip
+def test_values_stay_as_they_are_written(tmp_path, matrix, expected):
+    assert rows(write(tmp_path, f"{JOB}\nmatrix = {matrix}")) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.yaml", "groups:\n  t:\n    command: x\n    restart: never\n    matrix:\n      a:\n      - 3.10\n      - -2\n      b: [1e-3]\n"),
+        ("a.json", '{"groups": {"t": {"command": "x", "restart": "never", "matrix": {"a": [3.10, -2], "b": 1e-3}}}}'),
+    ],
+)  # fmt: skip
+def test_so_they_do_in_the_other_formats(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+
+    assert rows(tmp_path / name) == ["3.10 1e-3", "-2 1e-3"]
+    if name == "a.json":
+        jsonschema.validate(json.loads(text), json_schema())
+
+
+def test_python_takes_numbers_and_ranges():
+    group = Group("t", command="x", restart="never", matrix={"lr": [1e-3], "seed": range(2)})
+
+    assert group.matrix == ({"lr": "0.001", "seed": "0"}, {"lr": "0.001", "seed": "1"})
+
+
+@pytest.mark.parametrize(
+    ("keys", "told"),
+    [
+        (f"{JOB}\nmatrix = {{ {WIDE} }}", "at most 1000000 combinations"),
+        (f"{JOB}\nmatrix = []", "found an empty one"),
+        (f"{JOB}\nmatrix = 'lr'", "a table of lists, or a list of tables"),
+        (f"{JOB}\nmatrix = [1]", "a table of values"),
+        (f"{JOB}\nmatrix = [{{}}]", "has no values"),
+        (f"{JOB}\nmatrix = {{ a = [] }}", "at least one value"),
+        (f"{JOB}\nmatrix = {{ a = [[1, 2]] }}", "put it in quotes"),
+        (f"{JOB}\nmatrix = {{ a = [0x10] }}", "put it in quotes"),
+        (f"{JOB}\nmatrix = {{ a = [1, '1'] }}", "has a=1 twice"),
+        (f'{JOB}\nmatrix = {{ a = ["\\u0000"] }}', "NUL"),
+        (f"{JOB}\nmatrix = {{ batch-size = [1] }}", "cannot be a variable"),
+        (f"{JOB}\nmatrix = {{ CLUSTER_RECONCILER_NODE = [1] }}", "reserved"),
+        (f"{JOB}\nmatrix = {{ a = [1] }}\nenv.a = '2'", "both in matrix and in env"),
+        (f"{JOB}\nmatrix = {{ a = [1, 2] }}\ncount = 3", "the count cannot be 3"),
+        (f"{JOB}\nmatrix = {{ a = [1, 2] }}\ntogether = true", "remove matrix or together"),
+        ("command = 'serve'\nmatrix = { a = [1] }", "a service never ends"),
+    ],
+    ids=lambda text: text[-30:],
+)
+def test_a_mistake_has_one_fault(tmp_path, keys, told):
+    with pytest.raises(ShapeFileError, match=told) as refused:
+        load_shape(write(tmp_path, keys))
+
+    assert len(refused.value.faults) == 1
+
+
+def test_a_variable_in_args_gets_a_warning(tmp_path):
+    keys = f"{JOB}\nmatrix = {{ lr = [1] }}\nargs = ['--lr=$lr', '-c', 'echo $lr']"
+
+    [caution] = load(write(tmp_path, keys)).cautions
+
+    assert "args[0]" in str(caution) and "$lr stays as it is" in str(caution)
