@@ -294,7 +294,7 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
         return made
 
     nodes, file = ("NODE", "nodes or groups"), ("FILE", "default: the run's file")
-    _add_controller(verb("ps", "list the runs of this machine", "--json", data), "list its runs")
+    _add_ps(verb("ps", "list the runs of this machine", "--json", data))
     new = of_run("status", "show groups and nodes, or one node", "worker-1", "NODE", "one node")
     new.add_argument("-w", "--watch", action="store_true", help="show changes, until Ctrl-C")
     about = "also show the machine id and provider details"
@@ -346,6 +346,12 @@ def _add_results(parser: Parser) -> None:
 def _add_hosts(parser: Parser) -> None:
     about = "drain at once, also running jobs, which start anew on other hosts"
     parser.add_argument("--force", action="store_true", help=about)
+
+
+def _add_ps(parser: Parser) -> None:
+    about = "also those that have ended, with commands and outputs"
+    parser.add_argument("-a", "--all", action="store_true", help=about)
+    _add_controller(parser, "list its runs")
 
 
 def _add_gc(parser: Parser) -> None:

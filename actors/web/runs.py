@@ -5,6 +5,7 @@ import gzip
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import TypeVar
 
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import DownReport, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
-from cluster_reconciler.actors.control.client.selection import find_run
+from cluster_reconciler.actors.control.client.selection import find_run, is_exactly
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
@@ -143,8 +144,7 @@ class Watched:
             await self._seen.refresh(LIST_TIMEOUT_S)
         if self._seen.value:
             return self._seen.value.status.run, self._seen.value.trouble
-        run = await self._for_files.run(self._folder.info)
-        return _ended(run, self._folder) if is_archived(self._folder) else run, Trouble()
+        return await self._for_files.run(self._folder.info), Trouble()
 
     def _is_fresh(self, seconds: float) -> bool:
         return monotonic() < self._seen.due + seconds
@@ -178,10 +178,7 @@ class Watched:
         folder = self._connection().readable()
         status = folder.last_status()
         if is_archived(folder):
-            nodes = (
-                replace(n, state="stopped") if n.state == "unknown" else n for n in status.nodes
-            )
-            return replace(status, run=_ended(status.run, folder), nodes=tuple(nodes))
+            return status
         if status.run.pid is None:
             return replace(status, warnings=(why,))
         return replace(status, run=replace(status.run, state="not answering"), warnings=(why,))
@@ -268,10 +265,6 @@ def _shape_of(status: RunStatus) -> object:
     return status.run.pid, status.generation, [(g.count, g.stopped) for g in status.groups]
 
 
-def _ended(run: RunInfo, folder: RunFolder) -> RunInfo:
-    return replace(run, id=id_of(folder), state="ended", pid=None, unattended_left=None)
-
-
 def _notes_of(report: DownReport) -> tuple[str, ...]:
     left = "\n".join([f"machines may be left: {report.error}", *report.left])
     return (
@@ -283,11 +276,11 @@ def _notes_of(report: DownReport) -> tuple[str, ...]:
 
 
 class Runs:
-    """All runs of this user.  Of those with the same id, only the latest."""
+    """All runs of this user.  Of those with the same id, only the latest, or the one named."""
 
     def __init__(self, name: str | None) -> None:
         self._name = name
-        self._folders, self._chosen = Shared(_folders), Shared(self._choose)
+        self._folders, self._chosen = Shared(partial(_folders, name)), Shared(self._choose)
         self._watched: dict[str, tuple[int, Watched]] = {}
 
     async def listing(self) -> Listing:
@@ -318,10 +311,11 @@ class Runs:
             self._watched[key] = inode, known
 
 
-def _folders() -> tuple[dict[str, tuple[int, RunFolder]], float]:
+def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
     """By id.  The inode stays when a run ends, and tells it from the next one of its id."""
     found: dict[str, tuple[int, RunFolder]] = {}
-    for folder in *run_folders(), *ended_runs():
+    ended = ended_runs()
+    for folder in *(one for one in ended if is_exactly(one, name)), *run_folders(), *ended:
         with suppress(OSError):
             found.setdefault(id_of(folder), (folder.path.stat().st_ino, folder))
     return found, 0.0

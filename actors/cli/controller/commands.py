@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -53,7 +54,7 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
     """A subcommand for a run that is up or has ended."""
     run, verb, given = runs[0], str(options.verb), dict[str, Any]()
     names, is_own = getattr(options, "names", []), run.file == str(whereabouts()[1])
-    is_named = bool(options.run) or (verb != "cp" and bool({*names[:1]} & {*run.names}))
+    is_named = bool(options.run) or (verb != "cp" and any(map(run.is_called, names[:1])))
     # In its project the host chooses as this machine would, and its advice needs no `-r`.
     if run.name and not (is_named or runs[1:] or run.names[1:] or is_own):
         options.run = given["run"] = run.name
@@ -353,13 +354,14 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
         try:
             known = next((run for run in (*own, *runs) if run.host == host), Controlled(host))
             with _link_to(known, output) as link:
-                found = requests.ask(link, requests.Runs(), list[RunInfo])
+                found = requests.ask(link, requests.Runs(options.all), list[RunInfo])
         except ControlError as error:
             if options.controller:
                 raise
             notes.extend(str(error).split("\n"))
             found = [RunInfo(r.name, r.name, "", "not answering", None, file=r.file) for r in own]
-        for run in (run for run in own if not any(one.name in run.names for one in found)):
+        up = {one.name for one in found if not one.ended_at}
+        for run in (run for run in own if up.isdisjoint(run.names)):
             fetch = shlex.join(["fetch", "-r", run.name])
             notes.append(f"run {run.name} has ended on {host}; `{fetch}` brings its outputs home")
         names = {name for run in own for name in run.names}
@@ -369,9 +371,11 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
     hosts = [options.controller] if options.controller else {r.host for r in runs if r.is_open}
     with ThreadPoolExecutor(8) as threads:
         far = threads.map(runs_at, hosts)
-        local = () if options.controller else list_runs()
-        found = sorted([*local, *(one for its in far for one in its)], key=lambda run: run.name)
-    output.data(as_json(RunList(tuple(found))) if options.json else tables.runs_table(found))
+        local = () if options.controller else list_runs(ended=options.all)
+        found = [*local, *(one for its in far for one in its)]
+    found.sort(key=lambda run: (-run.ended_at.timestamp() if run.ended_at else -inf, run.name))
+    table = tables.history_table if options.all else tables.runs_table
+    output.data(as_json(RunList(tuple(found))) if options.json else table(found))
     output.tell(*notes, *(() if options.json else tables.run_notes(found)))
     return exit_codes.DONE
 

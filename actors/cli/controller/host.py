@@ -75,10 +75,10 @@ class _Host:
                 self._hold(paths, stream)
             case requests.Mirror(path, is_data):
                 self._receive(path, stream, is_data=is_data)
-            case requests.Runs():
+            case requests.Runs(ended):
                 from cluster_reconciler.actors.control.client.all_runs import list_runs
 
-                send(stream, Reply(self._shown(list_runs())))
+                send(stream, Reply(self._shown(list_runs(ended=ended))))
             case requests.Look():
                 send(stream, Reply(self._look(request)))
             case requests.Send(folder):

@@ -75,6 +75,8 @@ class Verb(_Request, frozen=True):
 class Runs(_Request, frozen=True):
     """The answer is a list of `RunInfo`."""
 
+    ended: bool = False
+
 
 class Look(_Request, frozen=True):
     """The answer is a `Found`.  Without `names`, only a run that is surely of `file` counts."""

@@ -143,11 +143,13 @@ def whereabouts() -> tuple[Path | None, Path | None]:
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
     """The records that a subcommand may mean, all of one host.  The host chooses the run."""
     words = options.names if options.verb not in {"cp", "dashboard"} else []
-    name = options.run or next((w for w in words[:1] if any(w in r.names for r in runs)), None)
+    name = options.run or next((w for w in words[:1] if any(r.is_called(w) for r in runs)), None)
     if name and not options.run and _is_of_local_group(name, options):
         name = None
     here, project = whereabouts()
-    found = [run for run in runs if name in run.names] if name else _of_folder(runs, here, project)
+    found = (
+        [run for run in runs if run.is_called(name)] if name else _of_folder(runs, here, project)
+    )
     found = [run for run in found if run.is_open] or found[:1]
     if project and not (found and found[0].is_open) and not (name and found):
         host, python, own = _keys_in(str(project))
@@ -195,12 +197,16 @@ def _is_local(first: str, name: str | None, found: list[Controlled], project: Pa
     run = found[0]
     folders = run.directory, os.path.dirname(run.file)
     is_stray = not (name or project) and os.getcwd() not in folders
-    if not _has_local("runs", *(() if run.is_open and not is_stray else ("ended-runs",))):
+    is_exact = name is not None and name not in run.names
+    may_have_ended = is_exact or is_stray or not run.is_open
+    if not _has_local("runs", *["ended-runs"] * may_have_ended):
         return False
     from cluster_reconciler.actors.control.client import selection
     from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
 
+    if is_exact:
+        return bool(selection.candidates(ended_runs(), name))
     live = run_folders()
     if first and any(selection.is_called(folder, first) for folder in live):
         return True

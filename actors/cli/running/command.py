@@ -56,8 +56,9 @@ def ps(options: Options, output: Output) -> int:
     """List the runs."""
     from cluster_reconciler.actors.control.client.all_runs import list_runs
 
-    runs = list_runs()
-    output.data(as_json(RunList(runs)) if options.json else tables.runs_table(runs))
+    runs = list_runs(ended=options.all)
+    table = tables.history_table if options.all else tables.runs_table
+    output.data(as_json(RunList(runs)) if options.json else table(runs))
     if not options.json:
         output.tell(*tables.run_notes(runs))
     return DONE

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.client.selection import hint, rerun_of
 from cluster_reconciler.actors.control.client.waiting import in_queues, remains_of
+from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import Step
@@ -76,7 +77,7 @@ def _tell_rerun(status: RunStatus, output: Output) -> None:
     run, folder = status.run, RunFolder(Path(status.run.folder))
     if run.state != "ended":
         output.tell(results.rerun_hint(hint(folder, "restart --failed")))
-    elif run.file:
+    elif run.file and not is_superseded(folder):
         output.tell(results.rerun_hint(rerun_of(folder, run.file, background=run.background)))
 
 

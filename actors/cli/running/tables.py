@@ -28,7 +28,7 @@ from cluster_reconciler.actors.control.api.reports import (
 from cluster_reconciler.actors.control.client.run import LAST_LINES
 from cluster_reconciler.actors.system.text import counted, listed, printable, size_text
 from cluster_reconciler.executors.durations import FINISH, format_duration
-from cluster_reconciler.executors.text import some
+from cluster_reconciler.executors.text import shortened, some
 from cluster_reconciler.messages import WaitKind
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.money import dollars
@@ -60,10 +60,28 @@ def runs_table(runs: Sequence[RunInfo]) -> str:
     return table((*columns, "FILE"), rows)
 
 
+def history_table(runs: Sequence[RunInfo]) -> str:
+    """The output of `ps --all`.  Its first column names each run to the other subcommands."""
+    names = [run.name for run in runs if not run.ended_at]
+    is_priced = any(run.spend and costs.is_priced(run.spend) for run in runs)
+    rows = [
+        (
+            run.name if names.count(run.name) == 1 and not run.ended_at else run.id,
+            f"ended {run.ended_at.astimezone():%F %R}" if run.ended_at else run.state,
+            _nodes_of(run),
+            *_money(run.spend)[1:] * is_priced,
+            some([*map(short_path, run.outputs)], 1) or None,
+            some([shortened(one, 100) for one in run.commands], 2, "; ") or None,
+        )
+        for run in runs
+    ]
+    return table(("NAME", "STATE", "NODES", *["SPENT"] * is_priced, "OUTPUTS", "COMMAND"), rows)
+
+
 def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
     """What `ps` says about machines that bill for nothing."""
     for run in runs:
-        if run.pid is None and (bills := costs.billing_text(run.spend)):
+        if run.pid is None and not run.ended_at and (bills := costs.billing_text(run.spend)):
             yield f"run {run.name} has no reconciler: {bills}"
         elif run.pid is not None and run.left:
             yield f"run {run.name}: {_keeps_trying(run)}"
@@ -91,7 +109,8 @@ def _nodes_of(run: RunInfo) -> str:
     if not run.jobs:
         return f"{_known(run.running)}/{_known(run.wanted)}"
     failed = f", {run.failed} failed" if run.failed else ""
-    return f"{_known(run.running)} running, {run.succeeded}/{run.jobs} succeeded{failed}"
+    running = "" if run.ended_at else f"{_known(run.running)} running, "
+    return f"{running}{run.succeeded}/{run.jobs} succeeded{failed}"
 
 
 def headline(status: RunStatus) -> str:

@@ -92,6 +92,12 @@ class RunInfo(Struct, frozen=True):
     """The host of `pid`, if that is a controller, or has the same state directory."""
     finishes_jobs: bool = False
     """Its jobs run to their end without a reconciler.  The two times are then for its services."""
+    commands: tuple[str, ...] = ()
+    """One for each group, with secrets masked.  Empty if an earlier release has stored the run."""
+    ended_at: datetime | None = None
+    """Only `ps --all` sets this and the next."""
+    outputs: tuple[str, ...] = ()
+    """Of each group, the first folder of fetched outputs, where it is now."""
 
 
 class GroupView(Struct, frozen=True):

@@ -2,22 +2,41 @@
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import GcReport, RunInfo
+from cluster_reconciler.actors.control.api.reports import GcReport, NodeView, RunInfo
 from cluster_reconciler.actors.control.client.launch import report_of
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import ControlError
+from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_id, ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
+from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 
 
-def list_runs() -> tuple[RunInfo, ...]:
-    """`ps`: this user's runs, with or without a reconciler."""
+def list_runs(*, ended: bool = False) -> tuple[RunInfo, ...]:
+    """`ps`: this user's runs, with or without a reconciler.  `ended`: after them, those that have
+    ended, the latest first.  `connect` takes the `id` of each."""
     with ThreadPoolExecutor(32) as threads:
         found = filter(None, threads.map(_info, run_folders()))
-        return tuple(sorted(found, key=lambda run: run.name))
+        runs = sorted(found, key=lambda run: run.name)
+    return (*runs, *map(_ended_info, ended_runs() if ended else ()))
+
+
+def _ended_info(folder: RunFolder) -> RunInfo:
+    status = folder.results(finds_outputs=False) or folder.last_status()
+    first: dict[str, NodeView] = {}
+    for node in (node for node in status.nodes if node.outputs):
+        first.setdefault(node.group, node)
+    fetched = with_moves(replace(status, nodes=tuple(first.values()))).nodes
+    return replace(
+        status.run,
+        id=ended_id(folder),
+        ended_at=datetime.fromtimestamp(ended_at(folder), UTC),
+        outputs=tuple(str(node.outputs) for node in fetched),
+    )
 
 
 def _info(folder: RunFolder) -> RunInfo | None:

@@ -65,6 +65,8 @@ class Connection:
 
     def status(self, *, details: bool = False) -> RunStatus:
         """The reconciler's answer, or the results of a run with jobs that has ended."""
+        if is_archived(self.folder):
+            return self.folder.last_status()
         try:
             return self.ask(protocol.Status(details), RunStatus)
         except RequestRefused:

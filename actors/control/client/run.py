@@ -47,6 +47,7 @@ from cluster_reconciler.actors.control.errors import (
     NodeError,
     RequestRefused,
 )
+from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, controlled_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader, by_time
@@ -294,7 +295,7 @@ class Run:
         """Run the jobs again that have failed: all, or those among these nodes or groups."""
         if self.has_ended() and (results := self._run.readable().results()) and results.run.jobs:
             run = results.run
-            if run.file:
+            if run.file and not is_superseded(self._run.readable()):
                 again = rerun_of(self._run.readable(), run.file, background=run.background)
                 raise RequestRefused(
                     f"run {run.name} has ended; {again} runs its failed jobs again"

@@ -15,9 +15,11 @@ from cluster_reconciler.actors.control.api.jobs import is_of_jobs, jobs_of, reru
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import (
     ended_at,
+    ended_id,
     ended_runs,
     id_of,
     is_archived,
+    is_superseded,
 )
 from cluster_reconciler.actors.control.run_dir.folder import Origin, RunFolder, run_folders
 from cluster_reconciler.actors.control.run_dir.projects import (
@@ -43,9 +45,15 @@ def current_project() -> Path | None:
 
 
 def is_called(folder: RunFolder, name: str) -> bool:
-    """By its name, its id or its number."""
+    """By its name, its id, its number, or the id that `ps --all` shows after its end."""
     key = id_of(folder)
-    return bool(name) and name in {folder.origin().name, key, key.rpartition("-")[0]}
+    names = folder.origin().name, key, key.rpartition("-")[0]
+    return bool(name) and (name in names or is_exactly(folder, name))
+
+
+def is_exactly(folder: RunFolder, name: str | None) -> bool:
+    """Whether it has ended, and the name can mean no other run."""
+    return "@" in (name or "") and is_archived(folder) and name == ended_id(folder)
 
 
 def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
@@ -172,8 +180,8 @@ def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
     """The run of this name, or that of the current directory.  `ended`: if there is none, the
-    latest such run that has ended.  `results`: the same, if that run had jobs.  Raises
-    RequestRefused."""
+    latest such run that has ended.  `results`: the same, if that run had jobs or is named
+    exactly.  Raises RequestRefused."""
     folders = run_folders()
     found = candidates(folders, name)
     if len(found) == 1:
@@ -182,6 +190,10 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
         raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(found)}")
     past = candidates(ended_runs(), name)
     last = (local_runs(past) or past)[0] if past else None
+    if last and is_exactly(last, name):
+        if ended or results:
+            return last
+        raise RequestRefused(f"run {name} has ended; {hint(last, 'status')} shows how")
     if last and (ended or (results and (status := last.results()) and is_of_jobs(status))):
         return last
     if name is not None:
@@ -205,7 +217,7 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
 def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
     """How to keep the work of a run that has ended unfinished.  Empty: it has none to keep."""
     results = ended.results()
-    if results is None or not results.run.file:
+    if results is None or not results.run.file or is_superseded(ended):
         return ""
     rest = [job for job in jobs_of(results) if job.state != "succeeded"]
     again = rerun_of(ended, results.run.file, background=background)
@@ -293,6 +305,9 @@ def start_hint(folder: RunFolder) -> str:
 def unique_name(folder: RunFolder) -> str:
     """Its name, or its id if another run is called the same."""
     name = folder.info().name
+    if is_archived(folder):
+        meant = [f.path for f in (*run_folders(), *ended_runs()) if is_called(f, name)]
+        return name if meant == [folder.path] and name.isprintable() else ended_id(folder)
     is_shared = any(is_called(f, name) and f.path != folder.path for f in run_folders())
     return id_of(folder) if is_shared or not name.isprintable() else name
 

@@ -26,6 +26,7 @@ from cluster_reconciler.actors.control.errors import (
     RequestRefused,
     RunFailed,
 )
+from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.executors.durations import duration
@@ -172,7 +173,8 @@ def wait_after(
             if status.run.state == "ended":
                 return status
         elif status.run.state in {"stopping", "ended"}:
-            raise RequestRefused(f"run {run.name} is ending")
+            how = "has ended" if is_archived(run.folder) else "is ending"
+            raise RequestRefused(f"run {run.name} {how}")
         elif (status.started if jobs else status.converged) or began >= queued_at + QUEUE_S:
             return status
         earlier, barred = barred, _waits_for_cordoned_hosts(status)

@@ -6,10 +6,16 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from zlib import crc32
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir.folder import ENDED_RUNS, RunFolder, runs_dir
+from cluster_reconciler.actors.control.run_dir.folder import (
+    ENDED_RUNS,
+    RunFolder,
+    run_folders,
+    runs_dir,
+)
 from cluster_reconciler.executors.provider import ProviderError
 
 KEPT_FOR = timedelta(days=7)
@@ -76,6 +82,19 @@ def ended_at(folder: RunFolder) -> float:
 def id_of(folder: RunFolder) -> str:
     """The id that the run has, or had before its end."""
     return folder.path.name.rpartition(".")[2]
+
+
+def ended_id(folder: RunFolder) -> str:
+    """Tells one of `ended_runs` from all others, also from those of the same file."""
+    number = id_of(folder).rpartition("-")[0]
+    name = name if (name := folder.origin().name).isprintable() else ""
+    return f"{name or number}@{crc32(folder.path.name.encode()) % 16**6:06x}"
+
+
+def is_superseded(folder: RunFolder) -> bool:
+    """Whether it has ended, and another run has had its id since."""
+    same = (one for one in (*run_folders(), *ended_runs()) if id_of(one) == id_of(folder))
+    return is_archived(folder) and next(same, folder).path != folder.path
 
 
 def _unexpired(root: Path) -> list[Path]:

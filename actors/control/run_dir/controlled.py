@@ -66,6 +66,10 @@ class Controlled(Struct, frozen=True):
         """For `--run`."""
         return self.names[0] if self.names else ""
 
+    def is_called(self, name: str) -> bool:
+        """Also by the id that `ps --all` shows for one of its ended runs."""
+        return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
+
     def is_of(self, file: str) -> bool:
         """Also where `apply` has handed the run to a project that was moved."""
         return file == self.file or (file in self.applied and not os.path.exists(self.file))

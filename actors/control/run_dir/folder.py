@@ -108,6 +108,8 @@ class Record(Struct, frozen=True):
     """The seconds after `unattended` at which the first pod ends with its outputs."""
     finishes_jobs: bool = False
     """`unattended = "finish"`.  The field `unattended` is then the time of all but the jobs."""
+    commands: tuple[str, ...] = ()
+    """See `RunInfo`.  They stay when the run's end removes `files`."""
 
     @property
     def leaves_nodes(self) -> bool:
@@ -338,6 +340,13 @@ class RunFolder:
 
     def info(self) -> RunInfo:
         """What can be told without the reconciler's answer."""
+        run = self._stored_info()
+        if self.path.parent.name != ENDED_RUNS:
+            return run
+        key = run.id.rpartition(".")[2]
+        return replace(run, id=key, state="ended", pid=None, unattended_left=None, left=0)
+
+    def _stored_info(self) -> RunInfo:
         record, pid, key = self.record(), self.pid(), self.path.name
         is_newer = pid is None and self.why_too_new() is not None
         if record is None or is_newer:
@@ -376,20 +385,20 @@ class RunFolder:
             left=len(record.left),
             other_host=self.other_host(),
             finishes_jobs=record.finishes_jobs,
+            commands=record.commands,
         )
 
     def stored_spend(self) -> SpendView | None:
         """As the store has it now, with or without a reconciler."""
         return self.info().spend or stored_spend(self.store, None, 0.0)
 
-    def results(self) -> RunStatus | None:
-        """The last status of a run with jobs or outputs, from the moment when its end begins."""
+    def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
+        """The last status of a run with jobs or outputs, from the moment when its end begins.
+        `finds_outputs`: look for those that a later run has moved, which is slow."""
         if (found := self._status_in("results.json")) is None:
             return None
         run = self.info()
-        if self.path.parent.name == ENDED_RUNS:
-            key = run.id.rpartition(".")[2]
-            run = replace(run, id=key, state="ended", pid=None, unattended_left=None, left=0)
+        if run.state == "ended" and finds_outputs:
             found = with_moves(found)
         run = replace(run, wanted=found.run.wanted, spend=run.spend or found.run.spend)
         return replace(found, run=with_counts(run, found.nodes))
@@ -400,8 +409,10 @@ class RunFolder:
             return results
         if (last := self._status_in("status.json")) is None:
             return RunStatus(self.info(), datetime.now(UTC))
+        info = self.info()
+        unseen = "stopped" if info.state == "ended" else "unknown"
         nodes = tuple(
-            node if node.state == "stopped" or node.result else node.at_rest("unknown")
+            node if node.state == "stopped" or node.result else node.at_rest(unseen)
             for node in last.nodes
         )
         if any(node.is_job for node in nodes) and self.pid() is None:
@@ -411,7 +422,7 @@ class RunFolder:
 
             nodes = with_stored_results(nodes, self.store)
         is_finished = last.finished and all(node.result for node in nodes if node.is_job)
-        run = with_counts(replace(self.info(), wanted=last.run.wanted), nodes)
+        run = with_counts(replace(info, wanted=last.run.wanted), nodes)
         return RunStatus(
             run,
             datetime.now(UTC),

@@ -3,8 +3,11 @@
 The record says what holds when the run is started again, and which starts would harm its machines.
 """
 
+import re
+import shlex
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -36,7 +39,13 @@ from cluster_reconciler.executors.durations import FINISH, Unattended, format_du
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import secret_references
-from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.executors.redaction import secret_references as references
+from cluster_reconciler.executors.redaction.secret_words import (
+    secrets_of,
+    without_secrets,
+    words_without_secrets,
+)
+from cluster_reconciler.messages import BootSpec, ClusterShape
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
 
@@ -187,6 +196,8 @@ class StoredRun:
         """The cluster has accepted this file."""
         if self.record and self.record.version < _version_for(Stored(file.shape)):
             self.update(version=2)
+        if commands := tuple(filter(None, (_shown(group.boot) for group in file.shape.groups))):
+            self.update(commands=commands)
         if not file.file:
             self.update(drain_seconds=drain.total_seconds(), machines_last=machines_last)
             return
@@ -254,6 +265,17 @@ class StoredRun:
             self.record = self._earlier
             self.update(error=None)
         self.folder.release()
+
+
+def _shown(boot: BootSpec) -> str:
+    """Its command, without secrets.  The user's shell may have put one of `env` into a word."""
+    secrets: tuple[str, ...] = ()
+    with suppress(references.ReferenceUnresolved):
+        secrets = secrets_of(boot, references.resolve_env(boot.env, boot.env_file))
+    words = without_secrets(boot.start_swactor_command), *words_without_secrets(boot.args)
+    command, *args = (references.mask(word, secrets) for word in words)
+    command = re.sub(r"^exec\s+", "", command)  # `run` puts it before the user's words.
+    return f"{command} {shlex.join(args)}".strip()
 
 
 def _version_for(*states: Stored | None) -> int:

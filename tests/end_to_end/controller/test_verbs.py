@@ -180,6 +180,9 @@ def test_run_detaches_at_ctrl_c_and_is_found_again(laptop, tmp_path):
     (tmp_path / "go").touch()
     laptop("wait", "-r", "far")
     assert laptop.outputs("out") == {"job-0": "later cifar s3cret"}
+    ended = json.loads(laptop("ps", "--all", "-H", "h0", "--json").stdout)["runs"]
+    logs = [laptop("logs", run["id"]).stdout for run in ended]
+    assert logs == ["job-0 | begun\n", "job-0 | bad\n", "job-0 | begun\n"]
     (laptop.host.home / ".ssh").unlink()
 
 

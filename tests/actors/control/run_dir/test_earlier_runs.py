@@ -1,0 +1,58 @@
+"""`ps --all` lists the runs that have ended, and each of them can be named."""
+
+import json
+import os
+from pathlib import Path
+
+from cluster_reconciler import connect, list_runs
+from cluster_reconciler.actors.web.runs import _folders
+
+
+def test_each_run_of_a_name_has_its_own_command_outputs_logs_and_results(user):
+    for word, code in ("old", 5), ("new", 0):
+        script = f"echo {word} && echo {word} >out && [ {code} = 0 ]"
+        user(f"run --name a --outputs out -- sh -c '{script}'", code)
+
+    new, old = user.json("ps --all")["runs"]
+    head, *lines = user("ps --all").splitlines()
+
+    assert head.split() == ["NAME", "STATE", "NODES", "OUTPUTS", "COMMAND"]
+    assert [line.split()[0] for line in lines] == [new["id"], old["id"]]
+    assert "0/1 succeeded, 1 failed" in lines[1] and "outputs/earlier/job-0-" in lines[1]
+    assert old["commands"] == ["sh -c 'echo old && echo old >out && [ 5 = 0 ]'"]
+    assert [Path(*run["outputs"], "out").read_text() for run in (new, old)] == ["new\n", "old\n"]
+    assert list_runs() == () and len(list_runs(ended=True)) == 2
+
+    os.chdir("/")
+    assert user(f"logs {old['id']}") == "job-0 | old\n"
+    assert user(f"logs -r {new['id']} job-0") == user("logs a job-0") == "new\n"
+    assert "exited with code 1" in user(f"events {old['id']}")
+    assert connect(old["id"]).status().nodes[0].outputs == old["outputs"][0]
+    assert old["outputs"][0].rpartition("/")[2] in user(f"status {old['id']}")
+    assert "failed" in user(f"results {old['id']}") and "failed" not in user("results a")
+    # `--failed` would continue the later run.
+    assert "--failed" not in user(f"status {old['id']}") + user(f"wait {old['id']}", 5)
+    assert f"`status -r {old['id']}`" in user(f"down {old['id']}", 2)
+    assert [str(one.path) for _, one in _folders(old["id"])[0].values()] == [old["folder"]]
+
+
+def test_an_ended_service_can_be_named_and_its_command_shows_no_secret(user, monkeypatch):
+    monkeypatch.setenv("KEY", "plainword")
+    command = "echo up; exec sleep 300 # plainword --password hunter2"
+    user.write(count=1, command=command, more='env.KEY = "env:KEY"')
+    user("up --once")
+
+    [run] = user.json("ps --all")["runs"]
+
+    assert run["commands"] == ["echo up; exec sleep 300 # *** --password ***"]
+    status = user.json(f"status {run['id']}")
+    assert (status["run"]["state"], status["nodes"][0]["state"]) == ("ended", "stopped")
+    assert "has ended" in user(f"wait {run['id']}", 2) and "is not up" in user("status", 2)
+
+    # An earlier release has stored no commands, and a damaged run hides no other.
+    record = Path(run["folder"], "run.json")
+    stored = json.loads(record.read_text())
+    del stored.get("record", stored)["commands"]
+    for text in json.dumps(stored), "{":
+        record.write_text(text)
+        assert user(f"logs {user.json('ps --all')['runs'][0]['id']}") == "w-0 | up\n"
