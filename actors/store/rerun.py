@@ -34,6 +34,7 @@ class EarlierJob(Struct, frozen=True):
     """It is put back in place of `outputs`."""
     saved_at: datetime | None = None
     values: Row = {}
+    cost: float | None = None
 
 
 def continued(
@@ -63,9 +64,8 @@ def continued(
             continue
         key, attempt = keys[spec.group_id], NodeAttemptId(job.attempt)
         specs[key] = shared_part(spec)
-        resting.append(
-            StoredAttempt(node_id, attempt, key, ending=True, life=life, values=spec.values)
-        )
+        entry = StoredAttempt(node_id, attempt, key, ending=True, life=life, values=spec.values)
+        resting.append(replace(entry, cost=job.cost) if job.is_done else entry)
     following = max((job.attempt for job in jobs.values()), default=0) + 1
     return Stored(desired.shape, following, specs=specs, resting=tuple(resting), spent=spent)
 

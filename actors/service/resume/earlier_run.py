@@ -153,6 +153,7 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
             _copy_of(node),
             node.checkpoint_at,
             node.values,
+            node.cost,
         )
         for node in (*results.nodes, *results.removed)
         if node.attempt is not None

@@ -17,8 +17,7 @@ const distinct = (values) => [...new Set(values)].sort((a, b) => numberOf(a) - n
 
 /** Scrolling redraws the page, which must not place thousands of points again. */
 export function plot(table, titleOf, textOf) {
-  const { x, y, colour } = route();
-  const key = JSON.stringify([x, y, colour]);
+  const key = JSON.stringify(route());
   if (drawn.table !== table || drawn.key !== key) drawn = { table, key, view: draw(table, titleOf, textOf) };
   return drawn.view;
 }
@@ -31,7 +30,7 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
   const across = [...settings, ...amounts];
   const x = chosen("x", across, varied[0]);
   // A summary often repeats the settings.
-  const y = chosen("y", amounts, amounts.find((name) => name !== x && !settings.includes(name.replace(/^summary\./, ""))));
+  const y = chosen("y", amounts, [route().sort, ...amounts].find((name) => amounts.includes(name) && name !== x && !settings.includes(name.replace(/^summary\./, ""))));
   const kinds = ["state", ...varied.filter((name) => new Set(valuesOf(name)).size <= COLOURS.length)];
   const colour = chosen("colour", kinds, kinds.slice(1).find((name) => name !== x));
   const points = rows.filter((row) => (settings.includes(x) ? row[x] != null : isNumber(row[x])) && isNumber(row[y]));
@@ -40,7 +39,10 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
   const select = (text, key, options, value) =>
     h("label", text, choice(`${key} of the plot`, options.map((name) => [name, titleOf(name)]), value, (name) => go({ [key]: name }, { replace: true })));
   const [left, up] = [axis(valuesOf(x, points), (value) => textOf(x, value), settings.includes(x)), axis(valuesOf(y, points), (value) => textOf(y, value))];
-  const spots = new Map(points.map((row) => [`${Math.round(300 * left.at(row[x]))} ${Math.round(80 * up.at(row[y]))} ${row[colour]}`, row]));
+  // Of the points that would cover each other, the one that the table lists first is drawn.
+  const spots = new Map(points.toReversed().map((row) => [`${Math.round(300 * left.at(row[x]))} ${Math.round(80 * up.at(row[y]))} ${row[colour]}`, row]));
+  // The colours of one setting stand side by side, so that none hides another.
+  const shift = (row) => (settings.includes(x) && colour !== x ? 7 * (classes.indexOf(row[colour]) - (classes.length - 1) / 2) : 0);
   const about = (row) => [row.node, ...new Set([...settings, x, y])].map((name, index) => (index ? `${titleOf(name)} = ${textOf(name, row[name])}` : name)).join("\n");
   return [
     h("div.toolbar",
@@ -54,7 +56,7 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
         h("text.title", { x: "50%", y: "100%", dy: 34 }, titleOf(x), left.isLog && " (log scale)"),
         h("text.title.start", { dy: -10 }, titleOf(y), up.isLog && " (log scale)"),
         [...spots.values()].map((row) =>
-          h("circle", { key: row.node, class: colourOf(row[colour]), cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 5, onclick: () => go({ node: row.node }) },
+          h("circle", { key: row.node, class: colourOf(row[colour]), cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 4.5, transform: `translate(${shift(row)})`, onclick: () => go({ node: row.node }) },
             h("title", about(row)))))),
   ];
 }

@@ -25,13 +25,17 @@ function textOf(name, value) {
 /** The widths need all rows, so they are measured once for each answer. */
 async function load(run, order) {
   const table = await get(runPath(run, "results"), order);
-  const widest = (name) => table.rows.reduce((most, row) => Math.max(most, textOf(name, row[name]).length), 0);
+  // `dollars` and `plain` are too slow for thousands of cells.
+  const lengthOf = (name, value) => (typeof value !== "number" ? String(value ?? "").length : Object.hasOwn(FIXED, name) ? 7 : figure(value).length);
+  const widest = (name) => table.rows.reduce((most, row) => Math.max(most, lengthOf(name, row[name])), 0);
   return { ...table, order, widths: new Map(table.columns.map((name) => [name, widest(name)])) };
 }
 
 export function results(status) {
   const { sort, descending } = route();
-  const feed = useFeed(["results", status.run.id], () => load(status.run.id, { sort, descending }), { every: 2000, wants: `${descending} ${sort}` });
+  const feed = useFeed(["results", status.run.id], () => load(status.run.id, { sort, descending }), {
+    every: status.isLive ? 2000 : 10_000, wants: `${status.isLive} ${descending} ${sort}`,
+  });
   const table = feed.data;
   if (!table) return placeholder(feed);
   if (!table.rows.length) return empty("The run has no jobs.");
@@ -55,8 +59,7 @@ function column(table, name, tones) {
   if (name === "node") return { ...NAME, ...common };
   if (name === "state") return { ...common, name, cell: (row) => badge(tones.get(row.node) ?? "unknown", row.state) };
   const cell = (row) => h("span", { title: plain(String(row[name] ?? "")) }, textOf(name, row[name]));
-  if (name === "note") return { ...common, name: "why", cell };
-  const width = Math.min(WIDTH_MAX, Math.max(table.widths.get(name), titleOf(name).length + 2)) + 1;
-  const isText = table.settings.includes(name);
-  return { ...common, name: isText ? "setting" : "amount", style: { width: `${width}ch` }, cell };
+  const isNote = name === "note";
+  const width = Math.min(isNote ? Infinity : WIDTH_MAX, Math.max(table.widths.get(name) + 1, titleOf(name).length + 2));
+  return { ...common, name: isNote ? "note" : table.settings.includes(name) ? "setting" : "amount", style: { width: `${width}ch` }, cell };
 }

@@ -233,8 +233,8 @@ until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}
     assert len(starts()) == 3
 
 
-@pytest.mark.slow
-def test_the_costs_of_the_jobs_add_up_also_through_a_takeover(shop, user):
+@pytest.mark.proof
+def test_the_costs_of_the_jobs_add_up_and_outlast_a_takeover_and_a_rerun(shop, user):
     # given a job that has succeeded on its second machine, and one that goes on
     line = "if [ $CLUSTER_RECONCILER_INDEX = 0 ]; then ! mkdir FOLDER/tried; else "
     line += "until [ -e FOLDER/go ]; do sleep 0.05; done; fi"
@@ -254,3 +254,5 @@ def test_the_costs_of_the_jobs_add_up_also_through_a_takeover(shop, user):
     costs = column(connect().results(), "cost")
     assert costs[0] >= first
     assert sum(costs) == pytest.approx(total, abs=1e-5)
+    user("up --failed --yes")
+    assert column(connect().results(), "cost") == costs
