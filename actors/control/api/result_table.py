@@ -54,6 +54,11 @@ def is_number(text: str) -> bool:
     return _NUMBER.fullmatch(text) is not None
 
 
+def is_same(setting: str, cell: Cell) -> bool:
+    """Whether the cell only repeats the setting, as 0.001 does "1e-3"."""
+    return setting == str(cell) or (type(cell) is float and _rank(setting) == (0, cell))
+
+
 def _rank(cell: Cell) -> tuple[int, float | str]:
     if cell is None:
         return 3, 0

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
-from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable
+from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable, is_same
 from cluster_reconciler.actors.control.run_dir.moved_outputs import place_of
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import shortened
@@ -30,6 +30,9 @@ class _Summary(Struct, frozen=True):
     path: str = ""
     version: object = None
     """Of the file when it was read.  None: it was not read."""
+
+
+_NONE = _Summary()
 
 
 class _Unusable(Exception):
@@ -51,19 +54,25 @@ class Summaries:
             jobs = [job for job in jobs if job.values or job.group in groups] or jobs
         found = self._of(jobs, groups)
         settings = _columns((name for job in jobs for name in job.values), "matrix", _FIXED)
-        given = dict.fromkeys(name for one in found.values() for name in one.numbers)
+        given = dict.fromkeys(
+            name
+            for job in jobs
+            for name, cell in found.get(job.node, _NONE).numbers.items()
+            if name not in job.values or not is_same(job.values[name], cell)
+        )
         numbers = _columns(islice(given, NUMBERS_MAX), "summary", {*_FIXED, *settings.values()})
+        left_out = {*islice(given, NUMBERS_MAX, None)}
         # Of a gang, usually one member writes the results.
         written = {job.group for job in jobs if job.node in found and found[job.node].version}
         gangs = {name for name in written if groups[name].together}
 
         def row(job: NodeView) -> dict[str, Cell]:
-            summary = found.get(job.node) or _Summary()
+            summary = found.get(job.node, _NONE)
             is_lacking = not summary.version and (job.group in gangs or not job.result)
             notes = (
                 "" if is_lacking else summary.fault,
                 f"only {NUMBERS_MAX} columns of summaries are shown"
-                * (not summary.numbers.keys() <= numbers.keys()),
+                * (not left_out.isdisjoint(summary.numbers)),
                 "ran with older code" * (job.has_old_code and bool(job.result)),
                 "ran with an older command or env" * job.has_old_command,
             )

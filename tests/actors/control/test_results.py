@@ -70,13 +70,13 @@ def test_values_and_numbers_stand_under_their_own_names():
 
 
 def test_a_name_that_is_taken_loses_nothing():
-    numbers = '{"lr": 1, "summary.lr": 2, "cost": 3, "a.b": 4, "a": {"b": 5}}'
-    one = replace(job(0, numbers), values={"lr": "x", "node": "y"})
+    numbers = '{"lr": 1, "summary.lr": 2, "cost": 3, "a.b": 4, "a": {"b": 5}, "wd": 0.001}'
+    one = replace(job(0, numbers), values={"lr": "x", "node": "y", "wd": "1e-3"})
 
     assert table_of(one).rows[0] == {
         "node": "t-0", "lr": "x", "matrix.node": "y", "state": "succeeded", "duration": 1.5,
         "cost": None, "summary.summary.lr": 1, "summary.lr": 2, "summary.cost": 3, "a.b": 4,
-        "a.b'": 5, "note": None,
+        "a.b'": 5, "wd": "1e-3", "note": None,
     }  # fmt: skip
 
 
