@@ -286,14 +286,7 @@ def cluster_status(
         count, code = restarted.get(node_id, 0), codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    gone = {
-        n
-        for n in desired.removed & state.nodes.keys()
-        if state.nodes[n].record.stage is NodeStage.DESTROYED
-    }
-    present = state.nodes.keys() - gone
-    ids = sorted(present | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
-    nodes = _with_lives_and_stops(tuple(map(status_of, ids)), lives, desired)
+    nodes = _with_lives_and_stops(tuple(map(status_of, _shown(state, desired))), lives, desired)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -309,6 +302,17 @@ def cluster_status(
         failure=lives.first_failure(),
         spend=spend_of(state, desired.shape, now),
     )
+
+
+def _shown(state: ClusterState, desired: ExpandedShape) -> list[LogicalNodeId]:
+    """A task that was taken out of a `matrix` shows only while it has a machine."""
+    gone = {
+        n
+        for n in desired.removed & state.nodes.keys()
+        if state.nodes[n].record.stage is NodeStage.DESTROYED
+    }
+    present = state.nodes.keys() - gone
+    return sorted(present | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
 
 
 def _with_lives_and_stops(
