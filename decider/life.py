@@ -47,6 +47,15 @@ class Version(Struct, frozen=True, gc=False):
     """A digest of the command, with its variables, setup and image."""
 
 
+class Setback(Struct, frozen=True, gc=False):
+    """A job's failures on one host."""
+
+    host: str
+    at: datetime
+    """Of the latest."""
+    tries: int
+
+
 class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """The node's latest life, and what its earlier ones have left."""
 
@@ -110,6 +119,14 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """A node with `checkpoints` has lost its machine since that start."""
     preemptions: int = 0
     """How many earlier starts have ended so, since the last change or requested restart."""
+    host: str = ""
+    """Its `HostEndpoint.hardware`.  This and the following are for `lives/hosts.py`."""
+    setbacks: tuple[Setback, ...] = ()
+    """Since the last change or requested restart.  The host of the latest comes last."""
+    returned: int = 0
+    """How many of those tries it has got back."""
+    leaves: bool = False
+    """It gives its machine back because of the host."""
 
     @property
     def runs(self) -> bool:

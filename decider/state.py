@@ -19,6 +19,7 @@ from cluster_reconciler.messages import (
     ClusterShape,
     EndCause,
     Fetching,
+    HostEndpoint,
     Lifecycle,
     LogicalNodeId,
     NodeAttemptId,
@@ -238,6 +239,12 @@ def is_live(node: ManagedNode) -> bool:
 def lifecycle_of(node: ManagedNode) -> Lifecycle:
     """That of its own spec; the default if it has none."""
     return node.record.desired.boot.lifecycle or _SERVICE
+
+
+def hardware_of(node: ManagedNode) -> str:
+    """See `HostEndpoint.hardware`.  Empty: it is not known."""
+    endpoint = node.record.connection
+    return (endpoint.hardware or "") if type(endpoint) is HostEndpoint else ""
 
 
 def is_asked_to_restart(node: ManagedNode, shape: ClusterShape) -> bool:

@@ -39,6 +39,7 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     PendingOperation,
     RetryState,
+    hardware_of,
     is_live,
     needs_repair,
     owes_outputs,
@@ -185,6 +186,9 @@ def _apply_to_life(
             has_progress=life.has_progress and action.is_setup,
             was_preempted=life.was_preempted and action.is_setup,
             preemptions=life.preemptions + (life.was_preempted and not action.is_setup),
+            host=hardware_of(node),
+            setbacks=life.setbacks,
+            returned=life.returned,
         )
         return replace(node, life=following, addresses=action.addresses, stopped_by=None)
     if type(action) is EndLife:
@@ -221,6 +225,7 @@ def _carried_over(life: Life, *, renews: bool) -> Life:
         return carried
     carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
     carried = replace(carried, preemptions=life.preemptions)
+    carried = replace(carried, setbacks=life.setbacks, returned=life.returned)
     return replace(carried, tries=life.tries, size=life.size, code=life.code)
 
 

@@ -8,7 +8,7 @@ from typing import Any, TypeVar, get_args
 from msgspec import Struct
 
 from cluster_reconciler.executors.checkpoints import CopiesCheckpoints
-from cluster_reconciler.executors.fleet import ChangesSettings, HasHosts, KeepsSlots
+from cluster_reconciler.executors.fleet import AvoidsHosts, ChangesSettings, HasHosts, KeepsSlots
 from cluster_reconciler.executors.images import RunsImages
 from cluster_reconciler.executors.inside import OpensNodes, SyncsNodes
 from cluster_reconciler.executors.machines import Prepaid, traits_of
@@ -45,6 +45,7 @@ class Capabilities(Struct, frozen=True):
     """A field with the type of a protocol is the provider itself, or None if it lacks a member."""
 
     amendments: HearsAmendments | None = None
+    avoidance: AvoidsHosts | None = None
     copies: CopiesCheckpoints | None = None
     credit: Prepaid | None = None
     descriptions: DescribesNodes | None = None
@@ -112,6 +113,7 @@ class MachinesCapabilities(Struct, frozen=True):
 
     diagnose: bool
     account_keys: bool
+    create_avoiding: bool
     credit: bool
     resume: bool
 

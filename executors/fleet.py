@@ -1,6 +1,6 @@
 """Optional methods of a provider that has a list of hosts, on which the verb `hosts` is built."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
@@ -114,6 +114,19 @@ class KeepsSlots(Protocol):
     """Optional: a provider that keeps the slot of a node from one attempt to the next."""
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
+        """Called once, before the first create."""
+
+
+Avoided = Callable[[LogicalNodeId], frozenset[str]]
+"""The hosts that a node should not get now.  For any thread; never blocks."""
+
+
+@runtime_checkable
+class AvoidsHosts(Protocol):
+    """Optional: a provider that names the host of each machine in `HostEndpoint.hardware`, and can
+    keep a new machine off some hosts.  It uses one of those only if it has no other to wait for."""
+
+    def watch_avoided_hosts(self, avoided: Avoided) -> None:
         """Called once, before the first create."""
 
 

@@ -8,7 +8,7 @@ Calls come from several threads at once, and may block.  To fail, raise.  After 
 `create` the machine is looked for, unless it is a `ProviderError` that says that nothing was made.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Protocol, runtime_checkable
 
@@ -81,7 +81,7 @@ class Machine(Struct, frozen=True):
     address: Address | None = None
     """See `Traits.lists_addresses`."""
     host: str = ""
-    """See `Offer.host`."""
+    """See `Offer.host`.  Without `Traits.sells` it needs the method of `Avoids`."""
     price: float | None = None
     """US dollars per hour while it runs.  None: that of its offer."""
     price_now: float | None = None
@@ -211,6 +211,15 @@ class Sells(Protocol):
 
     def rent(self, order: Order) -> str:
         """As `Machines.create`, for this offer and at no more than its price."""
+
+
+class Avoids(Protocol):
+    """Optional for a `Machines` with `Traits` that fills in `Machine.host`."""
+
+    def create_avoiding(
+        self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
+    ) -> str:
+        """As `Machines.create`, but on none of these hosts, unless there is no other."""
 
 
 class Resumes(Protocol):

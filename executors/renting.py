@@ -39,7 +39,7 @@ class Offer(Struct, frozen=True):
     place: str = ""
     """Its region or zone."""
     host: str = ""
-    """Names the hardware, so that a host whose machine has failed is avoided."""
+    """Names the hardware, so that a host whose machines or jobs fail is avoided."""
     is_spot: bool = False
     """The service may take the machine back at any time."""
     is_single: bool = True

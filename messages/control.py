@@ -28,10 +28,10 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     "rerun" restarts only the jobs among them that have failed.  "update" restarts the nodes whose
     code is not the latest, except jobs that have succeeded.  "move" restarts services on another
     machine, also those that would keep theirs.  "evict" takes the machines of these nodes: see
-    `EVICTED`.
+    `EVICTED`.  "resume" takes names of hosts, and forgets the failures there.
     """
 
-    verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict"]
+    verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict", "resume"]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
     """New entries for `ClusterShape.code`."""

@@ -186,6 +186,9 @@ class HostEndpoint(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Its ports that are published on that machine, such as "0.0.0.0:8080->80/tcp"."""
     peer_ports: tuple[tuple[int, int], ...] = ()
     """Behind NAT: its ports, each with the port of `host` at which other nodes reach it."""
+    hardware: str | None = None
+    """The physical host, which other machines may be on too.  Only from a provider that
+    `AvoidsHosts`."""
 
 
 Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint

@@ -25,6 +25,7 @@ from cluster_reconciler.actors.driver.admission import (
 )
 from cluster_reconciler.actors.driver.gangs import Gangs
 from cluster_reconciler.actors.driver.guard import InvariantGuard
+from cluster_reconciler.actors.driver.hosts import Hosts
 from cluster_reconciler.actors.driver.interfaces import Asked, BeforeDrain, StatusQuery, UpdateRetry
 from cluster_reconciler.actors.driver.orders import ordered
 from cluster_reconciler.actors.driver.outputs import (
@@ -113,7 +114,7 @@ class Driver:
             self.state = replace(self.state, ordered_until=NO_ORDER)
         if not limits_gangs:
             self.state = replace(self.state, gatherings=None)
-        self.gangs = Gangs(self.desired)
+        self.gangs, self.hosts = Gangs(self.desired), Hosts()
         self.planning = Planning(self._differs, always=check_invariants or check_plans)
         self.queued = False
         """A RunPass is in the mailbox."""
@@ -260,6 +261,7 @@ class Driver:
     def status(self, now: datetime) -> ClusterStatus:
         """A snapshot for people and programs."""
         warnings = (f"internal error: {self.defect}; please report it",) if self.defect else ()
+        gangs, avoided = gang_warnings(self.state, self.desired), self.hosts.warnings(self.state)
         return cluster_status(
             self.state,
             self.desired,
@@ -270,7 +272,7 @@ class Driver:
             exit_codes=self._history.exit_codes,
             costs=self.costs,
             requeue_at=self._wake,
-            warnings=warnings + self.planning.warnings + gang_warnings(self.state, self.desired),
+            warnings=warnings + self.planning.warnings + gangs + avoided,
             retry=self._retry,
         )
 
@@ -280,6 +282,10 @@ class Driver:
                 self._offer(shape)
             case OrderNodes() if self.draining:
                 raise ShapeRefused(f"the cluster is stopping: it cannot {question.verb} nodes")
+            case OrderNodes("resume", hosts):
+                for node in self.hosts.resumed(hosts, self.state):
+                    self._put(node.record.logical_node_id, node)
+                self.request_pass()
             case OrderNodes():
                 self._accept(*ordered(question, self.state, self.desired, self._now))
             case UpdateRetry():
@@ -366,6 +372,7 @@ class Driver:
         now = self._now
         if self.desired.shape.budget is not None:
             self._keep_total()
+        self._judge_hosts()
         for kind, text in self.gangs.advance(self.state, self.planning, now):
             self._tell(kind, text)
         plan = self.planning.decide(self.state, self.desired, now)
@@ -403,6 +410,15 @@ class Driver:
             event = ClusterEvent(self._now, one.kind, None, None, one.text, step=one.step)
             self._outputs.append(replace(event, generation=plan.observed_generation))
         self._outputs.append(PassDone(plan.observed_generation, converged))
+
+    def _judge_hosts(self) -> None:
+        if self.draining:
+            return  # The last status still names the bad hosts.
+        for kind, text in self.hosts.judge(self.state, self.desired):
+            self._tell(kind, text)
+        for node, text in self.hosts.revisions(self.state, self.desired):
+            self._put(node_id := node.record.logical_node_id, node)
+            self._tell(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _keep_total(self) -> None:
         shape, now = self.desired.shape, self._now
@@ -479,6 +495,8 @@ class Driver:
             del self.state.nodes[node_id]
         else:
             self.state.nodes[node_id] = node
+            if node.life is not None:
+                self.hosts.note(old, node, self.desired)
         if self._guard:
             self._guard.change(node_id, old, node, (next_before, following))
         self._outputs += self._history.events(node_id, old, node, self._now, cause)

@@ -51,7 +51,7 @@ def life_events(
         yield from _end(node, now, at, restarts)
     elif now.end and was.may_run and not now.may_run and is_unread(replace(node, life=was)):
         yield failure_news(now.end.reason, None, at, restarts)  # Its machine knew no better.
-    if now.result is not was.result:
+    if now.result and now.result is not was.result:
         task = f" ({row_text(values)})" if (values := node.record.desired.values) else ""
         if now.result is JobResult.SUCCEEDED:
             yield News(

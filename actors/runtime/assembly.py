@@ -70,6 +70,7 @@ from cluster_reconciler.messages import (
     ClusterShape,
     ExecutorResult,
     LeaseDestroyed,
+    LogicalNodeId,
     NodeLost,
     NodeMissing,
     NodeObservation,
@@ -221,6 +222,8 @@ class Assembly:
             can = Capabilities.of(provider)
             if can.notices is not None:
                 can.notices.send_notices_to(self.notices)
+            if can.avoidance is not None:
+                can.avoidance.watch_avoided_hosts(self._avoided_by)
             if can.name_collisions is not None and can.is_paid:
                 shape = self.driver.desired.shape
                 warn = partial(self._warn, step=Step.NAME_COLLISION)
@@ -287,6 +290,10 @@ class Assembly:
                 return state.copied()
             except RuntimeError:  # The driver has added a node during the copy.
                 continue
+
+    def _avoided_by(self, node_id: LogicalNodeId) -> frozenset[str]:
+        node = self.driver.state.nodes.get(node_id)
+        return frozenset() if node is None else self.driver.hosts.avoided_by(node)
 
     def unknown_leases(self) -> list[ListedLease]:
         """Leases of this run that a provider lists and no node has."""

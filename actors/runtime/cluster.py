@@ -327,6 +327,10 @@ class Cluster:
         """Start those of these nodes that are stopped."""
         self._calls.ask(OrderNodes("start", _names(nodes)))
 
+    def resume_hosts(self, hosts: str | Iterable[str]) -> None:
+        """Use these hosts again, which are avoided because jobs have failed there."""
+        self._calls.ask(OrderNodes("resume", _names(hosts)))
+
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the jobs again that have failed, with the latest code.  `nodes`: only among these."""
         failed = {n.group: None for n in self.status(details=False).nodes if n.result == "failed"}

@@ -62,6 +62,14 @@ class ClusterInternals:
         """As it was observed last."""
         return self._driver.state.nodes.get(LogicalNodeId(name))
 
+    def providers_that_avoid(self, host: str) -> list[str]:
+        """Those of the groups whose jobs have failed on this host."""
+        groups, avoiding = (
+            self._driver.desired.shape.groups,
+            self._driver.hosts.groups_that_avoid(host),
+        )
+        return sorted({group.provider for group in groups if group.group_id in avoiding})
+
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
         """`before_drain`, also of a drain that begins meanwhile, or else the same for now."""
         if self.before_drain is not None:

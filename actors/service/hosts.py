@@ -19,6 +19,7 @@ from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.fleet import HasHosts
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import RunId
 
 HostRequest = protocol.Hosts | protocol.MarkHosts
@@ -27,6 +28,8 @@ HostRequest = protocol.Hosts | protocol.MarkHosts
 def answer(request: HostRequest, cluster: Cluster) -> HostList:
     """Also while the run ends, which may wait for a host.  Raises ControlError."""
     drain = cluster.internals.hosts
+    if isinstance(request, protocol.MarkHosts) and request.mark is None:
+        return _resume(request, cluster)
     fleets, run_id = _fleets(cluster.internals.providers), cluster.shape.run_id
     if isinstance(request, protocol.Hosts):
         return _listed(fleets, run_id, (), drain.staying)
@@ -35,6 +38,30 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
         if request.force:
             drain.evict(marked)
     return _listed(fleets, run_id, marked, drain.staying)
+
+
+def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
+    """A host may be avoided at any kind of provider, and have a mark at one that lists it."""
+    inner, run_id = cluster.internals, cluster.shape.run_id
+    fleets = by_kind(inner.providers, lambda can: can.hosts)
+    unlisted = [
+        HostView(host, kind, "up")
+        for host in request.hosts
+        for kind in inner.providers_that_avoid(host)
+        if kind not in fleets
+    ]
+    names = [one.name for one in unlisted]
+    others = tuple(host for host in request.hosts if host not in names)
+    if others and not fleets:
+        raise RequestRefused(
+            f"this run does not avoid {some(others)}; `status` names those it does"
+        )
+    with inner.hosts.changing():
+        names += _mark(fleets, run_id, replace(request, hosts=others))
+    if any(map(inner.providers_that_avoid, names)) and not cluster.is_draining:
+        cluster.resume_hosts(names)
+    found = _listed(fleets, run_id, names, inner.hosts.staying)
+    return replace(found, hosts=(*found.hosts, *unlisted))
 
 
 def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:

@@ -17,7 +17,7 @@ from cluster_reconciler.decider.folding.failures import (
     retry_at,
     with_failures,
 )
-from cluster_reconciler.decider.life import Ending, JobResult, Life
+from cluster_reconciler.decider.life import Ending, JobResult, Life, Setback
 from cluster_reconciler.decider.retry import deadline_after, later
 from cluster_reconciler.decider.state import (
     ENDPOINT_KNOWN,
@@ -55,6 +55,8 @@ _OWN_ENDS = frozenset({EndCause.EXIT, EndCause.CHECK, EndCause.TIME_LIMIT})
 _UNHEARD = frozenset({EndCause.START, EndCause.LOST})
 """These may hide an exit that only the machine knows of."""
 _FAILURES = _OWN_ENDS | _UNHEARD
+_OF_A_HOST = _OWN_ENDS | {EndCause.START}
+"""These may be the fault of the host.  A machine that is lost was more likely preempted."""
 _STAYS_OFF = "its stopped machine does not start"
 
 
@@ -107,6 +109,8 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
         reason = f"`setup` {reason}"
     # The ages of a gang's ends tell which member has failed first, even if their clocks differ.
     ago = max(timedelta(0), min(end.ago, now - (life.began_at or now)))
+    if life.host and result is JobResult.FAILED and end.cause in _OF_A_HOST and not end.is_last:
+        life = _with_setback(life, now - ago)
     return replace(
         _caught_up(life, end),
         end=Ending(
@@ -116,6 +120,12 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
         set_up=set_up,
         was_preempted=life.was_preempted or _is_preemption(node, life, end),
     )
+
+
+def _with_setback(life: Life, at: datetime) -> Life:
+    others = tuple(one for one in life.setbacks if one.host != life.host)
+    tries = sum(one.tries for one in life.setbacks if one.host == life.host)
+    return replace(life, setbacks=(*others, Setback(life.host, at, tries + 1)))
 
 
 def _is_preemption(node: ManagedNode, life: Life, end: LifeEnd) -> bool:

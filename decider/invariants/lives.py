@@ -5,7 +5,7 @@
 - No two lives of a node, and no two epochs of a gang, run at the same time.
 - A copy of checkpoints gives way only to a newer one or to a fetch that is not cut.  It is put back
   on the next machine, and never on the same.
-- A try is given back only after a new copy and a lost machine.
+- A try is given back only after a new copy and a lost machine, or a few times because of a host.
 - `parallel`, `after` and `max_unavailable` hold.
 - No member of a gang holds a machine in vain for longer than `gather_timeout`.
 - A member that was released gives its machine back at once, and asks for no other.
@@ -88,7 +88,14 @@ def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode
     assert was is not None, f"{node_id}: got lives within its attempt"
     assert now is not None, f"{node_id}: lost its lives within its attempt"
     assert now.number >= was.number, f"{node_id}: life {was.number} is followed by {now.number}"
-    assert was.result in {None, now.result}, f"{node_id}: its result changed to {now.result}"
+    is_revived = now.returned > was.returned
+    if is_revived:
+        may_repeat = not (was.may_run or was.has_succeeded or _lifecycle(new).restart == "never")
+        assert may_repeat, f"{node_id}: gets tries back, although it must not run again"
+        most = 2 * _lifecycle(new).tries
+        assert now.returned <= most, f"{node_id}: gets tries back without end"
+    is_kept = is_revived or was.result in {None, now.result}
+    assert is_kept, f"{node_id}: its result changed to {now.result}"
     assert now.has_run >= was.has_run, f"{node_id}: forgot that its command has run"
     assert old.intent is ACTIVE or new.intent is old.intent, f"{node_id}: deleting was undone"
     change = change_between(old.record.desired, new.record.desired)

@@ -138,7 +138,7 @@ def must_move(node: ManagedNode, life: Life) -> bool:
 def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
     """Whether the node gives up its machine at once, whatever its group does."""
     is_used_up = life.end is not None and life.end.is_last
-    return life.is_misplaced or is_used_up or is_evicted(node, desired.shape)
+    return life.is_misplaced or life.leaves or is_used_up or is_evicted(node, desired.shape)
 
 
 def is_borrowed(node: ManagedNode) -> bool:

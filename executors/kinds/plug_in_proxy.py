@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.capabilities import PROTOCOLS, Capabilities
 from cluster_reconciler.executors.foreign_code import where_raised
 from cluster_reconciler.executors.machines import (
+    Avoids,
     HasAccountKeys,
     Machine,
     Machines,
@@ -64,7 +65,7 @@ class PlugInProxy:
         self.traits, self.machine_prices = traits_of(inner), Capabilities.of(inner).prices
         protocols: list[type] = [*_PROTOCOLS]
         if self.traits:  # An older plug-in may use these names for something else.
-            protocols += [HasAccountKeys, Prepaid, Resumes]
+            protocols += [Avoids, HasAccountKeys, Prepaid, Resumes]
             if self.traits.sells:
                 protocols.append(Sells)
             if self.traits.self_stop:

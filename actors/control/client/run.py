@@ -337,7 +337,7 @@ class Run:
         )
 
     def resume_hosts(self, *names: str) -> HostList:
-        """Take drained hosts back into use."""
+        """Take drained or avoided hosts back into use."""
         return hosts.ask(self._run, protocol.MarkHosts(names, None))
 
     # -- inside nodes ------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -39,6 +39,7 @@ from cluster_reconciler.executors.providers.kubernetes.manifest import (
     VOLUME,
     PodOptions,
     Products,
+    keep_off,
     labels_of,
     manifest_of,
 )
@@ -115,8 +116,14 @@ class KubernetesMachines:
         self._products = Products(self._kubectl.text)
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """The name makes a repeated order harmless."""
-        pod = self._manifest(name, tags, shape)
+        """See `Machines`."""
+        return self.create_avoiding(name, tags, shape, ())
+
+    def create_avoiding(
+        self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
+    ) -> str:
+        """See `Avoids`.  The name makes a repeated order harmless."""
+        keep_off(pod := self._manifest(name, tags, shape), hosts)
         try:
             uid = self._creator.create(pod, PodOptions.of(shape.options).pod_template)
         except Refused as refusal:

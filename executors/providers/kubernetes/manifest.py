@@ -166,7 +166,9 @@ def manifest_of(
     _add_resources(spec, own, options.resources)
     _add_volumes(spec, own)
     if products:
-        _require_label(spec, {"key": PRODUCT, "operator": "In", "values": [*products]})
+        _require(
+            spec, "matchExpressions", {"key": PRODUCT, "operator": "In", "values": [*products]}
+        )
     metadata |= {
         "name": name,
         "labels": metadata.get("labels", {}) | labels_of(tags),
@@ -203,11 +205,19 @@ def _add_volumes(spec: Json, container: Json) -> None:
             spec.setdefault("volumes", []).append({"name": name, "emptyDir": options})
 
 
-def _require_label(spec: Json, expression: Json) -> None:
+def keep_off(pod: Json, hosts: Iterable[str]) -> None:
+    """A mere preference would give way to a host that is free because everything fails there.  An
+    expression about a field takes only one value."""
+    for host in hosts:
+        expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}
+        _require(pod["spec"], "matchFields", expression)
+
+
+def _require(spec: Json, kind: str, expression: Json) -> None:
     """A node must fit any one term, so each gets the expression."""
     affinity = spec.setdefault("affinity", {}).setdefault("nodeAffinity", {})
     required = affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
     required["nodeSelectorTerms"] = [
-        term | {"matchExpressions": [*term.get("matchExpressions", ()), expression]}
+        term | {kind: [*term.get(kind, ()), expression]}
         for term in required.get("nodeSelectorTerms") or [{}]
     ]

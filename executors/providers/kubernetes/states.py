@@ -71,7 +71,7 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     address = CommandAddress(words, status["podIP"], f"pod {name}", is_relayed=True)
     if seconds := pod["spec"].get("activeDeadlineSeconds"):
         machine = replace(machine, time_left=seconds - seconds_since(status["startTime"]))
-    return replace(machine, address=address)
+    return replace(machine, address=address, host=pod["spec"].get("nodeName", ""))
 
 
 def vanished(last: Machine) -> Machine:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.checkpoints import CopyOrder
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.fleet import Avoided
 from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Machines
@@ -327,6 +328,10 @@ class MachinesProvider:
             return []
         offers = self._machines.offers(shape)
         return self._leases.orders.market.ranked(offers, shape, needs_price=False)
+
+    def watch_avoided_hosts(self, avoided: Avoided) -> None:
+        """See `AvoidsHosts`."""
+        self._leases.orders.avoided = avoided
 
     def credit(self) -> float | None:
         """See `Prepaid`."""

@@ -149,7 +149,7 @@ class Job(NamedTuple):
         if cause := self._cause():
             return machine(alive=False, cause=cause, is_over=self.is_over)
         if self.state in {"RUNNING", "SIGNALING", "RESIZING"}:
-            return machine(address=address, time_left=self._left())
+            return machine(address=address, host=self.host, time_left=self._left())
         never = misfit or _words(_NEVER, self.reason) if self.state == "PENDING" else None
         return machine(
             waiting=f"Slurm job {self.id} {self._wait(never)}",

@@ -4,7 +4,7 @@ import json
 import re
 import shlex
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Traits
+from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Throttled, Traits
 from cluster_reconciler.executors.node.batch.first_process import UNATTENDED
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import (
@@ -29,13 +29,14 @@ from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.records import Records
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
+    excluding,
     further_options,
     sbatch_options,
     seconds_on_clock,
 )
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.renting import Finding
-from cluster_reconciler.messages import DesiredNodeShape, RunNodeGroupSpec
+from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
 
 HOSTS_S = 60.0
 """For so long one answer of `sinfo` serves all nodes."""
@@ -103,10 +104,24 @@ class SlurmMachines:
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
         """See `Machines`."""
+        return self._submit(name, tags, self._sbatch_words(SlurmOptions.of(shape.options)))
+
+    def create_avoiding(
+        self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
+    ) -> str:
+        """See `Avoids`.  Slurm refuses to exclude all hosts that fit, or an unknown one."""
+        words = self._sbatch_words(SlurmOptions.of(shape.options))
+        try:
+            return self._submit(name, tags, excluding(words, hosts))
+        except ProviderError as error:
+            if isinstance(error, Throttled) or error.error.disposition is not Disposition.DEFINITE:
+                raise
+        return self._submit(name, tags, words)
+
+    def _submit(self, name: str, tags: Mapping[str, str], words: Sequence[str]) -> str:
         comment = json.dumps(dict(tags), separators=(",", ":"))
         script = self._script(comment)
         name = self._prefix + name
-        words = self._sbatch_words(SlurmOptions.of(shape.options))
         options = f"--job-name={name}", f"--comment={comment}", *words
         with self._lock:
             record = self._records.begin(name, tags)

@@ -6,6 +6,7 @@ Each reader raises ValueError with what it expected, and after a semicolon what 
 import math
 import re
 import shlex
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from cluster_reconciler.executors.durations import parse_duration
@@ -93,6 +94,12 @@ def clash(options: SlurmOptions) -> str | None:
         if name in {"mem", "mem-per-cpu", "mem-per-gpu"} and options.memory:
             return f"both memory and --{name} in sbatch ask for memory"
     return None
+
+
+def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:
+    """These options of `sbatch`, and one that also excludes the hosts.  Only the last counts."""
+    own = [value for word in words for value in re.findall(r"^--exclude?=(.+)", word)]
+    return [*words, f"--exclude={','.join([*own[-1:], *hosts])}"]
 
 
 def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "") -> list[str]:

@@ -7,13 +7,13 @@ Before the directory of a node that is to restart is removed, its slot passes to
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from time import monotonic
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.fleet import Demand, SshHost
+from cluster_reconciler.executors.fleet import Avoided, Demand, SshHost
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.node.directories import NEXT, next_of
 from cluster_reconciler.executors.node.protocol import Place
@@ -59,6 +59,8 @@ class PlacementRequest(Struct, frozen=True):
     name: str
     tags: dict[str, str]
     options: SshOptions
+    fitting: Callable[[], Collection[str]]
+    """The hosts that could run it if they were empty."""
 
 
 class NoSlot(Throttled):
@@ -72,6 +74,7 @@ class Placement:
 
     def __init__(self, pool: HostPool, kind: str) -> None:
         self.demand: Demand | None = None
+        self.avoided: Avoided = lambda _node: frozenset()
         self._pool, self._kind = pool, kind
         self._placed: dict[LogicalNodeId, tuple[AttemptIdentity, str]] = {}
         """The latest attempt of each node that has a slot, with its host."""
@@ -218,7 +221,17 @@ class Placement:
                 claims[host] + host.load.nodes,
             )
 
-        return sorted((pool.hosts[name] for name in pool.listed if name in chosen), key=rank)
+        hosts, avoided = (pool.hosts[n] for n in pool.listed if n in chosen), self._avoided(who)
+        hosts = (one for one in hosts if one.name not in avoided or who.name in one.directories)
+        return sorted(hosts, key=rank)
+
+    def _avoided(self, who: PlacementRequest) -> Collection[str]:
+        """None is, unless the node can wait for another host."""
+        avoided = self.avoided(who.identity.node)
+        others = (
+            self._pool.hosts[n] for n in (who.fitting() if avoided else ()) if n not in avoided
+        )
+        return avoided if any(map(self._is_usable, others)) else ()
 
     def _hosts_with_port_of(self, node: LogicalNodeId) -> Iterator[str]:
         """Those on which another node of the run has the port of this one's `ready`."""
@@ -344,7 +357,7 @@ class Placement:
 
     def _is_worth_keeping(self, host: Host, node: LogicalNodeId) -> bool:
         is_elsewhere = self._last_hosts.get(node, host.name) != host.name
-        has_left = is_elsewhere or host.name in self._unfit.get(node, ())
+        has_left = is_elsewhere or host.name in {*self._unfit.get(node, ()), *self.avoided(node)}
         return self._pool.is_in_use(host) and not has_left and self._needs_slot(node)
 
     async def _keep(self, host: Host, name: str, like: Place, takes: str = "") -> None:

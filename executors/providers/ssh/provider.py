@@ -10,7 +10,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.executors.fleet import Cordon, Demand, HostReport, HostState, SshHost
+from cluster_reconciler.executors.fleet import (
+    Avoided,
+    Cordon,
+    Demand,
+    HostReport,
+    HostState,
+    SshHost,
+)
 from cluster_reconciler.executors.outages import DECLARE_GONE, GivenUp, Login, Silence, Unchecked
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import (
@@ -120,6 +127,10 @@ class SshProvider(MachinesProvider):
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
         """See `KeepsSlots`."""
         self._links.run(self._hosts.watch_demand(run_id, demand))
+
+    def watch_avoided_hosts(self, avoided: Avoided) -> None:
+        """See `AvoidsHosts`."""
+        self._placement.avoided = avoided
 
     def change_settings(self, settings: Mapping[str, object]) -> None:
         """See `ChangesSettings`.  `hosts` is the whole list.  Raises ValueError."""

@@ -216,7 +216,8 @@ class Hosts:
     def _applicant(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> PlacementRequest:
         tags = self._runner.tags(identity, spec)
         options = SshOptions.of(spec.shape.options)
-        return PlacementRequest(identity, self._ownership.name(identity), tags, options)
+        fitting = partial(self._fitting, options.hosts, requirement_of(spec))
+        return PlacementRequest(identity, self._ownership.name(identity), tags, options, fitting)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Claim a slot.  Raises Throttled while none is free."""
@@ -314,7 +315,7 @@ class Hosts:
         record.was_looked_up = True
         if (node := self._node(identity, machine)) is None:
             return LeaseAbsent()
-        if (answer := self._runner.endpoint(node)) is not None:
+        if (answer := self._runner.endpoint(node, node.link.name)) is not None:
             return answer
         if (is_alive := self._is_alive(f"{node.link.name}/{node.name}")) is None:
             return LeaseAbsent()

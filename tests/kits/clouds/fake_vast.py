@@ -132,6 +132,8 @@ class FakeVast(ExitStack):
         """The key that the account accepts."""
         self.broken_hosts = {}
         """By `machine_id`, the message with which its containers never get further."""
+        self.host_env = {}
+        """By `machine_id`, further variables of its containers."""
         self.prepare, self.env, self.onstart_delay = "", {}, 0.0
         """A script that changes all images, their variables, and how long sshd is ahead."""
         self.rentals, self.requests, self.faults = {}, [], []
@@ -241,7 +243,7 @@ class FakeVast(ExitStack):
         env = {
             "CONTAINER_ID": rental.id, "CONTAINER_API_KEY": rental.key, "PUBLIC_IPADDR": self.host,
             **{f"VAST_TCP_PORT_{inner}": port.number for inner, port in rental.ports.items()},
-            **self.env,
+            **self.env, **self.host_env.get(rental.offer["machine_id"], {}),
         }  # fmt: skip
         if self.rack:
             rental.box = vast_container.boot(

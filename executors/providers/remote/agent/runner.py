@@ -135,14 +135,14 @@ class Runner:
 
         return links.run(make())
 
-    def endpoint(self, node: Node) -> EndpointLookup | None:
+    def endpoint(self, node: Node, hardware: str | None) -> EndpointLookup | None:
         """None if its machine does not answer."""
         link = node.link
         self.links.run(happens(link.tried, RECONNECT_S))
         if not link.up.is_set():
             return None
         node.waits(None)
-        return EndpointLookup(HostEndpoint(link.peer_host, link.name, peer_ports=link.ports))
+        return EndpointLookup(HostEndpoint(link.peer_host, link.name, (), link.ports, hardware))
 
     def rescues(self, node: Node) -> bool:
         """Ask this before the `remove` of a job without `outputs`, until it is False.  Meanwhile

@@ -2,7 +2,7 @@
 
 import math
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from time import monotonic
 from typing import NoReturn, TypeVar
@@ -64,9 +64,18 @@ class CheckedMachines:
         self.closed.set()
         getattr(self._machines, "close", lambda: None)()
 
-    def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
+    def create(
+        self,
+        name: str,
+        tags: Mapping[str, str],
+        shape: DesiredNodeShape,
+        avoided: Collection[str] = (),
+    ) -> str:
         """See `Machines`.  A scheduler's refusal may concern only this shape; see `Refusals`."""
         with self.pacers["create"].turn(CREATE_TIMEOUT_S, is_shared=not self.traits.lists_ends):
+            if avoided and self.can.create_avoiding:
+                found = self._call("create_avoiding", name, dict(tags), shape, sorted(avoided))
+                return self._id("create_avoiding", found)
             return self._id("create", self._call("create", name, dict(tags), shape))
 
     def rent(self, order: Order) -> str:

@@ -76,7 +76,7 @@ class Leases(Generic[R]):
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
         self.timers = Timers(runner.links, machines.traits)
-        self.orders, self.boots = Orders(machines, runner.links, self.timers), Boots()
+        self.orders, self.boots = Orders(records, self.timers), Boots()
         address = machines.traits.shared_disk
         self.disk = None if address is None else SharedDisk(address, records, listing)
         self.expiry = Expiry(records, listing, self.disk)
@@ -202,7 +202,9 @@ class Leases(Generic[R]):
         except NoAddressYet as late:
             record.waits(Wait(f"its address: {late}"))
             return EndpointLookup()
-        if node is None or (answer := self._runner.endpoint(node)) is None:
+        can_avoid = self._machines.traits.sells or self._machines.can.create_avoiding
+        hardware = (can_avoid and record.host) or None
+        if node is None or (answer := self._runner.endpoint(node, hardware)) is None:
             return None
         if record.is_unused:  # A machine on which no command can start is given back at once.
             try:

@@ -47,7 +47,9 @@ class Market:
         """Until when, and why."""
         self.failed_hosts: set[str] = set()
 
-    def best(self, shape: DesiredNodeShape, *, needs_price: bool) -> Offer | None:
+    def best(
+        self, shape: DesiredNodeShape, avoided: frozenset[str], *, needs_price: bool
+    ) -> Offer | None:
         """The offer to rent next.  None: the search goes on.  Raises ProviderError."""
         search = self._search(shape)
         while search.answer is not None and wait([search.answer], SOON_S).done:
@@ -55,9 +57,10 @@ class Market:
             if (error := search.answer.exception()) is None:
                 offers = search.answer.result()
                 try:
-                    best = self.ranked(offers, shape, needs_price=needs_price)[0]
-                    # A host that has failed is the last resort.
-                    if best.host not in self.failed_hosts or (is_new and not search.has_served):
+                    ranked = self.ranked(offers, shape, needs_price=needs_price)
+                    best = min(ranked, key=lambda one: one.host in avoided)
+                    is_last_resort = best.host in self.failed_hosts or best.host in avoided
+                    if not is_last_resort or (is_new and not search.has_served):
                         return best
                 except ProviderError:
                     if is_new and not search.has_served:

@@ -8,16 +8,18 @@ from time import monotonic
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.fleet import Avoided
 from cluster_reconciler.executors.machines import OfferGone, Order, Throttled
 from cluster_reconciler.executors.provider import ProviderError, Wait, scheduler_wait
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
-from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.machines.checked_machines import (
-    TIMEOUT_S,
-    CheckedMachines,
+from cluster_reconciler.executors.providers.remote.machines.checked_machines import TIMEOUT_S
+from cluster_reconciler.executors.providers.remote.machines.market import RETRY_S, Market
+from cluster_reconciler.executors.providers.remote.machines.records import (
+    Bill,
+    LeaseRecord,
+    R,
+    Records,
 )
-from cluster_reconciler.executors.providers.remote.machines.market import Market
-from cluster_reconciler.executors.providers.remote.machines.records import Bill, LeaseRecord
 from cluster_reconciler.executors.providers.remote.machines.timers import Timers, job_time
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED, NoTurn, Pacer
 from cluster_reconciler.executors.renting import Offer, without_limit
@@ -173,7 +175,9 @@ def _key(identity: AttemptIdentity) -> tuple[RunId, str]:
 class Orders:
     """For any thread, but one at a time for each attempt.  Methods raise ProviderError."""
 
-    def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
+    def __init__(self, records: Records[R], timers: Timers) -> None:
+        machines, links, self._held = records.machines, records.runner.links, records.held
+        self.avoided: Avoided = lambda _node: frozenset()
         self.market = Market(machines)
         self._machines, self._links, self._timers = machines, links, timers
         self._lock = threading.Lock()
@@ -204,11 +208,15 @@ class Orders:
         has_limit = not self._timers.finishes(spec) or job_time(spec)
         if not (has_limit or self._timers.spending.has_total()):
             raise ProviderError(without_limit(spec.group_id), needs_user=True)
+        avoided, best = self.avoided(identity.node), self.market.best
         while True:
-            offer = self.market.best(spec.shape, needs_price=is_limited) if traits.sells else None
+            offer = best(spec.shape, avoided, needs_price=is_limited) if traits.sells else None
             if traits.sells and offer is None:
                 admitted = price_max if price_max < math.inf else 0.0
                 return CreateDeferred(SEARCH, admitted), Wait("the search for offers")
+            if offer and offer.host in avoided and self._has_better(identity, avoided):
+                wait = Wait(f"an offer on another host than {offer.host}, which is avoided")
+                return CreateDeferred(timedelta(seconds=RETRY_S)), wait
             if (price := (offer and offer.price) or 0.0) > price_max:
                 return CreateDeferred(price=price), None
             with self._lock:
@@ -226,6 +234,11 @@ class Orders:
                 self._granted[identity] = offer
                 self.refusals.tries(identity)
                 return None, None
+
+    def _has_better(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
+        """Whether a job of its group is going to give back a machine on another host."""
+        others = (one for one in self._held() if _key(one.identity) == _key(identity))
+        return any(one.host not in avoided for one in others)
 
     def place(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
         """Rent the machine.  After `prepare` this never waits: it raises Throttled, so that the
@@ -254,7 +267,8 @@ class Orders:
                 order = Order(name, tags, spec.shape, offer, script, keeps)
             record.bill, record.settled_at = Bill(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
-            made = machines.rent(order) if order else machines.create(name, tags, spec.shape)
+            asked = name, tags, spec.shape, self.avoided(identity.node)
+            made = machines.rent(order) if order else machines.create(*asked)
             record.machine, record.is_unconfirmed = made, False
         except ProviderError as error:
             is_refused = isinstance(error, OfferGone | Throttled)
@@ -278,9 +292,7 @@ class Orders:
 
     def end(self, record: LeaseRecord) -> None:
         """Its machine is to be destroyed.  Avoid the host if the fault may be there."""
-        offer, listed = record.bill.offer, record.listed
-        options = record.spec.shape.options if record.spec else {}
+        offer, options = record.bill.offer, record.spec.shape.options if record.spec else {}
         is_spot = offer.is_spot if offer else RemoteOptions.of(options).spot
-        host = (listed and listed.host) or (offer and offer.host)
-        if host and (not is_spot if record.has_died else record.is_unused):
-            self.market.failed_hosts.add(host)
+        if record.host and (not is_spot if record.has_died else record.is_unused):
+            self.market.failed_hosts.add(record.host)

@@ -136,6 +136,12 @@ class LeaseRecord(Struct):
         return self.runner.amended.get(self.identity) or (boot and boot.lifecycle) or Lifecycle()
 
     @property
+    def host(self) -> str:
+        """See `Offer.host`.  Empty: it is not known."""
+        offer = self.bill.offer
+        return str((self.listed and self.listed.host) or (offer and offer.host) or "")
+
+    @property
     def is_unused(self) -> bool:
         """This object has ordered it, and has never logged in."""
         return self.is_new and not self.has_had_login

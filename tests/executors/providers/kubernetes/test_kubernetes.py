@@ -561,3 +561,18 @@ def test_orders_in_one_call_get_their_own_errors_and_a_late_delete_spares_a_new_
 
         assert machines.destroy("a")
         assert "deletionTimestamp" not in kubernetes.pods()["a"]["metadata"]
+
+
+@slow
+def test_a_pod_names_its_host_and_keeps_off_those_that_are_avoided(kubernetes):
+    with closing(KubernetesProvider()) as provider:
+        machines, shape = provider.machines, DesiredNodeShape(IMAGE, options={"gpu": "A100"})
+
+        machines.create_avoiding("a", {"n": "a"}, shape, ["other", "another"])
+        kubernetes.until(lambda: machines.list({"n": "a"})[0].host)
+        host = machines.list({"n": "a"})[0].host
+        machines.create_avoiding("b", {"n": "b"}, shape, ["other", host])
+
+        assert host == kubernetes.pods()["a"]["spec"]["nodeName"]
+        kubernetes.until(lambda: "affinity" in str(kubernetes.pods()["b"]["status"]))
+        assert "nodeName" not in kubernetes.pods()["b"]["spec"]

@@ -6,13 +6,17 @@ import shutil
 import signal
 import socket
 import sys
+from contextlib import closing
 
 import pytest
 
-from cluster_reconciler import connect
+from cluster_reconciler import SlurmProvider, connect
 from cluster_reconciler.actors.web.history import spans_of
+from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.request import excluding
 from tests.kits.cli.process_kit import until
 from tests.kits.schedulers.slurm_kit import SERVICE, project
+from tests.kits.ssh.lives_kit import Job
 
 __all__ = ["project"]
 
@@ -521,3 +525,21 @@ def test_jobs_with_another_comment_and_name_are_taken_over_and_cancelled(project
     assert (slurm.jobs().keys(), project.sleepers()) == (jobs, pids)
     project.run("down")
     assert slurm.jobs() == {}
+
+
+@slow
+def test_a_job_names_its_host_and_runs_on_an_avoided_one_if_no_other_is_left(project, monkeypatch):
+    asked, submit = [], Clients.submit
+    monkeypatch.setattr(Clients, "submit", lambda *given: asked.append(given[1]) or submit(*given))
+
+    with closing(SlurmProvider()) as provider:
+        provider.watch_avoided_hosts(lambda _node: frozenset({"box"}))
+        job = Job(provider)
+        provider.destroy_lease(job.identity, job.lease.handle)
+
+    assert job.endpoint.hardware == "box"
+    assert ["--exclude=box" in words for words in asked] == [True, False]
+
+
+def test_avoided_hosts_are_added_to_those_that_the_user_excludes():
+    assert excluding(["--exclude=a[1-2]", "--exclusive"], ["b"])[-1] == "--exclude=a[1-2],b"

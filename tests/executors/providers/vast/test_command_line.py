@@ -261,3 +261,24 @@ def test_what_only_the_user_can_mend_ends_up_quickly(project, key, credit, gpu, 
     assert code != 0
     assert cause in said
     assert not project.fake.rentals
+
+
+@pytest.mark.proof
+def test_the_cheapest_offer_is_left_when_tasks_fail_there_that_succeed_on_others(project):
+    project.fake.host_env = {500: {"IS_BROKEN": "yes"}}
+    job = "command = 'test -z \"$IS_BROKEN\"'\nrestart = 'on-failure'\ncount = 6\nparallel = 2"
+    project.write(f"{TORCH}{job}", "retry = { initial_delay = '20ms' }")
+    project.run("up", "-d", "--keep")
+
+    code, said = project.run("wait")
+
+    try:
+        assert code == 0, said
+        hosts = [rental.offer["machine_id"] for rental in project.fake.rentals.values()]
+        assert 1 <= hosts.count(500) <= 3
+        assert "host 500 gets no more jobs of worker" in project.run("status")[1]
+        assert "does not avoid 501" in project.run("hosts", "resume", "501")[1]
+        assert project.run("hosts", "resume", "500") == (0, "500 is in use\n")
+        assert "host 500" not in project.run("status")[1]
+    finally:
+        project.run("down")

@@ -11,7 +11,7 @@ from cluster_reconciler import MachinesProvider, ProviderError
 from cluster_reconciler.actors.runtime import drain_time
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
-from cluster_reconciler.executors.machines import OfferGone, Throttled
+from cluster_reconciler.executors.machines import OfferGone, Throttled, Traits
 from cluster_reconciler.executors.providers.remote.machines import orders
 from cluster_reconciler.executors.renting import Finding, Offer, Rents
 from cluster_reconciler.messages import CreateDeferred, Disposition
@@ -297,3 +297,31 @@ def test_a_named_owner_finds_its_machines_without_the_state_directory(tmp_path, 
         provider.close()
 
     assert found == [0, 1, 0]
+
+
+def test_an_avoided_host_is_rented_only_when_its_group_has_no_other_to_wait_for():
+    cloud, told = Seller(stock=2), Told()
+    with providing(cloud, told) as provider:
+        provider.watch_avoided_hosts(lambda _node: frozenset({"h0"}))
+        lease = rent(provider, 0)
+
+        assert provider.prepare_lease(attempt(1), spec(), math.inf).wait
+        assert told.waiting[attempt(1)] == "an offer on another host than h0, which is avoided"
+        assert provider.destroy_lease(attempt(0), lease.handle)
+        cloud.sold.add("o1")
+        rent(provider, 1)
+
+    assert cloud.orders == ["o1", "o1", "o0"]
+
+
+def test_a_plug_in_is_told_the_hosts_to_avoid_only_if_it_has_the_method():
+    plain, able, asked = Cloud(), Cloud(), []
+    able.traits = Traits()
+    able.create_avoiding = lambda *given: asked.append(given[3]) or able.create(*given[:3])
+
+    for cloud in plain, able:
+        with providing(proxy_of(cloud, "ssh", ())) as provider:
+            provider.watch_avoided_hosts(lambda _node: frozenset({"b", "a"}))
+            rent(provider, 0)
+
+    assert (len(plain.machines), len(able.machines), asked) == (1, 1, [["a", "b"]])

@@ -1,0 +1,140 @@
+"""Keeps the judgement of each group's hosts up to date.  `decider/lives/hosts.py` has the rule."""
+
+from collections.abc import Collection, Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.reports.event_kinds import EventKind
+from cluster_reconciler.actors.reports.hosts import why_avoided, why_leaving, why_waiting
+from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, ManagedNode
+from cluster_reconciler.decider.lives.hosts import (
+    Judge,
+    Standing,
+    acquitting,
+    is_judged,
+    unused_host,
+)
+from cluster_reconciler.decider.lives.results import is_current
+from cluster_reconciler.decider.state import hardware_of, is_live
+from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeGroupId
+
+
+class _Avoided(Struct, frozen=True):
+    standing: Standing
+    since: NodeAttemptId
+    """A later attempt gets this host only if its provider has no other."""
+    text: str
+    is_told: bool
+
+
+class Hosts:
+    """A pass looks only at the jobs that have changed, or whose hosts are judged anew."""
+
+    def __init__(self) -> None:
+        self._desired: ExpandedShape | None = None
+        self._judges: dict[NodeGroupId, Judge] = {}
+        self._changed: set[NodeGroupId] = set()
+        self._avoided: dict[NodeGroupId, dict[str, _Avoided]] = {}
+        """The inner dicts are replaced whole, because other threads read them."""
+
+    def note(self, old: ManagedNode | None, new: ManagedNode, desired: ExpandedShape) -> None:
+        """Call it after each change of a node."""
+        life, node_id, group = new.life, new.record.logical_node_id, new.record.group_id
+        if life is None or not _counts(new, life, desired):
+            return
+        if (judge := self._judges.get(group)) is None:
+            judge = self._judges[group] = Judge({})
+        judge.note(node_id, (old and old.life) or Life(), life)
+        judge.due.add(node_id)
+        self._changed.add(group)
+
+    def judge(self, state: ClusterState, desired: ExpandedShape) -> Iterator[tuple[EventKind, str]]:
+        """Call it before each plan, and then `revisions`.  It gives the events."""
+        if desired is not self._desired:
+            self._begin_anew(state, desired)
+        for group in sorted(self._changed):
+            judge, before, now = self._judges[group], self._avoided.get(group, {}), {}
+            for host, standing in sorted(judge.standings().items()):
+                one, is_told = before.get(host), judge.has_better(host)
+                if one is None or (one.standing, one.is_told) != (standing, is_told):
+                    kind, text = why_avoided(host, group, standing, judge.witnesses(host))
+                    since = state.next_attempt_id if one is None else one.since
+                    one = _Avoided(standing, since, text, is_told)
+                    if is_told:  # Until a job has succeeded, all may be about to fail.
+                        yield kind, text
+                now[host] = one
+            for host in (host for host, one in before.items() if one.is_told and host not in now):
+                yield EventKind.PROGRESS, f"host {host} gets jobs of {group} again"
+            self._avoided[group] = now
+
+    def _begin_anew(self, state: ClusterState, desired: ExpandedShape) -> None:
+        """What a job has done before a change or a restart is no evidence."""
+        self._avoided = {group: some for group, some in self._avoided.items() if some}
+        lives: dict[NodeGroupId, dict[LogicalNodeId, Life]] = {name: {} for name in self._avoided}
+        for node_id, node in state.nodes.items() if desired.lives else ():
+            if node.life is not None and _counts(node, node.life, desired):
+                lives.setdefault(node.record.group_id, {})[node_id] = node.life
+        self._judges = {group: Judge(some) for group, some in lives.items()}
+        self._desired, self._changed = desired, {*lives}
+
+    def revisions(
+        self, state: ClusterState, desired: ExpandedShape
+    ) -> list[tuple[ManagedNode, str]]:
+        """The new values of the jobs that go to another host, each with the cause."""
+        found = []
+        changed, self._changed = self._changed, set()
+        for group in sorted(changed):
+            judge, avoided = self._judges[group], self._avoided[group]
+            due, judge.due = judge.due, set()
+            for node_id in sorted(due):
+                node = state.nodes.get(node_id)
+                if node is None or (life := node.life) is None or node_id not in desired.nodes:
+                    continue
+                host = unused_host(node, life)
+                revised = judge.revised(node, life)
+                if not revised and host in avoided and node.attempt < avoided[host].since:
+                    revised = replace(life, leaves=True)
+                if revised is not None:
+                    found.append((replace(node, life=revised), why_leaving(life, revised, host)))
+        return found
+
+    def resumed(self, hosts: Collection[str], state: ClusterState) -> list[ManagedNode]:
+        """The new values of the jobs, once the user has let these hosts back in."""
+        groups = {group for host in hosts for group in self.groups_that_avoid(host)}
+        self._desired = None
+        return [
+            replace(node, life=life)
+            for node in state.nodes.values()
+            if node.life is not None and node.record.group_id in groups
+            if (life := acquitting(node, node.life, hosts)) != node.life
+        ]
+
+    def warnings(self, state: ClusterState) -> tuple[str, ...]:
+        """For the status: the hosts that groups avoid, and those that only some jobs do."""
+        waiting: dict[str, list[LogicalNodeId]] = {}
+        for node_id, node in state.nodes.items() if self._judges else ():
+            if node.life and node.life.setbacks and is_live(node) and not node.record.connection:
+                for host in self.avoided_by(node).difference(
+                    self._avoided.get(node.record.group_id, ())
+                ):
+                    waiting.setdefault(host, []).append(node_id)
+        avoided = (one.text for some in self._avoided.values() for one in some.values())
+        return (*avoided, *(why_waiting(*one) for one in sorted(waiting.items())))
+
+    def avoided_by(self, node: ManagedNode) -> frozenset[str]:
+        """See `AvoidsHosts`.  For any thread."""
+        group = node.record.group_id
+        judge = self._judges.get(group)
+        own = judge.doubted(node.life) if judge and node.life else ()
+        return frozenset((*self._avoided.get(group, ()), *own))
+
+    def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
+        """For any thread."""
+        judges = self._judges.copy().items()
+        return [g for g, judge in judges if host in self._avoided.get(g, ()) or judge.doubts(host)]
+
+
+def _counts(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
+    has_host = bool(life.host or life.setbacks or hardware_of(node))
+    return has_host and is_judged(node) and is_current(node, desired)

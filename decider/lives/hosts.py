@@ -1,0 +1,191 @@
+"""Judges the hosts of a group by its jobs: one rule for all kinds of machines.
+
+Only failures since a host's latest success count against it, and only if another host does better.
+
+- A host is FAILING when `STRIKES` jobs have failed there and nowhere else.  That proves nothing,
+  because the jobs of a sweep differ.  But a host that fails at once is always free, and would take
+  the whole queue before any job has ended elsewhere.
+- It is BAD when jobs that have succeeded elsewhere have failed there `STRIKES` times.
+
+Both get no more jobs.  No job is moved while it has a try left, so none loses files that it would
+have kept.  One that has none left gets back those that it has used on BAD hosts.  If it has failed
+only on hosts that are in doubt, it gets one try on another, which shows who is at fault.
+
+The evidence is in the jobs' lives, so the judgement needs nothing else to survive a takeover.  The
+members of a gang fail as one, and services never succeed, so neither gives evidence.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from datetime import datetime
+from enum import Enum, auto
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.life import Life, Setback
+from cluster_reconciler.decider.lives.groups import is_exhausted
+from cluster_reconciler.decider.state import ManagedNode, hardware_of, is_live, lifecycle_of
+from cluster_reconciler.messages import LogicalNodeId
+
+STRIKES = 3
+HOSTS_MAX = 2
+"""A job gets back at most the tries of so many hosts, so one that fails everywhere ends."""
+
+
+class Standing(Enum):
+    """Why a host is avoided."""
+
+    FAILING = auto()
+    BAD = auto()
+
+
+class _Host(Struct):
+    succeeded_at: datetime | None = None
+    """Its latest success."""
+    failed: set[LogicalNodeId] = set()
+    """Since then: the jobs that have failed here, and nowhere else."""
+    proof: dict[LogicalNodeId, int] = {}
+    """Since then: the jobs that have succeeded elsewhere, with their failures here."""
+    debtors: set[LogicalNodeId] = set()
+    """All jobs that have failed here, and have not succeeded."""
+
+
+class Judge:
+    """The hosts of one group.  An event costs the same in a group of any size, apart from the few
+    that change a judgement."""
+
+    def __init__(self, lives: Mapping[LogicalNodeId, Life]) -> None:
+        self._hosts: defaultdict[str, _Host] = defaultdict(_Host)
+        self._proven: set[str] = set()
+        """A job has succeeded there."""
+        self._sound: set[str] = set()
+        """A job has begun there, and none has failed since the latest success."""
+        self._failing: set[str] = set()
+        self._bad: set[str] = set()
+        self.due = {*lives}
+        """The jobs for which `revised` may have a new answer.  The caller clears it."""
+        past: list[tuple[datetime, LogicalNodeId, Life, Setback | None]] = []
+        for node_id, life in lives.items():
+            self._begun(life)
+            past += ((one.at, node_id, life, one) for one in life.setbacks)
+            if life.end is not None and life.has_succeeded:
+                past.append((life.end.at, node_id, life, None))
+        for _, node_id, life, setback in sorted(past, key=lambda one: one[:2]):
+            if setback is None:
+                self._succeeded(node_id, life)
+            else:
+                self._failed(node_id, life, setback.host)
+
+    def note(self, node_id: LogicalNodeId, was: Life, now: Life) -> None:
+        """Take in a step of a job."""
+        self._begun(now)
+        if now.setbacks and now.setbacks != was.setbacks:
+            self._failed(node_id, now, now.setbacks[-1].host)
+        if now.has_succeeded and not was.has_succeeded:
+            self._succeeded(node_id, now)
+
+    def _begun(self, life: Life) -> None:
+        if life.host and life.host not in self._hosts:
+            self._hosts[life.host] = _Host()
+            self._sound.add(life.host)
+
+    def _failed(self, node_id: LogicalNodeId, life: Life, name: str) -> None:
+        host = self._hosts[name]
+        host.debtors.add(node_id)
+        if len(life.setbacks) > 1:
+            self._withdraw(node_id, life)
+        else:
+            if host.succeeded_at and name in self._sound:
+                # Jobs fail on a good host too.  If they get no second try, nothing else shows that.
+                for other in self._failing:
+                    self._hosts[other].failed.clear()
+                self._failing.clear()
+            host.failed.add(node_id)
+            if len(host.failed) >= STRIKES and name not in self._failing:
+                self._failing.add(name)
+                self.due |= host.failed
+        self._sound.discard(name)
+
+    def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
+        """The job has failed on several hosts, which says nothing against any of them."""
+        for one in life.setbacks:
+            (failed := self._hosts[one.host].failed).discard(node_id)
+            if len(failed) < STRIKES:
+                self._failing.discard(one.host)
+
+    def _succeeded(self, node_id: LogicalNodeId, life: Life) -> None:
+        if not life.host or life.end is None:
+            return
+        self._hosts[life.host] = _Host(life.end.at, debtors=self._hosts[life.host].debtors)
+        self._sound.add(life.host)
+        self._failing.discard(life.host)
+        self._bad.discard(life.host)
+        if life.host not in self._proven and len(self._proven) < 2:  # See `doubts`.
+            self.due.update(*(host.debtors for host in self._hosts.values()))
+        self._proven.add(life.host)
+        for one in life.setbacks:
+            (host := self._hosts[one.host]).debtors.discard(node_id)
+            if host.succeeded_at is None or host.succeeded_at < one.at:
+                host.proof[node_id] = one.tries
+                if one.host not in self._bad and sum(host.proof.values()) >= STRIKES:
+                    self._bad.add(one.host)
+                    self.due |= host.debtors
+
+    def standings(self) -> dict[str, Standing]:
+        """The hosts that get no more jobs.  Never all: a success clears its host."""
+        failing = dict.fromkeys(self._failing if self._sound else (), Standing.FAILING)
+        return failing | dict.fromkeys(self._bad, Standing.BAD)
+
+    def witnesses(self, name: str) -> Collection[LogicalNodeId]:
+        """The jobs for whose sake the host is avoided."""
+        return self._hosts[name].proof if name in self._bad else self._hosts[name].failed
+
+    def has_better(self, name: str) -> bool:
+        """Whether a job has succeeded on another host."""
+        return len(self._proven) > (name in self._proven)
+
+    def doubted(self, life: Life) -> list[str]:
+        """Of the hosts on which it has failed, those that may be at fault.  For any thread."""
+        return [one.host for one in life.setbacks if self.doubts(one.host)]
+
+    def doubts(self, name: str) -> bool:
+        """Whether a job that has failed on this host should try another.  For any thread."""
+        is_unproven = name in self._hosts and name not in self._proven
+        is_suspect = is_unproven or name in self._failing or name in self._bad
+        return is_suspect and self.has_better(name)
+
+    def revised(self, node: ManagedNode, life: Life) -> Life | None:
+        """The life with the tries that it gets back.  None: it gets none now."""
+        lifecycle = lifecycle_of(node)
+        if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):
+            return None
+        owed = sum(one.tries for one in life.setbacks if one.host in self._bad)
+        if len(self.doubted(life)) == len(life.setbacks):
+            owed = max(owed, min(len(life.setbacks), HOSTS_MAX))
+        more = min(min(owed, HOSTS_MAX * lifecycle.tries) - life.returned, life.tries)
+        if more <= 0:
+            return None
+        life = replace(life, tries=life.tries - more, returned=life.returned + more)
+        return replace(life, result=None, verdict="", leaves=True)
+
+
+def is_judged(node: ManagedNode) -> bool:
+    """Whether it gives evidence, and follows the judgement."""
+    return (lifecycle := lifecycle_of(node)).is_job and not lifecycle.together
+
+
+def unused_host(node: ManagedNode, life: Life) -> str:
+    """The host of a machine that it could give back without any loss.  Empty: it has none."""
+    is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
+    return hardware_of(node) if is_unused else ""
+
+
+def acquitting(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
+    """The life without its evidence against these hosts.  A place in a scheduler's queue is given
+    up, because its request still excludes them."""
+    lease = node.record.lease
+    is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)
+    leaves = life.leaves or (is_queued and is_live(node) and not (life.has_run or life.may_run))
+    setbacks = tuple(one for one in life.setbacks if one.host not in hosts)
+    return replace(life, setbacks=setbacks, leaves=leaves)

@@ -1,0 +1,227 @@
+"""A host on which jobs fail that succeed elsewhere gets no more, is named, and costs no tries."""
+
+import pytest
+
+from cluster_reconciler import EventKind
+from cluster_reconciler.actors.testing.words import T0
+from cluster_reconciler.decider.life import Ending, JobResult, Life, Setback
+from cluster_reconciler.decider.lives.hosts import Judge, Standing
+from cluster_reconciler.messages import EndCause
+from tests.kits.decider.fleet import Fleet
+from tests.kits.decider.lives_kit import gang, job
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+
+def on(*hosts):
+    return lambda _index, host: host in hosts
+
+
+def blamed(world):
+    return [text for text in world.told(EventKind.WARNING) if "hosts resume" in text]
+
+
+@pytest.mark.parametrize(("restart_on", "queues"), [("same-machine", True), ("new-machine", False)])
+def test_a_bad_host_is_named_and_gets_no_more_and_every_job_succeeds(restart_on, queues):
+    world = Fleet(job(count=9, restart_on=restart_on), fails=on("a"), queues=queues)
+
+    world.work()
+
+    assert world.results == {"succeeded": 9}
+    assert len(world.jobs_on("a")) <= 3
+    [warning] = world.status().warnings
+    assert warning.startswith("host a gets no more jobs of g: g-")
+    assert warning.endswith("succeeded on another host; `hosts resume a` lets it back in")
+    assert blamed(world) == [f"None {warning}"]
+
+
+def test_jobs_that_have_failed_before_the_first_success_run_again_with_their_outputs():
+    world = Fleet(job(count=7, retries=0, outputs=("log",)), fails=on("a"), seconds=60)
+    world.work(until=lambda: world.results["failed"] == 3)
+    assert not world.told(EventKind.PROGRESS)
+    assert "host a gets no jobs of g for now" in world.status().warnings[0]
+
+    world.work()
+
+    assert world.results == {"succeeded": 7}
+    assert len(world.jobs_on("a")) == 3
+    last = [life for life in world.provider.lives.started if life.identity.node == "g-0"][-1]
+    assert last.session.life.resumes == "/results/g-0"
+
+
+def test_two_bad_hosts_do_not_clear_each_other():
+    world = Fleet(job(count=3, retries=2), fails=on("a", "b"))
+
+    world.work()
+
+    assert world.results == {"succeeded": 3}
+    assert [text.split()[1] for text in world.status().warnings] == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_a_host_that_breaks_after_a_success_is_avoided_too():
+    world = Fleet(job(count=12, retries=0), fails=lambda index, host: host == "a" and index > 0)
+
+    world.work()
+
+    assert world.results == {"succeeded": 12}
+    assert len(blamed(world)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restart_on", ["same-machine", "new-machine"])
+def test_if_all_jobs_fail_everywhere_they_get_their_tries_and_no_host_is_named(restart_on):
+    world = Fleet(job(count=10, retries=1, restart_on=restart_on), fails=on(*"abc"))
+
+    world.work()
+
+    assert {len(world.starts(node)) for node in world.states} == {2}
+    assert not world.status().warnings
+    assert not [event for event in world.cluster.events if "host" in event.text]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("keys", "most"), [({"retries": 1}, 4), ({"restart": "never"}, 1)])
+def test_settings_that_fail_everywhere_end_and_blame_no_host(keys, most):
+    world = Fleet(job(count=12, **keys), fails=lambda index, _host: 2 <= index < 8, hosts="abc")
+
+    world.work()
+
+    assert world.results == {"succeeded": 6, "failed": 6}
+    assert max(len(world.starts(node)) for node in world.states) <= most
+    assert not blamed(world)
+
+
+def test_a_job_that_fails_everywhere_gets_back_what_a_bad_host_has_cost_it():
+    world = Fleet(job(count=5), fails=lambda index, host: host == "a" or index == 0, seconds=30)
+
+    world.work()
+
+    assert world.results == {"succeeded": 4, "failed": 1}
+    assert (world.starts("g-0").count("a"), len(world.starts("g-0"))) == (4, 8)
+
+
+def test_without_retries_no_command_runs_twice_and_the_host_takes_only_three():
+    world = Fleet(job(count=9, restart="never"), fails=on("a"), seconds=30)
+
+    world.work()
+
+    assert world.results == {"succeeded": 6, "failed": 3}
+    assert {len(world.starts(node)) for node in world.states} == {1}
+    assert [text for text in world.told(EventKind.PROGRESS) if "`hosts resume a`" in text]
+
+
+def test_a_failure_on_a_good_host_ends_the_doubt_of_another():
+    world = Fleet(job(count=9, parallel=3, restart="never"), fails=lambda n, _: n in {2, 3, 4, 6})
+
+    world.work()
+
+    assert "None host c gets jobs of g again" in world.told(EventKind.PROGRESS)
+    assert not world.status().warnings
+
+
+def test_a_job_keeps_its_machine_while_it_has_a_try_left():
+    world = Fleet(job(count=2), fails=lambda index, _: not index and len(world.starts("g-0")) < 4)
+    world.exit("g-1")
+
+    world.work()
+
+    assert world.commands("g-0") == [(1, "run")] * 4
+    assert not world.status().warnings
+
+
+def test_the_last_host_is_used_and_a_job_that_fails_there_still_ends():
+    world = Fleet(job(count=3, retries=2), fails=on("a"), hosts="ab")
+    world.order("stop", "g-2")
+    world.work()
+
+    world.provider.hosts = "a"
+    world.order("start", "g-2")
+    world.work()
+
+    assert (world.states["g-2"], world.starts("g-2")) == ("failed", "a" * 3 * 3)
+
+
+@pytest.mark.slow
+def test_a_takeover_knows_the_bad_host_and_the_tries_that_were_given_back():
+    world = Fleet(job(count=8), fails=lambda index, host: host == "a" or index == 0, seconds=30)
+    world.work(until=lambda: blamed(world))
+    warnings, before = world.status().warnings, world.jobs_on("a")
+
+    world.take_over(down=1)
+    assert world.status().warnings == warnings
+    world.work()
+
+    assert world.results == {"succeeded": 7, "failed": 1}
+    assert (world.jobs_on("a"), len(world.starts("g-0"))) == (before, 8)
+
+
+def test_a_resumed_host_gets_jobs_again_also_after_a_takeover():
+    world = Fleet(job(count=12), fails=on("a"))
+    world.work(until=lambda: blamed(world))
+    world.fails, before = on(), world.jobs_on("a")
+
+    world.order("resume", "a")
+    world.take_over(down=1)
+    world.work()
+
+    assert world.jobs_on("a") > before
+    assert not world.status().warnings
+
+
+def test_a_job_that_is_queued_for_another_host_shows_the_way_out():
+    world = Fleet(job(count=3, retries=0), fails=on("a"), hosts="ab", queues=True)
+    world.order("stop", "g-2")
+    world.exit("g-1")
+    world.order("start", "g-2")
+    world.run(5)  # It takes the good host, and keeps it.
+    world.exit("g-0", code=1)
+    world.run(60)
+    [warning] = world.status().warnings
+    assert warning.startswith("the next try of g-0 waits for another host than a; `hosts resume a`")
+
+    world.order("resume", "a")
+    world.run(60)
+
+    assert world.starts("g-0") == "aa"
+
+
+def test_a_change_of_the_command_forgets_the_failures():
+    world = Fleet(job(count=4), fails=on("a"))
+    world.work()
+
+    world.change(job(count=4, command="mended"))
+
+    assert blamed(world)
+    assert not world.status().warnings
+
+
+def test_a_stopped_job_and_a_gang_get_no_tries_back():
+    groups = job(count=2, retries=0), gang("h", count=1, retries=0)
+    world = Fleet(*groups, fails=on("a", "c"), seconds=30)
+    world.work(until=lambda: world.results["failed"] == 2)
+
+    world.order("stop", "g-0")
+    world.work()
+
+    assert (world.starts("g-0"), world.starts("g-1"), world.starts("h-0")) == ("a", "b", "c")
+
+
+def test_a_host_stays_avoided_while_three_jobs_have_failed_only_there():
+    here, there = Setback("a", T0, 1), Setback("b", T0, 1)
+    lives = {f"g-{n}": Life(host="a", setbacks=(here,)) for n in range(4)}
+    judge = Judge(lives | {"g-4": Life(host="c")})
+
+    judge.note("g-0", lives["g-0"], Life(host="b", setbacks=(here, there)))
+    assert judge.standings() == {"a": Standing.FAILING}
+    judge.note("g-1", lives["g-1"], Life(host="b", setbacks=(here, there)))
+
+    assert not judge.standings()
+
+
+def test_a_success_on_an_unknown_host_proves_nothing():
+    success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
+
+    judge = Judge({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})
+
+    assert not judge.standings()
