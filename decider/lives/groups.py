@@ -46,7 +46,7 @@ class Condition(Enum):
     HAS_MACHINE = auto()
     """Or may have one."""
     AT_WORK = auto()
-    """It is a wanted job, and has a machine."""
+    """It has a machine, and is a wanted job or a task whose row was removed."""
     UNSETTLED = auto()
     """It keeps the cluster from being converged."""
     OUTDATED = auto()
@@ -333,7 +333,7 @@ def _conditions(
     # A member whose machine has stopped by itself may just have finished before the others.
     is_on = life.runs or life.has_succeeded or is_unread(node)
     in_step = not outdated and not life.is_setup and is_on
-    done = life.has_succeeded and not life.may_run
+    done, is_removed = life.has_succeeded and not life.may_run, node_id in desired.removed
     if spec is None:
         is_settled = is_gone and is_kept(node, desired)
     elif is_gone:
@@ -348,7 +348,7 @@ def _conditions(
         Condition.NEEDS_MACHINE: spec is not None and is_gone and not rests,
         Condition.HAS_SLOT: node.life is not None and not is_gone,
         Condition.HAS_MACHINE: has_machine,
-        Condition.AT_WORK: has_machine and lifecycle is not None and lifecycle.is_job,
+        Condition.AT_WORK: has_machine and (lifecycle.is_job if lifecycle else is_removed),
         Condition.UNSETTLED: not is_settled,
         Condition.OUTDATED: outdated,
         Condition.BUSY: life.may_run,

@@ -40,6 +40,16 @@ def test_nothing_waits_for_a_removed_row_and_no_step_gets_its_outputs():
     assert "its row was taken out of the matrix" in world.told("refused")[-1]
 
 
+def test_the_jobs_have_not_ended_while_a_removed_row_has_its_machine():
+    world = World(grid("done", "slow", outputs=("saved",)))
+    world.exit("g-0")
+
+    world.change(grid("done", outputs=("saved",)))
+
+    kinds = [event.kind for event in world.cluster.events]
+    assert "destroyed" not in kinds[kinds.index("finished") :]
+
+
 def test_a_row_that_comes_back_keeps_its_success_or_gets_its_own_outputs():
     world = World(grid("done", "begun", outputs=("saved",)))
     world.exit("g-0")
