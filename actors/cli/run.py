@@ -28,7 +28,9 @@ from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds.paths import full_reference
 
 GROUP = "job"
-_RUNS_CODE = re.compile(r"(?:\S*/)?(?:(?:ba|da|k|z)?sh|python[\d.]*) -[a-z]*c")
+_RUNS_CODE = re.compile(
+    r"(?:^|[ /])(?:(?:ba|da|k|z)?sh|python[\d.]*)(?: -[a-z]*o \w+| -[\w-]+)* -[a-z]*c\Z"
+)
 
 
 @reported
@@ -153,7 +155,7 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
 
     def quoted(number: int, word: str) -> str:
         """The code of `sh -c` reads the variables itself.  Put into it, a value would be run."""
-        is_code = _RUNS_CODE.fullmatch(" ".join(words[max(0, number - 2) : number]))
+        is_code = _RUNS_CODE.search(" ".join(words[:number]))
         parts = [word] if is_code else variable.split(word)
         return (
             "".join(f'"{p}"' if n % 2 else p and shlex.quote(p) for n, p in enumerate(parts))

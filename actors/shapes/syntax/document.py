@@ -139,15 +139,15 @@ class Document(Struct, dict=True):
         return not self.text or bool(written and written[1] == str(number))
 
     def spelling(self, path: Path, number: float) -> str | None:
-        """The decimal number at this path as it is written.  None: that is not known."""
+        """The decimal number at this path as it is written, without `_`.  None: not known."""
         if not self.text:
             return repr(number)
         key = "" if isinstance(path[-1], int) else r"[^:=\n]*[:=]"
-        value = re.compile(rf"{key}\s*(?:- +)?([-+]?[\d.][-+\deE.]{{0,400}})(?![\w:])")
+        value = re.compile(rf"{key}\s*(?:- +)?([-+]?[\d.][-+\deE._]{{0,400}})(?![\w:])")
         written = value.match(self.text, self._place(path)[0])
         with suppress(ValueError):
             if written and type(number)(written[1]) == number:
-                return written[1]
+                return written[1].replace("_", "")
         return None
 
     def caution_at(self, at: int, text: str) -> None:

@@ -29,7 +29,7 @@ def rows(file):
     ("matrix", "expected"),
     [
         ("{ a = [1e-3, 3.10], b = [-1, true], c = 'x' }", ["1e-3 -1 x", "1e-3 true x", "3.10 -1 x", "3.10 true x"]),
-        ("[{ a = 1.50, b = 'env:X' }, { a = 2 }]", ["1.50 env:X", "2"]),
+        ("[{ a = 1.50, b = 'env:X' }, { a = 2_000 }]", ["1.50 env:X", "2000"]),
     ],
 )  # fmt: skip
 def test_values_stay_as_they_are_written(tmp_path, matrix, expected):
