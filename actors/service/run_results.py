@@ -18,7 +18,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.reports.versions import Versions
 from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.decider import ManagedNode, expand_shape
+from cluster_reconciler.decider import ExpandedShape, ManagedNode, expand_shape
 from cluster_reconciler.decider.lives.results import is_current, result_of, results_of
 from cluster_reconciler.decider.state import lifecycle_of, owes_outputs
 from cluster_reconciler.executors import origins
@@ -59,15 +59,15 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
     return replace(
         status,
         outdated=tuple(node.record.logical_node_id for node in outdated),
-        removed=tuple(_removed(before)),
+        removed=tuple(_removed(before.desired, before.nodes)),
     )
 
 
-def _removed(before: BeforeDrain) -> Iterator[NodeView]:
+def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
     """See `RunStatus.removed`."""
-    versions = Versions(before.desired)
-    for name in sorted(before.desired.removed & before.nodes.keys()):
-        node = before.nodes[name]
+    versions = Versions(desired)
+    for name in sorted(desired.removed & nodes.keys()):
+        node = nodes[name]
         spec, life = node.record.desired, node.life
         if life is None or not spec.values:
             continue
@@ -202,6 +202,8 @@ class RunResults:
         if before := self._stored or before:
             status = _with_lives(status, last, before)
             status = _with_losses(status, dict(_losses(before.nodes, last)))
+            if removed := tuple(_removed(before.desired, {**before.nodes, **last})):
+                status = replace(status, removed=removed)  # The drain may have fetched theirs.
         gangs = {group.group for group in status.groups if group.together}
         fetching = {group.group for group in status.groups if group.outputs_to}
 

@@ -41,6 +41,7 @@ from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.matrix import identity_of
 
 RETRY_TIMEOUT_S = 10.0
@@ -138,7 +139,7 @@ def _warn_of_repeated_rows(
 def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:
     """Let a new run begin with the results, spend and logs of the last.  `shape` must be
     `with_rows_of` the results.  Raises RequestRefused."""
-    done = _done(results, shape)
+    done, earlier = _done(results, shape), (*results.nodes, *results.removed)
     jobs = {
         node.node: EarlierJob(
             node.attempt,
@@ -155,11 +156,12 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
             node.values,
             node.cost,
         )
-        for node in (*results.nodes, *results.removed)
+        for node in earlier
         if node.attempt is not None
     }
+    usable = done & {node for group in shape.groups for node in shape.tasks_of(group)}
     for group in shape.groups:
-        needed = (one for one in results.nodes if one.group in group.after and one.node in done)
+        needed = (one for one in earlier if one.group in group.after and one.node in usable)
         for one in needed if shape.tasks_of(group).keys() - done else ():
             if one.outputs and not place_of(one):
                 raise RequestRefused(
@@ -185,7 +187,8 @@ def _copy_of(job: NodeView) -> str:
 
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
     """The jobs that need not run again.  A gang counts only as a whole, and a step only if no job
-    before it runs, which happens when a sweep has grown."""
+    before it runs, which happens when a sweep has grown, and if each `matrix` before it has the
+    same rows."""
     tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
     values = {str(name): row for some in tasks.values() for name, row in some.items()}
     done = {
@@ -194,11 +197,14 @@ def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
         if node.state == "succeeded" and node.values == values.get(node.node, node.values)
     }
     groups = {group.group_id: group for group in shape.groups}
+    had = {node.node for node in results.nodes if node.values}
+    has = {name for name, row in values.items() if row}
+    edited = set(map(group_of, had ^ has))
     for name in TopologicalSorter({name: one.after for name, one in groups.items()}).static_order():
         group = groups[name]
         is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
         needed = (*group.after, name) if is_gang else group.after
-        if any(tasks[one].keys() - done for one in needed):
+        if any(one in edited or tasks[one].keys() - done for one in needed):
             done -= tasks[name].keys()
     return done
 

@@ -1,9 +1,11 @@
 """A grid that is edited, on real local nodes."""
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client.selection import find_run
 from tests.kits.control.jobs import starts
 from tests.kits.process.process_kit import wait_until
@@ -11,11 +13,12 @@ from tests.kits.process.process_kit import wait_until
 pytestmark = pytest.mark.slow
 
 
-def write_grid(user, values, line="true"):
+def write_grid(user, values, line="true", more=""):
     Path("cluster.toml").write_text(
         f"name = 'job'\n[groups.t]\nmatrix = {{ x = {list(values)} }}\nrestart = 'never'\n"
         "outputs = ['saved']\nenv_file = 'variables'\n"
         f"command = 'set -e; echo $x >> {user.folder}/witness; echo $x | tee -a saved; {line}'\n"
+        + more
     )
     Path("variables").write_text("x=overridden\n")
 
@@ -50,6 +53,58 @@ def test_up_failed_runs_what_is_new_and_gives_each_task_only_its_own_files(user)
     assert "repeats 1 task of the last run" in user("up")
 
 
+def test_a_later_step_follows_the_rows(user):
+    best = "[groups.best]\nafter = ['t']\nrestart = 'never'\ncopy = '.'\noutputs = ['all']\n"
+    best += "command = 'cat outputs/t-*/saved > all'"
+    seen = Path("outputs/best-0/all")
+    write_grid(user, "ab", more=best)
+    user("up")
+
+    # when a row is taken out with its outputs, then the step runs without it
+    write_grid(user, "a", more=best)
+    Path("outputs/t-1").rename("aside")
+    user("up --failed")
+    assert seen.read_text().split() == ["a"]
+
+    # when it comes back, then the step needs them
+    write_grid(user, "ab", more=best)
+    assert "needs the outputs of t-1" in user("up --failed", code=2)
+    Path("aside").rename("outputs/t-1")
+    user("up -d --keep --failed")
+    user("wait")
+    assert seen.read_text().split() == starts() == ["a", "b"]
+
+    # when a row is applied too late for the step, then the plan says so
+    write_grid(user, "abc", more=best)
+    assert "`restart best` runs it again" in user("apply --yes")
+    user("restart best")
+    user("wait")
+    assert seen.read_text().split() == ["a", "b", "c"]
+
+
+@pytest.mark.proof
+def test_a_removed_row_that_a_drain_overtakes_keeps_its_outputs(user):
+    hold = f'trap "until [ -e {user.folder}/go ]; do sleep 0.05; done; exit 1" TERM'
+    run = f"touch {user.folder}/on; sleep 99 & wait"
+    line = f"{hold}; test $x = a -o -e {user.folder}/go || {{ {run}; }}"
+    write_grid(user, "ab", line)
+    user("up -d --keep")
+    wait_until(Path("on").exists, "b runs")
+    write_grid(user, "a", line)
+    user("apply --yes --no-wait")
+    folder = find_run(None)
+
+    with ThreadPoolExecutor() as pool:
+        ending = pool.submit(connect().down)
+        wait_until(folder.results, "the drain has begun")
+        Path("go").touch()
+        ending.result()
+
+    write_grid(user, "ab", line)
+    user("up --failed")
+    assert results(user) == {"a": ["a"], "b": ["b", "b"]}
+
+
 @pytest.mark.parametrize("loses_store", [False, True])
 def test_an_applied_grid_keeps_its_tasks_through_a_kill(user, loses_store):
     # given a run whose grid has got a value in front
@@ -81,7 +136,7 @@ def test_values_of_a_command_stay_text(user):
     Path("show").write_text('printf "%s|" "$@" >> seen$CLUSTER_RECONCILER_INDEX')
 
     user(f"run {values} -- sh show '$x' '--y=${{y}}0' '' '$other'")
-    told = user(f"""run {values} -- sh -c 'test -n "$x"'""")
+    told = user(f"""run {values} -- bash -o pipefail -c 'test -n "$x"'""")
 
     seen = [Path(f"seen{number}").read_text() for number in range(3)]
     assert seen == [f"{x}|--y=10||$other|" for x in ("a b", "$(touch run)", "env:HOME")]
