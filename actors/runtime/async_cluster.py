@@ -144,6 +144,10 @@ class AsyncCluster:
         """Start stopped nodes or groups again."""
         await _in_thread(lambda: self.sync.start_nodes(nodes))
 
+    async def resume_hosts(self, hosts: str | Iterable[str]) -> None:
+        """Use these avoided hosts again."""
+        await _in_thread(lambda: self.sync.resume_hosts(hosts))
+
     async def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the jobs again that have failed."""
         await _in_thread(lambda: self.sync.rerun_failed(nodes))
