@@ -20,7 +20,6 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from enum import Enum, auto
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import Life, Setback
@@ -40,15 +39,16 @@ class Standing(Enum):
     BAD = auto()
 
 
-class _Host(Struct):
-    succeeded_at: datetime | None = None
-    """Its latest success."""
-    failed: set[LogicalNodeId] = set()
-    """Since then: the jobs that have failed here, and nowhere else."""
-    proof: dict[LogicalNodeId, int] = {}
-    """Since then: the jobs that have succeeded elsewhere, with their failures here."""
-    debtors: set[LogicalNodeId] = set()
-    """All jobs that have failed here, and have not succeeded."""
+class _Host:
+    def __init__(self) -> None:
+        self.succeeded_at: datetime | None = None
+        """Its latest success."""
+        self.failed: set[LogicalNodeId] = set()
+        """Since then: the jobs that have failed here, and nowhere else."""
+        self.proof: dict[LogicalNodeId, int] = {}
+        """Since then: the jobs that have succeeded elsewhere, with their failures here."""
+        self.debtors: set[LogicalNodeId] = set()
+        """All jobs that have failed here, and have not succeeded."""
 
 
 class Judge:
@@ -117,7 +117,8 @@ class Judge:
     def _succeeded(self, node_id: LogicalNodeId, life: Life) -> None:
         if not life.host or life.end is None:
             return
-        self._hosts[life.host] = _Host(life.end.at, debtors=self._hosts[life.host].debtors)
+        own = self._hosts[life.host]
+        own.succeeded_at, own.failed, own.proof = life.end.at, set(), {}
         self._sound.add(life.host)
         self._failing.discard(life.host)
         self._bad.discard(life.host)
