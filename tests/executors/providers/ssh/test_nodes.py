@@ -170,7 +170,9 @@ def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
         if len(lines) == end:
             break
     assert lines == list(range(1, end + 1))
-    assert (states(cluster), restarts(cluster), cluster.status().warnings) == (["running"], 0, ())
+    # The lines of the outage can arrive before the answer to the attach.
+    wait_until(lambda: states(cluster) == ["running"], "it is attached again")
+    assert (restarts(cluster), cluster.status().warnings) == (0, ())
 
 
 @pytest.mark.slow
