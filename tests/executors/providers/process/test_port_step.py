@@ -1,6 +1,8 @@
 """Nodes of one group on one machine: each can have a port of its own, or learns who has its port."""
 
+import socket
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -10,11 +12,20 @@ from cluster_reconciler.messages.boot import ready_of
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.process import web_server
 from tests.kits.process.process_kit import wait_until
-from tests.kits.ssh.hosts import free_port
 
 # ruff: noqa: F811  # `user` is a fixture
 
 SERVE = f"exec {sys.executable} -S {web_server.__file__} 127.0.0.1 $CLUSTER_RECONCILER_PORT"
+
+
+def first_of_two_free_ports():
+    """Below the range from which the connections of other tests get their ports."""
+    for port in range(23_000, 24_000, 2):
+        with suppress(OSError), socket.socket() as first, socket.socket() as second:
+            first.bind(("127.0.0.1", port))
+            second.bind(("127.0.0.1", port + 1))
+            return port
+    raise AssertionError("no two ports in a row are free")
 
 
 @pytest.mark.parametrize(
@@ -50,7 +61,7 @@ def test_the_ports_of_two_groups_must_not_overlap(user):
 
 @pytest.mark.slow
 def test_a_replica_names_the_one_that_has_its_port_and_the_remedy_works(user):
-    port = free_port()
+    port = first_of_two_free_ports()
     text = (
         f"[groups.w]\ncount = 2\ncommand = '{SERVE}'\nready.http = 'http://localhost:{port}/200'\n"
     )

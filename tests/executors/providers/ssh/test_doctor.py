@@ -15,10 +15,11 @@ JOB = {"count": 1, "command": "true", "restart": "never"}
     [
         ({"a": JOB, "b": {**JOB, "after": ["a"]}}, 0),
         pytest.param({"a": {**JOB, "count": 5, "parallel": 1}}, 0, marks=pytest.mark.proof),
-        ({"a": JOB, "b": JOB}, 1),
+        ({"a": JOB, "b": JOB}, 0),
+        ({"a": JOB, "b": {**JOB, "restart": "always"}}, 1),
     ],
 )
-def test_only_nodes_that_run_at_once_need_slots(lab, tmp_path, groups, warnings):
+def test_only_nodes_that_cannot_take_turns_need_slots(lab, tmp_path, groups, warnings):
     lab.host()
     write_project(tmp_path, lab, groups)
 
