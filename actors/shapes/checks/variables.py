@@ -17,15 +17,31 @@ from cluster_reconciler.executors.redaction.secret_references import (
 from cluster_reconciler.executors.text import some
 
 _PLACES = (
-    "CUDA_HOME", "HF_DATASETS_CACHE", "HF_HOME", "HF_HUB_CACHE", "LD_LIBRARY_PATH", "PYTHONPATH",
-    "TORCH_HOME", "TRANSFORMERS_CACHE", "WANDB_DIR",
-)  # fmt: skip
+    "CUDA_HOME",
+    "HF_DATASETS_CACHE",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "LD_LIBRARY_PATH",
+    "PYTHONPATH",
+    "TORCH_HOME",
+    "TRANSFORMERS_CACHE",
+    "WANDB_DIR",
+)
 """They name folders of this machine, so other machines do not miss them."""
 _SETTINGS = (
-    "HF_DATASETS_OFFLINE", "HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_TOKEN", "MLFLOW_TRACKING_URI",
-    "PYTORCH_CUDA_ALLOC_CONF", "TRANSFORMERS_OFFLINE", "WANDB_API_KEY", "WANDB_ENTITY",
-    "WANDB_MODE", "WANDB_PROJECT", "XLA_FLAGS",
-)  # fmt: skip
+    "HF_DATASETS_OFFLINE",
+    "HF_ENDPOINT",
+    "HF_HUB_OFFLINE",
+    "HF_TOKEN",
+    "MLFLOW_TRACKING_URI",
+    "PYTORCH_CUDA_ALLOC_CONF",
+    "TRANSFORMERS_OFFLINE",
+    "WANDB_API_KEY",
+    "WANDB_ENTITY",
+    "WANDB_MODE",
+    "WANDB_PROJECT",
+    "XLA_FLAGS",
+)
 
 
 def judge_variables(document: Document, checked: Checked) -> None:

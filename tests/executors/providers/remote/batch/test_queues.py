@@ -395,6 +395,8 @@ def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
 
         scheduler.start("j0")
         scheduler.is_away = False
+        # This scheduler ends no process, so only a drain over the link stops the node.
+        wait_until(lambda: not cluster.status().nodes[0].unreachable, "it answers again")
 
 
 @pytest.mark.parametrize("outage", ["server", "suspension"])
