@@ -127,6 +127,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """How many of those tries it has got back."""
     leaves: bool = False
     """It gives its machine back because of the host."""
+    is_overtaken: bool = False
+    """The jobs before it have changed since it began, so it runs again, after them and on a new
+    machine: a machine gets their outputs only once.  See `lives/overtaken.py`."""
 
     @property
     def runs(self) -> bool:

@@ -66,6 +66,7 @@ from cluster_reconciler.decider import (
 )
 from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time, with_doubt
 from cluster_reconciler.decider.folding.observe import fold
+from cluster_reconciler.decider.lives.overtaken import marked, overtaken
 from cluster_reconciler.decider.plan import ALLOCATED, Amend
 from cluster_reconciler.decider.standstill import after_standstill, standstill
 from cluster_reconciler.decider.state import DELETING, keeps_disk, lifecycle_of, owes_outputs
@@ -102,12 +103,14 @@ class Driver:
         check_machines: bool = True,
         orders_stops: bool = True,
         limits_gangs: bool = True,
+        repeats_steps: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
         """`check_plans`: compare each plan with the full plan; `check_invariants` does this too.
-        `check_machines`, `orders_stops`, `limits_gangs`: False only to replay an older trace.
+        `check_machines`, `orders_stops`, `limits_gangs`, `repeats_steps`: False only to replay an
+        older trace.
         `providers`: the kinds that a shape may ask for; None: any.  Raises ShapeError."""
-        self._providers = providers
+        self._providers, self._repeats_steps = providers, repeats_steps
         self.desired: ExpandedShape = expand_shape(shape)
         self.state = ClusterState(next_attempt_id=NodeAttemptId(first_attempt), nodes={})
         if not orders_stops:
@@ -231,11 +234,17 @@ class Driver:
     def _accept(self, desired: ExpandedShape, text: str) -> None:
         groups = (*self.desired.shape.groups, *desired.shape.groups)
         self._history.keep_totals_of({group.group_id for group in groups})
+        again = overtaken(self.state.nodes, self.desired, desired) if self._repeats_steps else ()
         self.desired = desired
         self.gangs.accept(self.state, desired)
         if desired.shape.groups:
             self.last_seen.clear()
         self._tell(EventKind.GENERATION, text)
+        for node_id in again:
+            node = self.state.nodes[node_id]
+            self._put(node_id, replace(node, life=marked(node.life)))
+            text = "the jobs before it have changed, so it runs again after them"
+            self._tell(EventKind.PROGRESS, text, node_id, node.attempt)
         self.request_pass()
 
     def drain(self, wait: timedelta | None = None, status: ClusterStatus | None = None) -> int:

@@ -20,11 +20,13 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.driver.inherited import Inherited, InheritedNode
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt, spec_for
 from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.decider import ExpandedShape, Life, expand_shape
+from cluster_reconciler.decider import END_OF_TIME, ExpandedShape, Life, expand_shape
 from cluster_reconciler.decider.account import Account
 from cluster_reconciler.decider.folding.results import bill_in
 from cluster_reconciler.decider.lives.gathering import after_change
+from cluster_reconciler.decider.lives.overtaken import marked, overtaken
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
+from cluster_reconciler.decider.transitions import fresh_node
 from cluster_reconciler.executors.provider import LeaseState, ListedLease
 from cluster_reconciler.executors.providers.digest import OF_THE_MACHINE, VERSION, digest_of
 from cluster_reconciler.messages import (
@@ -158,6 +160,8 @@ def first_state(
             slots[slot], taken[node.attempt] = node, one
         if one.lease is not None:
             found.setdefault(_fate(one, listing, wanted.get(slot)), []).append(node_id)
+    if stored is not None and expanded.followers:
+        slots |= _overtaken(slots, expand_shape(stored.shape, expanded), expanded)
     first = max((one.identity.attempt for one in every), default=0) + 1
     if refused or (every and (stored is None or stored.next_attempt < first)):
         first += RESERVED_IDS
@@ -171,6 +175,17 @@ def first_state(
         tuple(one for one in every if not (one.node.spec.provider in listings or one.node.is_gone)),
         FoundMachines(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),
     )
+
+
+def _overtaken(
+    slots: Mapping[LogicalNodeId, InheritedNode], old: ExpandedShape, new: ExpandedShape
+) -> dict[LogicalNodeId, InheritedNode]:
+    """The file may have been edited while no reconciler ran."""
+    nodes = {
+        slot: replace(fresh_node(one.attempt, one.spec, END_OF_TIME), life=one.life)
+        for slot, one in slots.items()
+    }
+    return {n: replace(slots[n], life=marked(slots[n].life)) for n in overtaken(nodes, old, new)}
 
 
 def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:

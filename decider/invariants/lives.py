@@ -1,6 +1,7 @@
 """Checks for nodes that have lives.  They state what must never happen, whatever the rules are.
 
-- No success is repeated, unless the job's work was changed or its restart was asked for.
+- No success is repeated, unless the job's work or the jobs before it were changed, or its restart
+  was asked for.
 - No machine goes before its outputs are fetched or named as lost.
 - No two lives of a node, and no two epochs of a gang, run at the same time.
 - A copy of checkpoints gives way only to a newer one or to a fetch that is not cut.  It is put back
@@ -167,7 +168,7 @@ def _check_success_is_kept(
     forgets = isinstance(action, NextLife | Restart | Reap)
     if not (forgets or (isinstance(action, Amend) and action.renews)):
         return
-    succeeded = life.result is JobResult.SUCCEEDED or life.has_succeeded
+    succeeded = (life.result is JobResult.SUCCEEDED or life.has_succeeded) and not life.is_overtaken
     spec = desired.nodes.get(node_id) or desired.stopped.get(node_id)
     if not succeeded or spec is None or not is_same_work(node.record.desired, spec):
         return
@@ -192,6 +193,7 @@ def _check_next_life(
 ) -> None:
     lives = [one.life for one in (group if _lifecycle(node).together else [node]) if one.life]
     is_free = any(one.has_progress for one in lives) and any(one.was_preempted for one in lives)
+    assert not life.is_overtaken, f"{action.node}: starts with the old outputs of earlier jobs"
     assert action.tries >= life.tries - is_free, f"{action.node}: gets a try back for nothing"
     if _lifecycle(node).shares_checkpoints:
         assert not life.has_run, f"{action.node}: starts again beside its own old checkpoints"

@@ -109,6 +109,8 @@ class GangStep(Enum):
 
 def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape) -> bool:
     """Whether the command must start anew with all its tries, whatever its result was."""
+    if node.life is not None and node.life.is_overtaken:
+        return True
     change = change_between(node.record.desired, spec)
     if change in {SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE} and not _success_holds(node, spec):
         return True
@@ -138,7 +140,8 @@ def must_move(node: ManagedNode, life: Life) -> bool:
 def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
     """Whether the node gives up its machine at once, whatever its group does."""
     is_used_up = life.end is not None and life.end.is_last
-    return life.is_misplaced or life.leaves or is_used_up or is_evicted(node, desired.shape)
+    is_unwanted = life.is_misplaced or life.leaves or life.is_overtaken
+    return is_unwanted or is_used_up or is_evicted(node, desired.shape)
 
 
 def is_borrowed(node: ManagedNode) -> bool:

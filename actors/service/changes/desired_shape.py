@@ -27,11 +27,11 @@ from cluster_reconciler.actors.shapes.comparison import (
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, next_generation
 from cluster_reconciler.actors.system.text import counted, printable
-from cluster_reconciler.decider import RetryPolicy
+from cluster_reconciler.decider import RetryPolicy, expand_shape
+from cluster_reconciler.decider.lives.overtaken import overtaken
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers import started_files
-from cluster_reconciler.messages import ClusterShape, NodeStage, ShapeError, WaitKind
-from cluster_reconciler.messages.conflicts import lifecycle_of
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ShapeError, WaitKind
 
 
 def counts_of(shape: ClusterShape) -> dict[str, int]:
@@ -289,15 +289,12 @@ class DesiredShape:
         queued = (n for n in nodes if n.lease_id and n.wait_kind is WaitKind.QUEUE)
         return [n.node for n in queued if n.node in replaced]
 
-    def _passed_steps(self, shape: ClusterShape, report: PlanReport) -> list[str]:
-        """The steps that have begun, and stay as they are while a `matrix` before them changes."""
-        grids = {group.group_id for group in shape.groups if group.matrix}
-        edited = grids & {n.group_id for n in report.nodes if n.change in {"added", "removed"}}
-        steps = {g.group_id for g in shape.groups if edited & {*g.after} and lifecycle_of(g).is_job}
-        kept = {n.node for n in report.nodes if n.change == "kept" and not n.restarted}
-        nodes = self.cluster.status(details=False).nodes if steps else ()
-        begun = (n.group for n in nodes if n.attempt and n.node in kept)
-        return sorted(steps.intersection(begun))
+    def _overtaken(self, shape: ClusterShape) -> list[LogicalNodeId]:
+        """The steps that have begun, and that this shape would run again."""
+        if not any(group.after for group in shape.groups):
+            return []
+        old = expand_shape(self.cluster.shape)
+        return overtaken(self.cluster.internals.state().nodes, old, expand_shape(shape, old))
 
     def cautions(self, shape: ClusterShape, report: PlanReport) -> list[str]:
         """Lines of a plan for what a change does to jobs and queues, and to the end of the run."""
@@ -309,8 +306,9 @@ class DesiredShape:
             places = "its place" if len(queued) == 1 else "their places"
             nodes = counted(len(queued), "node")
             lines.append(f"! {nodes} would lose {places} in the queue: {_first(queued)}")
-        steps = map(printable, self._passed_steps(shape, report))
-        lines += (f"! {s} has begun with the old rows; `restart {s}` runs it again" for s in steps)
+        if steps := self._overtaken(shape):
+            later = counted(len(steps), "later job")
+            lines.append(f"! {later} would run again after the changed ones: {_first(steps)}")
         if self.ends_with_jobs and has_jobs(shape) and not has_jobs(self.cluster.shape):
             lines.append("! the run ends with its services when these jobs have, unless --keep")
         return lines

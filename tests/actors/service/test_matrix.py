@@ -57,6 +57,7 @@ def test_a_later_step_follows_the_rows(user):
     best = "[groups.best]\nafter = ['t']\nrestart = 'never'\ncopy = '.'\noutputs = ['all']\n"
     best += "command = 'cat outputs/t-*/saved > all'"
     seen = Path("outputs/best-0/all")
+    Path(".gitignore").write_text("state*\n")  # The run changes these files while they are copied.
     write_grid(user, "ab", more=best)
     user("up")
 
@@ -74,12 +75,34 @@ def test_a_later_step_follows_the_rows(user):
     user("wait")
     assert seen.read_text().split() == starts() == ["a", "b"]
 
-    # when a row is applied too late for the step, then the plan says so
+    # when a row is applied after the step, then it runs again
     write_grid(user, "abc", more=best)
-    assert "`restart best` runs it again" in user("apply --yes")
-    user("restart best")
+    assert "1 later job would run again after the changed ones: best-0" in user("apply --yes")
     user("wait")
     assert seen.read_text().split() == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("way", ["killed after apply", "edited after a kill", "down"])
+def test_a_later_step_does_not_keep_its_result_through_the_end_of_a_reconciler(user, way):
+    # given a step that has succeeded, and a new row that takes its time
+    best = "[groups.best]\nafter = ['t']\nrestart = 'never'\noutputs = ['all']\n"
+    best += "command = 'cat outputs/t-*/saved > all'"
+    line = f"until [ $x = a -o -e {user.folder}/go ]; do sleep 0.05; done"
+    write_grid(user, "a", line, best)
+    user("up -d --keep")
+    user("wait")
+    write_grid(user, "ab", line, best)
+    if way != "edited after a kill":
+        user("apply --yes --no-wait")
+        wait_until(lambda: "b" in starts(), "b runs")
+
+    # when the next reconciler finishes that row, then the step has it too
+    user("down") if way == "down" else user.kill()
+    Path("go").touch()
+    user("up -d --keep --failed" if way == "down" else "up -d --keep")
+    user("wait")
+
+    assert set(Path("outputs/best-0/all").read_text().split()) == {"a", "b"}
 
 
 @pytest.mark.proof

@@ -1,0 +1,60 @@
+"""A step's result stands only for the tasks that it came after.
+
+A new shape may give the jobs before a step work to do, or other rows.  The step's nodes are then
+marked, which outdates them.  The mark is part of their lives, so it outlasts a stop and a kill.
+Only the difference between two shapes counts, so a takeover with the same shape marks nothing.
+"""
+
+from collections.abc import Mapping
+from graphlib import TopologicalSorter
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.life import JobResult, Life
+from cluster_reconciler.decider.lives.groups import is_outdated
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.state import ManagedNode, lifecycle_of
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.addresses import group_of
+
+_Nodes = Mapping[LogicalNodeId, ManagedNode]
+
+
+def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[LogicalNodeId]:
+    """The nodes that get `Life.is_overtaken` when `new` follows `old`.  A service is none."""
+    owing = {job: owed for job in new.followers if (owed := _owed(job, nodes, new))}
+    changed = set(map(group_of, old.removed ^ new.removed))
+    changed |= {job for job in owing.keys() & old.lives if owing[job] - _owed(job, nodes, old)}
+    steps = {name: group.after for name, group in new.lives.items() if group.after}
+    found: list[LogicalNodeId] = []
+    for name in filter(steps.__contains__, TopologicalSorter(steps).static_order()):
+        named = old.lives[name].after if name in old.lives else ()
+        if any(job in changed or (job in owing and job not in named) for job in steps[name]):
+            begun = [node_id for node_id in new.members[name] if _is_open(nodes.get(node_id))]
+            found += begun
+            if not new.nodes.keys().isdisjoint(begun):  # A stopped one does so at its `start`.
+                changed.add(name)
+    return found
+
+
+def marked(life: Life | None) -> Life | None:
+    """The life of such a node."""
+    return life and replace(life, is_overtaken=True)
+
+
+def _is_open(node: ManagedNode | None) -> bool:
+    if node is None or node.life is None:
+        return False
+    return lifecycle_of(node).is_job and not node.life.is_overtaken
+
+
+def _owed(job: NodeGroupId, nodes: _Nodes, desired: ExpandedShape) -> set[LogicalNodeId]:
+    """Its tasks that are wanted, and have no success that holds."""
+
+    def holds(node_id: LogicalNodeId) -> bool:
+        node = nodes.get(node_id)
+        if node is None or node.life is None or node.life.outcome is not JobResult.SUCCEEDED:
+            return False
+        return not is_outdated(node, desired.nodes[node_id], desired)
+
+    return {n for n in desired.members[job] if n in desired.nodes and not holds(n)}

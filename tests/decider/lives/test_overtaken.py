@@ -1,0 +1,118 @@
+"""A step's result stands only for the tasks that it came after."""
+
+import pytest
+
+from tests.kits.decider.lives_kit import World, gang, grid, job, service
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+BEST = job("best", after=("g",), outputs=("all",))
+
+
+def rows(values, **keys):
+    return grid(*values, outputs=("score",), **keys)
+
+
+def finish(world):
+    while world.running:
+        world.exit(*world.running)
+
+
+@pytest.mark.parametrize("has_succeeded", [False, True])
+@pytest.mark.parametrize(
+    ("first", "then", "due", "inputs"),
+    [
+        (rows("a"), rows("ab"), "g-1", "01"),
+        (rows("a"), rows("b"), "g-1", "1"),
+        (rows("a"), rows("a", command="other"), "g-0", "0"),
+        (job(outputs=("score",)), job(count=2, outputs=("score",)), "g-1", "01"),
+        (rows("a"), None, "g-0", "0"),
+    ],
+)
+def test_a_step_runs_again_after_new_work_before_it(first, then, due, inputs, has_succeeded):
+    world = World(first, BEST)
+    world.exit("g-0")
+    if has_succeeded:
+        world.exit("best-0")
+
+    world.change(then, BEST) if then else world.order("restart", "g-0")
+
+    assert set(world.running) == {due} and world.states["best-0"] == "queued"
+    world.exit(due)
+    assert world.running["best-0"].life.inputs == tuple(f"/results/g-{n}" for n in inputs)
+    world.exit("best-0")
+    assert world.status().finished and len(world.commands("best-0")) == 2
+
+
+def test_a_step_runs_again_when_a_row_goes_and_when_it_comes_back():
+    world = World(rows("ab"), BEST)
+    finish(world)
+
+    for values, inputs in (("a", 1), ("ab", 2)):
+        world.change(rows(values), BEST)
+        assert len(world.running["best-0"].life.inputs) == inputs
+        finish(world)
+
+
+def test_later_jobs_and_gangs_follow_in_their_order_and_a_service_stays():
+    later = gang("last", 2, after=("best",)), service("web", after=("best",)), BEST, job("other")
+    world = World(rows("a"), *later)
+    for nodes in (("g-0", "other-0"), ("best-0",), ("last-0", "last-1")):
+        world.exit(*nodes)
+
+    world.change(rows("ab"), *later)
+
+    for nodes in (("g-1",), ("best-0",), ("last-0", "last-1")):
+        assert set(world.running) == {*nodes, "web-0"}
+        world.exit(*nodes)
+    assert len(world.commands("web-0")) == 1
+
+
+def test_a_step_is_skipped_if_the_new_task_fails_and_follows_its_second_run():
+    world = World(rows("a", restart="never"), BEST)
+    finish(world)
+    world.change(rows("ab", restart="never"), BEST)
+
+    world.exit("g-1", code=1)
+    assert world.states["best-0"] == "skipped"
+
+    # when the step has gone on without the task, which is then wanted after all
+    world.order("stop", "g-1")
+    world.exit("best-0")
+    world.order("start", "g-1")
+    world.order("rerun", "g")
+    world.exit("g-1")
+    assert len(world.running["best-0"].life.inputs) == 2
+
+
+def test_a_stopped_step_runs_again_once_it_is_started():
+    world = World(rows("a"), BEST)
+    finish(world)
+    world.order("stop", "best")
+    world.change(rows("ab"), BEST)
+    finish(world)
+
+    world.order("start", "best")
+
+    assert set(world.running) == {"best-0"}
+
+
+def test_a_step_that_names_another_job_waits_for_that():
+    world = World(job(), job("late"), BEST)
+    world.exit("g-0")
+
+    world.change(job(), job("late"), job("best", after=("g", "late"), outputs=("all",)))
+
+    assert set(world.running) == {"late-0"}
+
+
+def test_a_change_that_runs_no_task_leaves_the_step_alone():
+    world = World(job(count=3), BEST)
+    finish(world)
+
+    world.order("stop", "g")
+    world.order("start", "g")
+    world.change(job(count=2, parallel=1), BEST, job("other"))
+    world.change(job("best", outputs=("all",)))
+
+    assert world.states == {"best-0": "succeeded"} and len(world.commands("best-0")) == 1
