@@ -13,6 +13,7 @@ again when
 - its stop begins or ceases to wait for the nodes that name it,
 - it is replaced a few at a time, and the shape is new or its trial has ended,
 - its gang takes another step, or the jobs in its `after` have succeeded,
+- another task of its pool, or a machine of it, has changed,
 - it must give its machine back, or may ask again (reported by `touch` too),
 - the budget has changed,
 - its action was in the last plan: the action may have been refused as stale,
@@ -55,6 +56,9 @@ from cluster_reconciler.decider.state import ClusterState, ManagedNode
 from cluster_reconciler.decider.steps import NOTHING, Desired, insert, next_moment
 from cluster_reconciler.decider.stop_order import Gang, StopOrder
 from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.ids import pool_of
+from cluster_reconciler.messages.pools import is_pool, served_by
 
 Key = TypeVar("Key", datetime, Turn)
 
@@ -134,6 +138,8 @@ class IncrementalReconciler:
         self._groups = Groups()
         self._views: dict[NodeGroupId, tuple[GangStep, bool, bool]] = {}
         """What the kept decisions have seen of each group with lives."""
+        self._had_pools = False
+        """Whether a task had a place at the latest pass, also of a group that is removed."""
         self._kept_lives: set[LogicalNodeId] = set()
         """The keys of `_kept` whose decision is of `LifeRules`."""
         self._now = END_OF_TIME
@@ -309,6 +315,15 @@ class IncrementalReconciler:
                 self._views[name] = view
                 self._open |= dict.fromkeys(groups.members[name])
         groups.changed.clear()
+        if desired.pools or groups.total[Condition.POOLED] or self._had_pools:
+            self._open_pools()
+
+    def _open_pools(self) -> None:
+        groups = self._groups
+        self._had_pools = bool(groups.total[Condition.POOLED])
+        for name in sorted({served_by(group_of(node_id)) for node_id in self._open}):
+            self._open |= dict.fromkeys(groups.members.get(pool_of(name), ()))
+            self._open |= dict.fromkeys(sorted(groups.pooled.get(name, ())))
 
     def _decide(
         self,
@@ -347,7 +362,7 @@ class IncrementalReconciler:
         self._kept[node_id] = decision
         if decision.requeue_at is not None:
             self._alarms.put(decision.requeue_at, node_id, decision)
-        if node is not None and (moment := next_moment(node, now)) is not None:
+        if node is not None and (moment := _next_moment(node, decision, now)) is not None:
             self._moments.put(moment, node_id, decision)
         return decision.action
 
@@ -443,3 +458,11 @@ class IncrementalReconciler:
             self._occupied[node_id] = gates = occupied_gates(node)
             for gate in gates:
                 self._in_flight[gate] += 1
+
+
+def _next_moment(node: ManagedNode, decision: NodeDecision, now: datetime) -> datetime | None:
+    """Only the decision knows when the `idle_timeout` of a pool's node ends."""
+    moment, until = next_moment(node, now), decision.requeue_at
+    if until is None or until <= now or not is_pool(node.record.desired):
+        return moment
+    return min(until, moment or until)

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from cluster_reconciler.messages import EndCause, FetchAnswer, NotFetched
 from cluster_reconciler.messages.lifecycle import FREE_TRIES
+from cluster_reconciler.messages.pools import Place
 
 
 class JobResult(StrEnum):
@@ -130,6 +131,12 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     is_overtaken: bool = False
     """The jobs before it have changed since it began, so it runs again, after them and on a new
     machine: a machine gets their outputs only once.  See `lives/overtaken.py`."""
+    place: Place | None = None
+    """Of a task with `reuse`, from its create until its attempt is destroyed."""
+    idle_since: datetime | None = None
+    """Of a pool's node: when the latest task has left its machine."""
+    billed: float = 0.0
+    """Of a pool's node: what its machine had cost when the latest task came."""
 
     @property
     def runs(self) -> bool:

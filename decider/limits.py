@@ -111,7 +111,8 @@ def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) ->
     if gate[1] == CHANGE:
         return next(g.max_unavailable or 1 for g in shape.groups if g.group_id == gate[0])
     if gate[1] == PARALLEL:
-        return next(g.parallel or 2 * NODES_MAX for g in shape.groups if g.group_id == gate[0])
+        # A pool is not among the groups.  It has no more nodes than it may use.
+        return next((g.parallel for g in shape.groups if g.group_id == gate[0]), 0) or 2 * NODES_MAX
     limit = shape.limits.get(ProviderKind(gate[0]))
     return limit.in_flight if limit else DEFAULT_IN_FLIGHT
 

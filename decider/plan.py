@@ -20,6 +20,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from cluster_reconciler.messages.addresses import Addresses, References
+from cluster_reconciler.messages.pools import served_by
 from cluster_reconciler.messages.shape import node_name
 
 UNASSIGNED = NodeAttemptId(0)
@@ -196,6 +197,8 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     """The nodes of each group in the order of their indexes, also the stopped ones."""
     removed: frozenset[LogicalNodeId] = frozenset()
     """The tasks whose rows were taken out of a `matrix`."""
+    pools: dict[NodeGroupId, NodeGroupId] = {}
+    """Each group with `reuse`, with its pool.  That has its own entries in the other fields."""
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
@@ -208,7 +211,9 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
             if before is not None and before == spec:
                 nodes[node_id] = before
     shape = shape.canonical()
-    members: dict[NodeGroupId, list[LogicalNodeId]] = {g.group_id: [] for g in shape.groups}
+    groups = shape.with_pools()
+    pools = {served_by(pool.group_id): pool.group_id for pool in groups[len(shape.groups) :]}
+    members: dict[NodeGroupId, list[LogicalNodeId]] = {g.group_id: [] for g in groups}
     for node_id, spec in nodes.items():
         members[spec.group_id].append(node_id)
     known = (node_name(name, n) for name, rows in shape.rows.items() for n in range(len(rows)))
@@ -219,18 +224,19 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     paced |= {n: nodes[n].group_id for n in shape.restarts if _restarts_in_turn(nodes[n])}
     named_by: dict[LogicalNodeId, list[LogicalNodeId]] = {}
     if references := shape.references():
+        references |= {pool: references[name] for name, pool in pools.items() if name in references}
         for node_id, spec in nodes.items():
             for _, named in references.get(spec.group_id, ()):
                 named_by.setdefault(named, []).append(node_id)
     naming = {named: tuple(by) for named, by in named_by.items()}
-    lives = {group.group_id: group for group in shape.groups if group.boot.lifecycle is not None}
-    after: dict[NodeGroupId, tuple[NodeGroupId, ...]] = {}
+    lives = {group.group_id: group for group in groups if group.boot.lifecycle is not None}
+    after: dict[NodeGroupId, tuple[NodeGroupId, ...]] = {p: (g,) for g, p in pools.items()}
     for group in lives.values():
         for job in group.after:
             after[job] = (*after.get(job, ()), group.group_id)
     ids = {group: tuple(names) for group, names in members.items()}
     return ExpandedShape(
-        shape, nodes, references, naming, stopped, most, paced, lives, after, ids, removed
+        shape, nodes, references, naming, stopped, most, paced, lives, after, ids, removed, pools
     )
 
 

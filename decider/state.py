@@ -34,6 +34,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
+from cluster_reconciler.messages.pools import Place
 from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED
 
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
@@ -239,6 +240,18 @@ def is_live(node: ManagedNode) -> bool:
 def lifecycle_of(node: ManagedNode) -> Lifecycle:
     """That of its own spec; the default if it has none."""
     return node.record.desired.boot.lifecycle or _SERVICE
+
+
+def place_of(node: ManagedNode) -> Place | None:
+    """See `Life.place`."""
+    return None if node.life is None else node.life.place
+
+
+def is_billed(node: ManagedNode) -> bool:
+    """Whether its machine costs money, also if it only has a place there."""
+    if place_of(node) is None or node.record.lease is None:
+        return node.bill is not None
+    return node.record.lease.metadata.is_rented
 
 
 def hardware_of(node: ManagedNode) -> str:

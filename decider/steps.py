@@ -26,6 +26,7 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     needs_repair,
     owes_result,
+    place_of,
 )
 from cluster_reconciler.messages import (
     BootSpec,
@@ -43,6 +44,7 @@ from cluster_reconciler.messages import (
     StartBootstrap,
 )
 from cluster_reconciler.messages.boot import LITERAL
+from cluster_reconciler.messages.pools import is_pooled
 from cluster_reconciler.messages.spec_changes import COPY
 
 NOTHING = NodeDecision()
@@ -204,7 +206,8 @@ def price_max(node: ManagedNode, now: datetime) -> float:
 def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
     """Rent a machine; while deleting, only look for one."""
     price = price_max(node, now)
-    decision = dispatch(node, CreateLease(node.record.desired, is_deleting(node), price))
+    command = CreateLease(node.record.desired, is_deleting(node), price, place_of(node))
+    decision = dispatch(node, command)
     if price and node.bill is None and node.quote is not None:
         return NodeDecision(decision.action, node.quote.until)  # The budget may hold it back.
     return decision
@@ -289,7 +292,7 @@ def _life_spec(life: Life, spec: LogicalNodeSpec) -> LifeSpec:
     if life.peers:
         variables |= _of_the_gang(life, spec)
     copy = spec.shape.options.get(COPY, "")
-    named = spec.boot.lifecycle.inputs if spec.boot.lifecycle else {}
+    named = spec.boot.lifecycle.inputs if spec.boot.lifecycle and not is_pooled(spec) else {}
     asked = LifeSpec(
         life.number, life.is_setup, variables, copy, life.code, life.inputs, life.resumes, named
     )

@@ -59,6 +59,7 @@ from cluster_reconciler.messages import (
     is_adopt_only,
     kind_of,
 )
+from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.retry_policy import RetryPolicy
 
 TRIAL_TIME = timedelta(seconds=5)
@@ -189,6 +190,8 @@ def _apply_to_life(
             host=hardware_of(node),
             setbacks=life.setbacks,
             returned=life.returned,
+            place=life.place,
+            idle_since=life.idle_since,
         )
         return replace(node, life=following, addresses=action.addresses, stopped_by=None)
     if type(action) is EndLife:
@@ -199,15 +202,19 @@ def _apply_to_life(
         amended = replace(node, record=replace(node.record, desired=action.desired))
         if not action.renews:
             return amended
+        # All that a pool's node can do again is its setup.
+        is_repeated = is_pool(action.desired) and action.desired == node.record.desired
         # A new number, because a requested restart names the life that must end.
         renewed = Life(
             life.number + 1,
             resumes=life.resumes,
-            set_up=life.set_up,
+            set_up="" if is_repeated else life.set_up,
             has_run=life.has_run,
             origin=life.origin,
             saved_to=life.saved_to,
             saved_at=life.saved_at,
+            place=life.place,
+            idle_since=life.idle_since,
         )
         failures = replace(node.retry, consecutive_failures=0, last_error=None)
         trial_time = _trial_of_change(node, action.desired, retry)
@@ -262,7 +269,7 @@ def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
 def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
     if (life := node.life) is not None:  # Its machine may not have been found after a takeover.
         fetch = NotFetched("its machine is gone") if owes_outputs(node) else life.fetch
-        node = replace(node, life=replace(life, may_run=False, fetch=fetch))
+        node = replace(node, life=replace(life, may_run=False, fetch=fetch, place=None))
     return replace(
         node,
         record=replace(node.record, stage=DESTROYED, destroyed_at=now),
@@ -317,6 +324,8 @@ def _record_pending(
     record, progress = node.record, node.progress
     if node.intent is ACTIVE and type(command) is CreateLease:
         record = replace(record, stage=LEASE_REQUESTED)
+        if command.place is not None and node.life is not None:
+            node = replace(node, life=replace(node.life, place=command.place))
         if command.price_max and node.bill is None:
             node = replace(node, bill=Bill(command.price_max, command.price_max, now))
     if node.intent is ACTIVE and type(command) is StartBootstrap:

@@ -21,6 +21,7 @@ from cluster_reconciler.executors.provider import (
     HearsAmendments,
     KeepsNodes,
     KnowsExitCodes,
+    LendsMachines,
     LimitsStopTime,
     ListsRuns,
     LocksRuns,
@@ -63,6 +64,7 @@ class Capabilities(Struct, frozen=True):
     notices: GivesNotices | None = None
     outages: HasOutages | None = None
     outputs: FetchesOutputs | None = None
+    pools: LendsMachines | None = None
     refusals: RefusesGroups | None = None
     renting: Rents | None = None
     rescues: RescuesFiles | None = None

@@ -19,9 +19,9 @@ To fail, raise `ProviderError`: it says whether anything was made.  After any ot
 it.  An answer of a wrong type counts as such an exception.
 
 More methods are optional: see `DescribesNodes`, `LimitsStopTime`, `KeepsNodes`, `GivesNotices`,
-`KnowsExitCodes`, `RunsLives`, `FetchesOutputs`, `HearsAmendments` and `HasBootOptions`, and
-`renting.py` for machines that cost money.  `inside.py` has the method for `exec`, `cp` and
-`port-forward`, and `usage.py` the one for the use of CPU, memory and GPUs.
+`KnowsExitCodes`, `RunsLives`, `FetchesOutputs`, `LendsMachines`, `HearsAmendments` and
+`HasBootOptions`, and `renting.py` for machines that cost money.  `inside.py` has the method for
+`exec`, `cp` and `port-forward`, and `usage.py` the one for the use of CPU, memory and GPUs.
 `lock_run(run_id)` keeps a second process from driving the same run: return an object whose
 `close()` releases the lock, or raise an exception that names the holder.
 """
@@ -55,6 +55,7 @@ from cluster_reconciler.messages import (
     SwactorId,
     WaitKind,
 )
+from cluster_reconciler.messages.pools import Place
 from cluster_reconciler.messages.uncoded import Advised, split_advice
 
 
@@ -106,6 +107,13 @@ class MachineOff(ProviderError):
     """From `stop_command`: nothing runs, but the life's end is on the disk of a stopped machine.
 
     The call is repeated only if that end matters.  Start the machine then.
+    """
+
+
+class MachineSpoiled(ProviderError):
+    """From `destroy_lease` of a place: it cannot be removed, or its machine is of no further use.
+
+    The machine is destroyed then, and after that the call is repeated.
     """
 
 
@@ -359,6 +367,24 @@ class RunsLives(Protocol):
         No life up to this number may start afterwards.  This process may never have had a session
         there.  Answer how the latest life has ended; None if there was none, or nobody can tell.
         """
+
+
+@runtime_checkable
+class LendsMachines(Protocol):
+    """Optional: a `RunsLives` whose machines take one task after another.  `reuse` needs it.
+
+    The machine belongs to a node of the group's pool, which has run the `setup` there.  While a
+    task has its place, no call comes for that node, unless the place is spoiled.
+
+    All other methods work for the task as if the machine were its own, and its lease is listed
+    while the machine is.  Its lives have their own record, and run in the folder of the setup.
+    `destroy_lease` leaves that folder as the setup has left it, or raises `MachineSpoiled`.  It
+    answers True once the machine is gone.
+    """
+
+    def lend(self, identity: AttemptIdentity, place: Place) -> None:
+        """The task has this place from now on.  It is called again after a takeover, which gives
+        the task no `expect`.  Return at once."""
 
 
 @runtime_checkable

@@ -24,6 +24,7 @@ TIMES = frozenset(
     {
         "stop_time",
         "verify_time",
+        "idle_timeout",
         "timeout",
         "every",
         "check_time",
@@ -212,7 +213,7 @@ def expected_signal(text: str) -> str | None:
 
 def expected_time(field: str, value: timedelta) -> str | None:
     """What one of `TIMES` should be, if this value is not allowed."""
-    if field in {"stop_time", "replace_after"}:
+    if field in {"stop_time", "replace_after", "idle_timeout"}:
         return None if NO_TIME <= value <= TIME_MAX else "a duration from 0 to 7 days"
     return None if NO_TIME < value <= TIME_MAX else "a duration above 0 and of at most 7 days"
 

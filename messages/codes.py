@@ -45,6 +45,8 @@ class WaitKind(StrEnum):
     """An attempt id.  The run has used up all of them, so the wait never ends."""
     GIVEN_UP = auto()
     """Nothing: `up --once` does not start it again."""
+    POOL = auto()
+    """With `reuse`: a task waits for a machine of its pool, or such a machine for a task."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})

@@ -17,6 +17,7 @@ from cluster_reconciler.messages.ids import (
     SwactorId,
 )
 from cluster_reconciler.messages.lives import LifeSpec
+from cluster_reconciler.messages.pools import Place
 from cluster_reconciler.messages.shape import BootSpec, LogicalNodeSpec, SwarmJoinSpec
 
 
@@ -51,6 +52,8 @@ class CreateLease(Struct, frozen=True, gc=False, tag=True):
     adopt_only: bool = False
     price_max: float = 0.0
     """US dollars per hour.  A provider whose machine costs more answers `CreateDeferred`."""
+    place: Place | None = None
+    """Of a task with `reuse`: nothing is rented, and its lease is a place on this machine."""
 
 
 @final

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster_reconciler.messages.addresses import group_of, references_in
-from cluster_reconciler.messages.ids import NodeGroupId
+from cluster_reconciler.messages.ids import POOL, NodeGroupId, pool_of
 from cluster_reconciler.messages.lifecycle import GANG_MAX, Lifecycle
 from cluster_reconciler.messages.matrix import why_no_matrix
 
@@ -31,11 +31,12 @@ def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
     if not any(
         g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout or g.matrix
         for g in groups
-    ):
+    ) and not any(g.idle_timeout for g in groups):
         return
     named = {group.group_id: group for group in groups}
     for group in groups:
-        for key, cause, remedy in (*_within(group), *_of_matrix(group), *_between(group, named)):
+        found = *_within(group), *_of_matrix(group), *_of_reuse(group, named)
+        for key, cause, remedy in (*found, *_between(group, named)):
             yield Conflict(group.group_id, key, cause, remedy)
     yield from _circle(groups)
 
@@ -80,6 +81,24 @@ def _of_matrix(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
         yield "matrix", "matrix makes tasks, and a service never ends", f"add {_MAKE_A_JOB}"
     if why := why_no_matrix(group.matrix, group.boot.env):
         yield "matrix", *why
+
+
+def _of_reuse(
+    group: "RunNodeGroupSpec", named: Mapping[NodeGroupId, "RunNodeGroupSpec"]
+) -> Iterator[tuple[str, str, str]]:
+    lifecycle, pool = lifecycle_of(group), pool_of(group.group_id)
+    if not lifecycle.reuse:
+        if group.idle_timeout:
+            remedy = "add reuse = true, or remove idle_timeout"
+            yield "idle_timeout", "only a group with reuse has idle machines", remedy
+    elif lifecycle.together:
+        yield "reuse", "the members of a gang do not take turns", "remove reuse or together"
+    elif not lifecycle.is_job:
+        yield "reuse", "a service never leaves its machine to another", f"add {_MAKE_A_JOB}"
+    elif pool in named:
+        yield "reuse", f"its machines are called {pool}, like another group", "rename that group"
+    elif group.group_id.endswith(POOL):
+        yield "reuse", f"only the machines of a group have a name with {POOL}", "rename the group"
 
 
 def _between(

@@ -48,3 +48,12 @@ def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
 def identity_in(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
     """How its provider knows the attempt in this slot, which may be a `surplus_id`."""
     return AttemptIdentity(run_id, LogicalNodeId(slot.removesuffix(f"~{attempt}")), attempt)
+
+
+POOL = ".pool"
+"""It follows the name of a group in that of its pool.  No group with `reuse` may end with it."""
+
+
+def pool_of(group: str) -> NodeGroupId:
+    """The name of this group's pool.  See `pools.py`."""
+    return NodeGroupId(group + POOL)

@@ -63,6 +63,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The age of the copied files at which newer ones are copied.  None: `CHECKPOINT_EVERY`."""
     summary: str = ""
     """The one of `outputs` that is a JSON file with the job's numbers."""
+    reuse: bool = False
+    """The tasks take turns on the machines of a pool.  See `pools.py`."""
 
     def __hash__(self) -> int:
         """It was released as hashable, which `inputs` is not."""

@@ -81,6 +81,8 @@ class LeaseDestroyed(Struct, frozen=True, gc=False, tag=True):
     confirmed: bool = True
     requested_for: timedelta = timedelta(0)
     """If it is still there: how long ago its end was requested for the first time."""
+    spoiled: str = ""
+    """If it is still there: why this place can only go with its machine."""
 
 
 OperationOutcome = (

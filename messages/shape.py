@@ -31,6 +31,7 @@ from cluster_reconciler.messages.ids import (
     ProviderKind,
     RoleId,
     RunId,
+    pool_of,
 )
 from cluster_reconciler.messages.matrix import Row, Rows, extended, indexes_in
 from cluster_reconciler.messages.money import Budget, faults_of_budget
@@ -147,6 +148,9 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     this replaces nothing."""
     matrix: Rows = ()
     """The variables of each task, for a job whose tasks differ.  `count` is their number."""
+    idle_timeout: timedelta | None = None
+    """With `reuse`: how long a machine without a task is kept.  Default: not at all.  A change of
+    this replaces nothing."""
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -167,6 +171,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             replace_after: timedelta | None = ...,
             gather_timeout: timedelta | None = ...,
             matrix: Sequence[Mapping[str, str]] = ...,
+            idle_timeout: timedelta | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -177,6 +182,16 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     def at_once(self) -> int:
         """How many of its nodes may have a machine at the same time."""
         return min(self.count, self.parallel or self.count)
+
+    @property
+    def pool(self) -> "RunNodeGroupSpec | None":
+        """With `reuse`: the group of its machines.  Their specs are those of its tasks, so that a
+        provider gives them the same timers.  Even an empty setup brings the files there."""
+        if (job := self.boot.lifecycle) is None or not job.reuse:
+            return None
+        job = replace(job, setup=job.setup or "true", restart_on="same-machine")
+        own = replace(self, group_id=pool_of(self.group_id), count=self.at_once)
+        return replace(own, boot=replace(self.boot, lifecycle=job), matrix=(), after=())
 
 
 _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)
@@ -254,7 +269,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
         """The nodes by id, also the stopped ones.  Raises `ShapeError`."""
         shape = self.canonical()
         nodes: dict[LogicalNodeId, LogicalNodeSpec] = {}
-        for group in shape.groups:
+        for group in shape.with_pools():
             for spec in shape.specs_of(group):
                 if spec.logical_node_id in nodes:
                     raise ShapeError(
@@ -263,6 +278,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
                     )
                 nodes[spec.logical_node_id] = spec
         return nodes
+
+    def with_pools(self) -> tuple[RunNodeGroupSpec, ...]:
+        """Its groups, and then their pools."""
+        return *self.groups, *filter(None, (group.pool for group in self.groups))
 
     def tasks_of(self, group: RunNodeGroupSpec) -> dict[LogicalNodeId, Row]:
         """The nodes of one of its groups in the order of their indexes, each with its values."""
@@ -328,7 +347,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
     """An order ends when its node is removed, and a restart also when its node is stopped."""
-    nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
+    nodes = {node for group in shape.with_pools() for node in shape.tasks_of(group)}
     stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
     restarts = {n: at for n, at in shape.restarts.items() if n in nodes and n not in stopped}
     return replace(
@@ -455,7 +474,7 @@ def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:
         raise ShapeError(f"{named}: repair_share must be from 0 to 1, found {group.repair_share}")
     if (most := group.max_unavailable) is not None and most < 1:
         raise ShapeError(f"{named}: max_unavailable must be at least 1, found {most}")
-    for key in ("replace_after", "gather_timeout"):
+    for key in ("replace_after", "gather_timeout", "idle_timeout"):
         time: timedelta | None = getattr(group, key)
         if time is not None and (expected := expected_time(key, time)):
             raise ShapeError(f"{named}: {key} must be {expected}, found {time.total_seconds():g} s")

@@ -8,6 +8,7 @@ from cluster_reconciler.messages.boot import BootSpec
 from cluster_reconciler.messages.ids import NodeGroupId
 from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.money import MAX_PRICE
+from cluster_reconciler.messages.pools import is_pooled
 from cluster_reconciler.messages.shape import (
     ClusterShape,
     DesiredNodeShape,
@@ -78,7 +79,8 @@ def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     shape = DesiredNodeShape(
         spec.shape.image, provider_labels=spec.shape.provider_labels, options=options
     )
-    return replace(spec, shape=shape)
+    lifecycle = spec.boot.lifecycle and replace(spec.boot.lifecycle, reuse=False)
+    return replace(spec, shape=shape, boot=replace(spec.boot, lifecycle=lifecycle))
 
 
 def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
@@ -104,6 +106,9 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     boot = spec.boot
     assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)
+    if boot.lifecycle.reuse:  # A task cannot run another setup on its place.
+        setup = boot.lifecycle.setup if is_pooled(spec) else ""
+        lifecycle = replace(lifecycle, reuse=True, setup=setup)
     kept = BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle)
     return replace(_without_options(spec, COPY, MAX_PRICE), boot=kept)
 

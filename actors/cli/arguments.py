@@ -53,6 +53,7 @@ class Options(argparse.Namespace):
     checkpoints: list[str]
     checkpoint_every: timedelta | None
     summary_file: str | None
+    reuse: bool
     outputs_to: str | None
     name: str | None
     controller: str | None
@@ -386,6 +387,7 @@ def _add_run(parser: Parser) -> None:
     many("--hosts", metavar="HOST,...", help="one node on each SSH host, in a copy of this folder")
     add("--copy", metavar="FOLDER", help="run each node in its own copy of this folder")
     add("--setup", metavar="LINE", help="run this shell command first, once on each machine")
+    add("--reuse", action="store_true", help="with --hosts: tasks take turns, and share a setup")
     add("--setup-time", type=duration, metavar="TIME", help="the limit of --setup; default: 1h")
     many("--inputs", metavar="[NAME=]PATH", help="give each node this data; may be repeated")
     many("--outputs", metavar="PATH", help="fetch this to outputs/NODE/; may be repeated")

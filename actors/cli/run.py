@@ -105,6 +105,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "retries": options.retries or None,
         "together": options.together or None,
         "parallel": options.parallel,
+        "reuse": options.reuse or None,
         "time_limit": None if limit is None else _exactly(limit),
         "gpu": options.gpu,
         "ignore_gpu_use": options.ignore_gpu_use or None,

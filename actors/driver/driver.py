@@ -67,9 +67,17 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.budget import BudgetStep, budget_step, stopped_in_time, with_doubt
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.lives.overtaken import marked, overtaken
+from cluster_reconciler.decider.lives.pools import at_turn, machine_of
 from cluster_reconciler.decider.plan import ALLOCATED, Amend
 from cluster_reconciler.decider.standstill import after_standstill, standstill
-from cluster_reconciler.decider.state import DELETING, keeps_disk, lifecycle_of, owes_outputs
+from cluster_reconciler.decider.state import (
+    DELETING,
+    is_billed,
+    keeps_disk,
+    lifecycle_of,
+    owes_outputs,
+    place_of,
+)
 from cluster_reconciler.decider.stop_order import NO_ORDER, awaited_until, with_wait_limit
 from cluster_reconciler.messages import (
     ClusterShape,
@@ -445,7 +453,7 @@ class Driver:
         elif step is BudgetStep.GIVE_UP:
             for node_id, node in self.state.nodes.items():
                 is_owed = node.intent is DELETING and owes_outputs(node)
-                if is_owed and node.bill and not keeps_disk(node):
+                if is_owed and is_billed(node) and not keeps_disk(node):
                     self._outputs.append(Tell(NodeObserved(node_id, node.attempt, NO_MONEY)))
 
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:
@@ -509,6 +517,15 @@ class Driver:
         if self._guard:
             self._guard.change(node_id, old, node, (next_before, following))
         self._outputs += self._history.events(node_id, old, node, self._now, cause)
+        if old and node and (place_of(old) is None) != (place_of(node) is None):
+            self._note_turn(old, node)
+
+    def _note_turn(self, old: ManagedNode, task: ManagedNode) -> None:
+        """The task has got or lost its place."""
+        if machine := machine_of(task if place_of(task) else old, self.state):
+            machine, cost = at_turn(machine, task, self._now)
+            self._put(machine.record.logical_node_id, machine)
+            self._history.add_cost(task.record.logical_node_id, cost)
 
     def _differs(self, how: str) -> None:
         self._tell(EventKind.WARNING, how)

@@ -18,6 +18,7 @@ from cluster_reconciler.decider.lives.hosts import (
 from cluster_reconciler.decider.lives.results import is_current
 from cluster_reconciler.decider.state import hardware_of, is_live
 from cluster_reconciler.messages import LogicalNodeId, NodeAttemptId, NodeGroupId
+from cluster_reconciler.messages.pools import is_pool, served_by
 
 
 class _Avoided(Struct, frozen=True):
@@ -45,7 +46,7 @@ class Hosts:
             return
         if (judge := self._judges.get(group)) is None:
             judge = self._judges[group] = Judge({})
-        judge.note(node_id, (old and old.life) or Life(), life)
+        judge.note(node_id, _evidence(old) if old else Life(), _evidence(new))
         judge.due.add(node_id)
         self._changed.add(group)
 
@@ -74,7 +75,7 @@ class Hosts:
         lives: dict[NodeGroupId, dict[LogicalNodeId, Life]] = {name: {} for name in self._avoided}
         for node_id, node in state.nodes.items() if desired.lives else ():
             if node.life is not None and _counts(node, node.life, desired):
-                lives.setdefault(node.record.group_id, {})[node_id] = node.life
+                lives.setdefault(node.record.group_id, {})[node_id] = _evidence(node)
         self._judges = {group: Judge(some) for group, some in lives.items()}
         self._desired, self._changed = desired, {*lives}
 
@@ -82,11 +83,13 @@ class Hosts:
         self, state: ClusterState, desired: ExpandedShape
     ) -> list[tuple[ManagedNode, str]]:
         """The new values of the jobs that go to another host, each with the cause."""
-        found = []
+        found: list[tuple[ManagedNode, str]] = []
         changed, self._changed = self._changed, set()
         for group in sorted(changed):
             judge, avoided = self._judges[group], self._avoided[group]
             due, judge.due = judge.due, set()
+            if avoided and group in desired.pools:
+                found += _leaving(desired.members[desired.pools[group]], avoided, state)
             for node_id in sorted(due):
                 node = state.nodes.get(node_id)
                 if node is None or (life := node.life) is None or node_id not in desired.nodes:
@@ -127,12 +130,31 @@ class Hosts:
         group = node.record.group_id
         judge = self._judges.get(group)
         own = judge.doubted(node.life) if judge and node.life else ()
-        return frozenset((*self._avoided.get(group, ()), *own))
+        for_tasks = self._avoided.get(served_by(group), ()) if is_pool(node.record.desired) else ()
+        return frozenset((*self._avoided.get(group, ()), *for_tasks, *own))
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
         """For any thread."""
         judges = self._judges.copy().items()
         return [g for g, judge in judges if host in self._avoided.get(g, ()) or judge.doubts(host)]
+
+
+def _evidence(node: ManagedNode) -> Life:
+    """The setup is all the work of a pool's node."""
+    life = node.life or Life()
+    return replace(life, is_setup=False) if is_pool(node.record.desired) else life
+
+
+def _leaving(
+    pool: Collection[LogicalNodeId], avoided: dict[str, _Avoided], state: ClusterState
+) -> Iterator[tuple[ManagedNode, str]]:
+    """The machines of a pool on the hosts that its tasks avoid.  A task that has one keeps it."""
+    for node in filter(None, map(state.nodes.get, pool)):
+        life, host = node.life or Life(), hardware_of(node)
+        is_avoided = host in avoided and node.attempt < avoided[host].since
+        if is_avoided and is_live(node) and not life.leaves:
+            leaving = replace(life, leaves=True)
+            yield replace(node, life=leaving), why_leaving(life, leaving, host)
 
 
 def _counts(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:

@@ -22,7 +22,13 @@ from cluster_reconciler.decider.account import Account, Bill
 from cluster_reconciler.decider.lives.gathering import taken_over
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.rules import LifeRules
-from cluster_reconciler.decider.state import FIRST_SEQUENCE, LEASE_REQUESTED, Gathering, RetryState
+from cluster_reconciler.decider.state import (
+    FIRST_SEQUENCE,
+    LEASE_REQUESTED,
+    Gathering,
+    RetryState,
+    place_of,
+)
 from cluster_reconciler.messages import (
     LogicalNodeId,
     LogicalNodeSpec,
@@ -31,6 +37,7 @@ from cluster_reconciler.messages import (
     OperationId,
 )
 from cluster_reconciler.messages.addresses import Addresses
+from cluster_reconciler.messages.pools import is_pooled
 
 
 class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -123,6 +130,8 @@ def _first_node(
         trial_time=one.trial_time,
         life=one.life or fresh.life,
     )
+    if is_pooled(spec) and place_of(node) is None:  # Its place is stored before its create.
+        node = replace(fresh, life=node.life, next_operation_sequence=node.next_operation_sequence)
     if one.ending:
         about = spec.logical_node_id, one.attempt
         node = replace(node, retry=RetryState()) if one.is_gone else node

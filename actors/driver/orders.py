@@ -97,6 +97,7 @@ def _with_order(
         else:
             present = nodes & state.nodes.keys()
             asked |= {n for n in present if _is_meant(order, state.nodes[n], shape)}
+            asked |= _failed_machines(nodes, state, desired)
     restarts = {
         node_id: attempt
         for node_id, attempt in shape.restarts.items()
@@ -112,6 +113,15 @@ def _with_order(
             lives.pop(node_id, None)
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
     return expand_shape(shape, desired), f"asked to {order.verb} {listed(order.names)}"
+
+
+def _failed_machines(
+    tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
+) -> set[LogicalNodeId]:
+    """The nodes of their pools whose setup has failed for good.  The order is for these too."""
+    pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
+    nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
+    return {one.record.logical_node_id for one in nodes if one and one.life and one.life.result}
 
 
 def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:

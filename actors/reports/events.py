@@ -193,7 +193,8 @@ class NodeHistory:
         self.restarts: dict[LogicalNodeId, int] = {}
         self.exit_codes: dict[LogicalNodeId, int] = {}
         self.costs: dict[LogicalNodeId, float] = {}
-        """Of its machines that are gone: its part of `Account.closed`."""
+        """Of its machines that are gone: its part of `Account.closed`.  A task with `reuse` has a
+        share of its pool's."""
         self.totals: Counter[tuple[NodeGroupId, EventKind]] = Counter()
         """The restarts, failures and job results of each group, also of its removed nodes."""
 
@@ -201,6 +202,11 @@ class NodeHistory:
         """Forget the others, since a program may make up new groups for ever."""
         for key in [key for key in self.totals if key[0] not in groups]:
             del self.totals[key]
+
+    def add_cost(self, node_id: LogicalNodeId, cost: float | None) -> None:
+        """Of a machine that is gone, or of a task's turn on one."""
+        if cost is not None:
+            self.costs[node_id] = round(self.costs.get(node_id, 0.0) + cost, 6)
 
     def events(
         self,
@@ -212,7 +218,7 @@ class NodeHistory:
     ) -> list[ClusterEvent]:
         """Note a node's change, and return its events."""
         if old and old.bill and old.bill.is_certain and new and new.bill is None:
-            self.costs[node_id] = round(self.costs.get(node_id, 0.0) + old.bill.cost(at), 6)
+            self.add_cost(node_id, old.bill.cost(at))
         if new is None:
             self.costs.pop(node_id, None)
             self.failures.pop(node_id, None)

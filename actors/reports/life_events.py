@@ -16,6 +16,7 @@ from cluster_reconciler.decider.state import is_live, is_unread, lifecycle_of
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import EndCause, Fetched, Fetching, NotFetched, Step
 from cluster_reconciler.messages.matrix import row_text
+from cluster_reconciler.messages.pools import Place
 from cluster_reconciler.messages.uncoded import is_wall_time, repeats_cause
 
 
@@ -62,8 +63,17 @@ def life_events(
             yield News(EventKind.GIVEN_UP, f"failed{task}, and is not tried again: {cause}")
     if now.saved_at and now.saved_to != was.saved_to:
         yield News(EventKind.PROGRESS, f"copied its checkpoints to {now.saved_to}", Step.SAVED)
+    if now.place and now.place != was.place:
+        yield _placed(now.place)
     if now.fetch != was.fetch:
         yield from _fetch(node, now)
+
+
+def _placed(place: Place) -> News:
+    if not place.spoiled:
+        return News(EventKind.STAGE, f"it has its turn on {place.node}")
+    text = f"the machine of {place.node} takes no further task: {place.spoiled}"
+    return News(EventKind.PROGRESS, text)
 
 
 def _is_told(was: Ending | None, now: Ending) -> bool:

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.gathering import ASKS, ends_at, members_with
 from cluster_reconciler.decider.lives.groups import Condition, GangStep, Groups
+from cluster_reconciler.decider.lives.pools import Pool, idle_until
 from cluster_reconciler.decider.lives.results import Result, results_of
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
@@ -35,6 +36,8 @@ from cluster_reconciler.messages import (
     NotFetched,
     WaitKind,
 )
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 
 
 class Lives:
@@ -59,6 +62,7 @@ class Lives:
         )
         self._results = results_of(resting, desired, now)
         """A result shows once the job's machine is gone."""
+        self._pools = {g: Pool.of(g, self.groups, state, desired) for g in desired.pools}
         self._gatherings = state.gatherings or {}
         self._late: dict[NodeGroupId, str] = {}
         self._named: dict[tuple[NodeGroupId, Condition], str] = {}
@@ -70,14 +74,18 @@ class Lives:
         life = (node and node.life) or Life()
         has = self.groups.members[group].get(node_id, frozenset())
         found: dict[str, Any] = {"is_job": bool(lifecycle and lifecycle.is_job)}
+        if lifecycle and lifecycle.reuse and served_by(group) != group:
+            found = {"is_pool": True, "ready": Condition.WARM in has}
+        elif life.place is not None:
+            found["runs_on"] = life.place.node
         if result := self._results.get(node_id):
             found["result"], found["verdict"] = str(result.outcome), error_of(result)
             found["last_error"], found["cost"] = None, self._costs.get(node_id)
         elif self._is_skipped(group, has):
-            found |= {"result": "skipped", "verdict": f"{self._skipped[group]} has failed"}
+            found |= {"result": "skipped", "verdict": self._why_skipped(self._skipped[group])}
         else:
             found["phase"] = self._phase(node, life, group, has)
-        if life.end is not None:
+        if life.end is not None and "is_pool" not in found:
             found["duration"] = life.duration
             if (code := life.exit_code) is not None:
                 found["exit_code"] = code
@@ -89,6 +97,12 @@ class Lives:
             found["missing_outputs"] = lifecycle.without_summary(life.fetch.missing)
             found["is_torn"] = life.is_torn
         return found | self._versions.fields(node) if node else found
+
+    def _why_skipped(self, blamed: NodeGroupId) -> str:
+        if self._desired.pools.get(served_by(blamed)) != blamed:
+            return f"{blamed} has failed"
+        results = filter(None, map(self._results.get, self._desired.members[blamed]))
+        return f"no machine of {blamed} could be set up: {next(map(error_of, results), '')}"
 
     def _is_skipped(self, group: NodeGroupId, has: frozenset[Condition]) -> bool:
         return group in self._skipped and Condition.WANTED in has and has.isdisjoint(_HAS_BEGUN)
@@ -124,6 +138,8 @@ class Lives:
                 asking = self._members(group, Condition.WANTED, without=gathering.released)
                 return wait_of_released(gathering, self._desired.lives[group], asking)
             return self._between_lives(node, life)
+        if wait := self._in_pool(node, life):
+            return wait
         if node.intent is DELETING:
             return self._fetch(node, life)
         if life.runs and life.is_setup and life.began_at and node.active_bootstrap is not None:
@@ -132,6 +148,25 @@ class Lives:
         if is_idle and is_live(node) and node.record.connection is not None:
             return self._between_lives(node, life)
         return None
+
+    def _in_pool(self, node: ManagedNode, life: Life) -> Wait | None:
+        spec, name, group = node.record.desired, node.record.logical_node_id, node.record.group_id
+        if life.place is not None and life.place.spoiled:
+            return Wait(f"the end of the machine of {life.place.node}")
+        if is_pooled(spec) and life.place is None and is_live(node):
+            return Wait(f"a machine of {self._desired.pools.get(group)}", None, WaitKind.POOL)
+        if (
+            not is_pool(spec)
+            or not is_live(node)
+            or not (pool := self._pools.get(served_by(group)))
+        ):
+            return None
+        if task := pool.tasks.get(name):
+            return Wait(f"the end of {task.record.logical_node_id}", None, WaitKind.POOL)
+        if Condition.PREPARED not in self.groups.members[group][name]:
+            return None
+        until = None if name in pool.needed else idle_until(node, self._desired)
+        return Wait("a task, or it is given back (idle_timeout)", until, WaitKind.POOL)
 
     def _queue(self, group: NodeGroupId) -> Wait | None:
         if jobs := self.groups.awaited_jobs(group, self._desired):
@@ -192,7 +227,14 @@ class Lives:
         if not self.groups.total[Condition.FAILED]:
             return None
         nodes = self._state.nodes
-        failed = (name for name, one in self._results.items() if one.outcome is JobResult.FAILED)
+        failed = [name for name, one in self._results.items() if one.outcome is JobResult.FAILED]
+        # A pool has failed only if its tasks are skipped.
+        blamed = {*self._skipped.values()}
+        failed = [
+            n for n in failed if not is_pool(nodes[n].record.desired) or group_of(n) in blamed
+        ]
+        if not failed:
+            return None
         name = min(failed, key=lambda name: (_failed_at(nodes[name]) or self._now, name))
         result = self._results[name]
         names_its_node = type(result.cause) is str and lifecycle_of(nodes[name]).together

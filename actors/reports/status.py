@@ -167,6 +167,10 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """Of a job with a result: the estimate for all its machines, in US dollars."""
     values: dict[str, str] = {}
     """Its row of the group's `matrix`."""
+    is_pool: bool = False
+    """It holds a machine for the tasks of a group with `reuse`, and is neither job nor service."""
+    runs_on: LogicalNodeId | None = None
+    """Of such a task: the node whose machine it has now."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
@@ -312,7 +316,16 @@ def _shown(state: ClusterState, desired: ExpandedShape) -> list[LogicalNodeId]:
         if state.nodes[n].record.stage is NodeStage.DESTROYED
     }
     present = state.nodes.keys() - gone
-    return sorted(present | desired.nodes.keys() | desired.stopped.keys(), key=_natural)
+    shown = present | desired.nodes.keys() | desired.stopped.keys()
+    pools = (name for pool in desired.pools.values() for name in desired.members[pool])
+    spare = {name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name))}
+    return sorted(shown - spare, key=_natural)
+
+
+def _is_spare(node: ManagedNode | None) -> bool:
+    """Whether a pool's node has neither a machine nor a failure to show."""
+    is_gone = node is None or node.record.stage is NodeStage.DESTROYED
+    return is_gone and not (node and (node.retry.restart_at or (node.life and node.life.result)))
 
 
 def _with_lives_and_stops(

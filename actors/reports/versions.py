@@ -7,6 +7,7 @@ from typing import Any
 from cluster_reconciler.decider import ExpandedShape, ManagedNode
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.messages import BootSpec, Lifecycle
+from cluster_reconciler.messages.pools import is_pool
 
 
 class Versions:
@@ -20,7 +21,7 @@ class Versions:
     def fields(self, node: ManagedNode) -> dict[str, Any]:
         """Those that `NodeStatus` and `NodeView` have for this.  Nothing is compared with the shape
         of a drain, which has no groups."""
-        if (life := node.life) is None:
+        if (life := node.life) is None or is_pool(node.record.desired):
             return {}
         spec = node.record.desired
         command = self._digest(spec.boot, spec.shape.image) if life.has_succeeded else ""

@@ -141,6 +141,8 @@ def refuse_unable_providers(shape: ClusterShape, providers: Iterable[Provider]) 
                 f"{about} cannot run jobs or restart a command on its machine; "
                 "give it the method stop_command (RunsLives), or use another provider"
             )
+        if lifecycle.reuse and can.pools is None:
+            raise ShapeError(f"{about} cannot let tasks take turns on a machine; remove reuse")
         if lifecycle.outputs and can.outputs is None:
             raise ShapeError(
                 f"{about} cannot fetch outputs; "

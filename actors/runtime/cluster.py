@@ -77,6 +77,7 @@ from cluster_reconciler.messages import (
     WaitKind,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.pools import served_by
 from cluster_reconciler.messages.spec_changes import code_that_stays
 
 SAFETY_TICK = timedelta(seconds=30)
@@ -333,7 +334,8 @@ class Cluster:
 
     def rerun_failed(self, nodes: str | Iterable[str] | None = None) -> None:
         """Run the jobs again that have failed, with the latest code.  `nodes`: only among these."""
-        failed = {n.group: None for n in self.status(details=False).nodes if n.result == "failed"}
+        present = self.status(details=False).nodes
+        failed = {served_by(n.group): None for n in present if n.result == "failed"}
         if nodes is not None or failed:
             self._order_with_code(OrderNodes("rerun", _names(failed if nodes is None else nodes)))
 

@@ -80,9 +80,10 @@ class TimeLimit:
         if not self.is_default:
             return True
         later = {group.group_id for group in shape.groups if group.after}
-        services = (node for node in awaited_nodes(status) if node.desired and not node.is_job)
+        awaited = (node for node in awaited_nodes(status) if node.desired)
         return any(
-            not (node.phase or node.node in self._were_ready or node.group in later)
+            not (node.is_job or node.is_pool)
+            and not (node.phase or node.node in self._were_ready or node.group in later)
             and node.wait_kind not in FOR_GPUS
-            for node in services
+            for node in awaited
         )

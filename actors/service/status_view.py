@@ -105,7 +105,9 @@ def awaited_nodes(status: ClusterStatus, views: Sequence[NodeView] = ()) -> list
 def summary(status: ClusterStatus) -> str:
     """Return a text such as `3 of 5 nodes are running, 1 starting, 1 restarting`."""
     if jobs := [node for node in status.nodes if node.is_job]:
-        services = Counter(state_word(node) for node in status.nodes if not node.is_job)
+        services = Counter(
+            state_word(node) for node in status.nodes if not (node.is_job or node.is_pool)
+        )
         beside = ", ".join(f"{number} {word}" for word, number in services.items())
         return tally(map(state_word, jobs)) + (f"; services: {beside}" if beside else "")
     others = Counter(map(state_word, status.nodes))
@@ -163,4 +165,6 @@ def _view(node: NodeStatus) -> NodeView:
         checkpoint_at=node.checkpoint_at,
         is_torn=node.is_torn,
         values=node.values,
+        is_pool=node.is_pool,
+        runs_on=node.runs_on,
     )

@@ -594,5 +594,5 @@ class Supervisor:
 
 
 def _is_job(node: str, shape: ClusterShape) -> bool:
-    lifecycles = (g.boot.lifecycle for g in shape.groups if g.group_id == group_of(node))
+    lifecycles = (g.boot.lifecycle for g in shape.with_pools() if g.group_id == group_of(node))
     return any(one and one.is_job for one in lifecycles)

@@ -218,6 +218,8 @@ def version_of(stored: Stored) -> int:
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
     if stored.shape.rows or any(one.checkpoints or one.checkpoint_every for one in lifecycles):
         return 5
+    if any(one.reuse for one in lifecycles):
+        return 5
     if any(boot.env_file for boot in boots) or any(e.inputs or e.setup_time for e in lifecycles):
         return 5
     if any(boot.before_stop for boot in boots):

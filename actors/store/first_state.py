@@ -42,6 +42,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.ids import surplus_id
 from cluster_reconciler.messages.lives import ANY_LIFE
+from cluster_reconciler.messages.pools import is_pool, is_pooled
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, code_that_stays
 
 RESERVED_IDS = 1_000
@@ -158,7 +159,7 @@ def first_state(
                 slot = surplus_id(node_id, node.attempt)
                 node = replace(node, spec=spec_for(slot, node.spec), ending=True)
             slots[slot], taken[node.attempt] = node, one
-        if one.lease is not None:
+        if one.lease is not None and not is_pooled(node.spec):
             found.setdefault(_fate(one, listing, wanted.get(slot)), []).append(node_id)
     if stored is not None and expanded.followers:
         slots |= _overtaken(slots, expand_shape(stored.shape, expanded), expanded)
@@ -287,6 +288,7 @@ def _only_listed(
         )
         ending = ending or identity.attempt < latest.get(identity.node, 0)
         spec = fits or unknown_spec(identity, kind)
+        ending = ending or is_pool(spec)  # Nobody knows which task has its turn there.
         assumed = StoredAttempt(
             identity.node,
             identity.attempt,

@@ -18,6 +18,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
 )
 from cluster_reconciler.messages.matrix import Row
+from cluster_reconciler.messages.pools import is_pool
 
 
 class EarlierJob(Struct, frozen=True):
@@ -48,7 +49,7 @@ def continued(
     specs: dict[int, LogicalNodeSpec] = {}
     resting: list[StoredAttempt] = []
     for node_id, spec in (desired.nodes | _removed(desired)).items():
-        job, lifecycle = jobs.get(node_id), spec.boot.lifecycle
+        job, lifecycle = None if is_pool(spec) else jobs.get(node_id), spec.boot.lifecycle
         if job is None or job.values != spec.values or lifecycle is None or not lifecycle.is_job:
             continue
         life = Life(1, fetch=Fetched(), fetched_to=job.outputs, origin=job.origin)

@@ -123,18 +123,20 @@ def _summed_spec(spec: LogicalNodeSpec) -> Struct:
 
 
 class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
-    """Older traces do not know `price_max`."""
+    """Older traces do not know `price_max` and `place`."""
 
     spec: Struct
     adopt_only: bool
     price_max: float | None = None
+    place: object = None
 
 
 def _effect_sum(effect: PlannedEffect) -> int:
     command = effect.command
     if type(command) is CreateLease:
         spec, price = _summed_spec(command.spec), command.price_max or None
-        effect = replace(effect, command=_SummedCreate(spec, command.adopt_only, price))
+        summed = _SummedCreate(spec, command.adopt_only, price, command.place)
+        effect = replace(effect, command=summed)
     elif type(command) is StartBootstrap:
         session = replace(command.session, boot=_summed_boot(command.session.boot))
         effect = replace(effect, command=replace(command, session=session))

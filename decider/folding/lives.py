@@ -22,6 +22,7 @@ from cluster_reconciler.decider.retry import deadline_after, later
 from cluster_reconciler.decider.state import (
     ENDPOINT_KNOWN,
     ManagedNode,
+    is_billed,
     is_live,
     keeps_disk,
     lifecycle_of,
@@ -268,7 +269,7 @@ def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
     can be reached again."""
     timeout = lifecycle_of(node).fetch_timeout
     watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
-    if node.bill and watched - BILLED_AWAY_MAX >= timeout:
+    if is_billed(node) and watched - BILLED_AWAY_MAX >= timeout:
         return life
     since = life.stuck_since or now
     if later(since, timeout) < later(now, AWAY_GRACE):

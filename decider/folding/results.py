@@ -42,6 +42,7 @@ from cluster_reconciler.decider.state import (
     ManagedNode,
     PendingOperation,
     RetryState,
+    is_billed,
     is_live,
     lifecycle_of,
 )
@@ -152,6 +153,9 @@ def _success(
     if type(outcome) is LeaseDestroyed:
         if outcome.confirmed:
             return _lease_destroyed(node)
+        if outcome.spoiled and node.life and (place := node.life.place) and not place.spoiled:
+            spoiled = replace(place, spoiled=outcome.spoiled)
+            return replace(node, life=replace(node.life, place=spoiled))
         return _still_there(node, outcome.requested_for, now, retry)
     assert isinstance(outcome, LeaseAbsent | BootstrapAbsent), f"{outcome} answers no {pending}"
     if pending.kind is OperationKind.LOOKUP_ENDPOINT:
@@ -368,7 +372,7 @@ def _failure_of_cleanup(
     node = count_failure(node, error, now, retry)
     if not asks_session or error.not_run:
         return node
-    if error.is_away and node.cancel_deadline is not None and not node.bill:
+    if error.is_away and node.cancel_deadline is not None and not is_billed(node):
         # No destroy can succeed meanwhile, and the machine may know of a success.
         grace = later(node.retry.next_effect_at or now, AWAY_GRACE)
         node = replace(node, cancel_deadline=max(node.cancel_deadline, grace))

@@ -30,6 +30,7 @@ from cluster_reconciler.decider.state import (
 from cluster_reconciler.decider.steps import due, holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.pools import is_pool, is_pooled
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 
@@ -88,6 +89,14 @@ class Condition(Enum):
     """It HOLDS, and that costs money."""
     HAS_FILES = auto()
     """It HOLDS, and its command has run there."""
+    POOLED = auto()
+    """A task with `reuse` that has a place, or may get one."""
+    WARM = auto()
+    """This and the following are for the nodes of a pool.  Its machine is set up."""
+    GOES = auto()
+    """Its machine takes no further task."""
+    UNACCOUNTED = auto()
+    """Its machine was found without the stored state, so a task may run there."""
 
 
 class GangStep(Enum):
@@ -128,7 +137,7 @@ def _success_holds(node: ManagedNode, spec: LogicalNodeSpec) -> bool:
 
 def needs_setup(node: ManagedNode, life: Life) -> bool:
     """Whether the next life on this machine is the setup."""
-    return lifecycle_of(node).setup not in {"", life.set_up}
+    return lifecycle_of(node).setup not in {"", life.set_up} and not is_pooled(node.record.desired)
 
 
 def must_move(node: ManagedNode, life: Life) -> bool:
@@ -176,6 +185,8 @@ class Groups:
         """The values behind the conditions that depend on nothing else but `_desired`."""
         self._needy: set[NodeGroupId] = set()
         """The groups in which a node needs a machine."""
+        self.pooled: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
+        """The POOLED nodes of each group."""
         self.total: Counter[Condition] = Counter()
         self.changed: set[NodeGroupId] = set()
         """The groups whose counts have changed since this was last cleared."""
@@ -228,6 +239,8 @@ class Groups:
             step = 1 if condition in new else -1
             self._counts[group][condition] += step
             self.total[condition] += step
+            if condition is Condition.POOLED:
+                self.pooled[group] ^= {node_id}
         self.changed.add(group)
         is_needy = self._counts[group][Condition.NEEDS_MACHINE]
         (self._needy.add if is_needy else self._needy.discard)(group)
@@ -265,14 +278,20 @@ class Groups:
         return bool(counts[Condition.HAS_PROGRESS] and counts[Condition.WAS_PREEMPTED])
 
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
-        """Those in the group's `after` that have not succeeded."""
+        """Those in the group's `after` that have not succeeded, and its pool if the setup has
+        failed for good on all its nodes."""
         after = desired.lives[group].after if group in desired.lives else ()
         return [
+            pool for pool in [desired.pools.get(group)] if pool and self._is_dry(pool, desired)
+        ] + [
             job
             for job in after
             if self.count(job, Condition.SUCCEEDED) + self._left_out(job, desired)
             < desired.lives[job].count
         ]
+
+    def _is_dry(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
+        return 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
 
     def _left_out(self, job: NodeGroupId, desired: ExpandedShape) -> int:
         """How many failures later steps overlook.  Never all: they would have nothing to use."""
@@ -311,7 +330,7 @@ class Groups:
         """Whether there are jobs, and each has ended or is skipped."""
         if self.total[Condition.AT_WORK] or not self.total[Condition.CONCLUDED]:
             return False  # Most passes end here, without a look at each group.
-        jobs = [g for g in desired.lives.values() if g.boot.lifecycle and g.boot.lifecycle.is_job]
+        jobs = [g for g in desired.shape.groups if g.boot.lifecycle and g.boot.lifecycle.is_job]
         skipped = self.skipped(desired)
         return any(job.count for job in jobs) and all(
             self.count(job.group_id, Condition.SUCCEEDED)
@@ -327,7 +346,8 @@ def _conditions(
 ) -> list[Condition]:
     node, spec = observed.nodes.get(node_id), desired.nodes.get(node_id)
     if node is None:
-        return [Condition.WANTED, Condition.NEEDS_MACHINE, Condition.LACKS]
+        is_spare = spec is not None and is_pool(spec)  # `pools.py` says if it needs a machine.
+        return [Condition.WANTED, *(() if is_spare else (Condition.NEEDS_MACHINE, Condition.LACKS))]
     life, is_gone = node.life or Life(), node.record.stage is DESTROYED
     wanted, lifecycle = spec or desired.stopped.get(node_id), spec.boot.lifecycle if spec else None
     outdated = wanted is None or is_outdated(node, wanted, desired)
@@ -363,6 +383,10 @@ def _conditions(
         Condition.FAILED: rests and life.outcome is JobResult.FAILED,
         Condition.LEFT_OUT: rests and life.outcome is JobResult.FAILED and spec is None,
     }
+    if is_pool(spec or node.record.desired):
+        facts |= _of_a_pool(node, life, desired, now, outdated=outdated)
+    if is_pooled(node.record.desired):
+        facts[Condition.POOLED] = not is_gone
     if spec is not None and life.result is None and lifecycle_of(node).together:
         count = desired.lives[spec.group_id].count if spec.group_id in desired.lives else 0
         facts |= {
@@ -383,6 +407,25 @@ def _conditions(
         }
     found = [condition for condition, holds in facts.items() if holds]
     return found + _holding(node, has_machine) if lifecycle and lifecycle.together else found
+
+
+def _of_a_pool(
+    node: ManagedNode, life: Life, desired: ExpandedShape, now: datetime, *, outdated: bool
+) -> dict[Condition, bool]:
+    spec, is_gone = desired.nodes.get(node.record.logical_node_id), node.record.stage is DESTROYED
+    goes = not is_gone and (not is_live(node) or must_leave(node, life, desired))
+    is_warm = spec is not None and not (is_gone or goes or needs_setup(node, life))
+    is_kept_idle = spec is not None and is_warm and desired.lives[spec.group_id].idle_timeout
+    is_prepared = spec is not None and is_warm and _is_prepared(node, life, spec, now)
+    return {
+        Condition.NEEDS_MACHINE: False,
+        Condition.AT_WORK: not (is_gone or is_kept_idle),
+        Condition.UNSETTLED: not (is_warm or (is_gone and (spec or is_kept(node, desired)))),
+        Condition.WARM: is_warm,
+        Condition.PREPARED: is_prepared and not outdated,
+        Condition.GOES: goes,
+        Condition.UNACCOUNTED: life.has_run and not is_gone,
+    }
 
 
 def _holding(node: ManagedNode, has_machine: bool) -> list[Condition]:

@@ -36,6 +36,7 @@ from cluster_reconciler.decider.lives.groups import (
     must_move,
     needs_setup,
 )
+from cluster_reconciler.decider.lives.pools import Pool, idle_until, machine_of
 from cluster_reconciler.decider.lives.results import result_to_record
 from cluster_reconciler.decider.node import is_steady, reconcile_node
 from cluster_reconciler.decider.plan import (
@@ -43,8 +44,10 @@ from cluster_reconciler.decider.plan import (
     Amend,
     BeginDelete,
     Conclude,
+    Dispatch,
     EndLife,
     ExpandedShape,
+    Insert,
     NextLife,
     NodeDecision,
     Restart,
@@ -55,12 +58,15 @@ from cluster_reconciler.decider.state import (
     ClusterState,
     ManagedNode,
     is_asked_to_move,
+    is_live,
     is_released,
     lifecycle_of,
     outputs_folder,
     owes_outputs,
+    place_of,
 )
 from cluster_reconciler.messages import (
+    CreateLease,
     FetchOutputs,
     Lifecycle,
     LogicalNodeId,
@@ -69,6 +75,7 @@ from cluster_reconciler.messages import (
     StopCommand,
 )
 from cluster_reconciler.messages.lifecycle import ALL_MADE
+from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
 
 WAITS = NodeDecision()
@@ -95,10 +102,22 @@ class LifeRules:
         self._gangs: dict[NodeGroupId, _Gang] = {}
         self._inputs: dict[NodeGroupId, tuple[str, ...]] = {}
         self._shared: dict[NodeGroupId, tuple[str, ...]] = {}
+        self._pools: dict[NodeGroupId, Pool] = {}
 
     def decide(self, node_id: LogicalNodeId) -> NodeDecision:
         """The node's next step."""
         node, spec = self._observed.nodes.get(node_id), self._desired.nodes.get(node_id)
+        decision = self._by_its_life(node_id, node, spec)
+        if node is not None and is_pooled(node.record.desired):
+            return self._in_turn(node, decision)
+        about = spec or self._observed.nodes[node_id].record.desired
+        if is_pool(about):
+            return self._of_a_pool(node, about, decision)
+        return decision
+
+    def _by_its_life(
+        self, node_id: LogicalNodeId, node: ManagedNode | None, spec: LogicalNodeSpec | None
+    ) -> NodeDecision:
         if node is None or node.life is None:
             assert spec is not None, f"{node_id} has no lives"
             return self._without_life(node, spec)
@@ -120,6 +139,50 @@ class LifeRules:
         if life.runs:
             return self._running(node, life, spec)
         return self._stop(node, life) if life.may_run else self._quiet(node, life, spec)
+
+    # -- with `reuse`: what becomes of the step that the node would take alone ---------------------
+
+    def pool(self, group: NodeGroupId) -> Pool:
+        """Of this group of tasks."""
+        if group not in self._pools:
+            self._pools[group] = Pool.of(group, self._groups, self._observed, self._desired)
+        return self._pools[group]
+
+    def _in_turn(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
+        group, action = task.record.group_id, alone.action
+        if (place := place_of(task)) is not None:
+            return WAITS if place.spoiled and machine_of(task, self._observed) else alone
+        if (
+            type(action) is not Dispatch
+            or type(command := action.effect.command) is not CreateLease
+        ):
+            return alone
+        if offer := self.pool(group).offers.get(action.node):
+            return steps.dispatch(task, replace(command, place=offer))
+        if self._groups.awaited_jobs(group, self._desired):
+            return steps.begin_delete(task, None, self._now)
+        return WAITS
+
+    def _of_a_pool(
+        self, node: ManagedNode | None, spec: LogicalNodeSpec, alone: NodeDecision
+    ) -> NodeDecision:
+        pool, name, action = self.pool(served_by(spec.group_id)), spec.logical_node_id, alone.action
+        if type(action) is Insert or type(action) is Restart:
+            return alone if name in pool.needed else steps.NOTHING
+        if node is None or node.life is None:
+            return alone
+        if (task := pool.tasks.get(name)) is not None:
+            if (place := place_of(task)) and place.spoiled:
+                return steps.begin_delete(node, spec, self._now) if is_live(node) else alone
+            # After a takeover its lease is found first.  The task's own calls judge the machine.
+            return self._by_the_table(node) if node.record.lease is None else WAITS
+        if type(action) is NextLife and not action.is_setup:
+            alone = WAITS
+        if name in pool.needed or not is_live(node) or isinstance(action, BeginDelete | Conclude):
+            return alone
+        if (until := idle_until(node, self._desired)) is None or until <= self._now:
+            return steps.begin_delete(node, spec, self._now)
+        return NodeDecision(alone.action, min(until, alone.requeue_at or until))
 
     # -- by the node's state ----------------------------------------------------------------------
 
@@ -266,6 +329,8 @@ class LifeRules:
         group, is_setup = desired.lives[spec.group_id], needs_setup(node, life)
         tries = life.tries - (is_excused(node, life) and not is_setup)
         start = _Gang(life.number, tries, life.code, (), None)
+        if is_pool(spec):  # Its setup is for the tasks that come next.
+            start = replace(start, code=desired.shape.code.get(served_by(spec.group_id), ""))
         if lifecycle_of(node).together and not is_setup:
             start = self._gang(spec.group_id)
         references = desired.references.get(spec.group_id, ())

@@ -7,6 +7,7 @@
     ROOT/NAME/held        locked by each agent that wants the directory
     ROOT/NAME/until.json  how long it stays taken after its last agent has left
     ROOT/NAME/busy        locked while files are unpacked or removed
+    ROOT/NAME/task-N/     a task that has its turn there; see `places.py`
     ROOT/next-NODE/       a directory without a node: it keeps the slot from one attempt to the next
     ROOT/ended/NAME/      the logs of a node that has failed
     ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it
@@ -39,10 +40,12 @@ from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
 from cluster_reconciler.executors.node.machine import is_locked, marked, read_record, send_signal
+from cluster_reconciler.executors.node.places import end_turn, machine_of, place_in
+from cluster_reconciler.executors.node.trees.delivery import is_folder
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Collection, Iterator
+    from typing import Any, Callable, Collection, Iterator
 
     from cluster_reconciler.executors.node.protocol import Place
 
@@ -83,6 +86,11 @@ class NodeDirectories:
         """The folder in which its commands start."""
         return os.path.join(self.root, name, "work")
 
+    def user_of(self, name: str) -> str:
+        """The directory of the task that has its turn in this one, or else this one."""
+        place = place_in(self.folder(name))
+        return name if place is None else f"{name}/{place}"
+
     def has_lived(self, name: str) -> bool:
         """Whether a life has begun there."""
         return os.path.lexists(os.path.join(self.root, name, LIFE_FILE))
@@ -90,7 +98,7 @@ class NodeDirectories:
     def age(self, name: str) -> float:
         """The seconds since it was made; 0 if it does not exist."""
         with suppress(OSError):
-            made = os.stat(os.path.join(self.root, name, RECORD_FILE)).st_mtime
+            made = os.stat(os.path.join(self.root, machine_of(name), RECORD_FILE)).st_mtime
             return max(0.0, time.time() - made)
         return 0.0
 
@@ -223,14 +231,14 @@ class NodeDirectories:
         `keep`: also a working folder with outputs that were not fetched.  The answer has its new
         path as `kept`, or else, as `lost`, some of the files that the command has made.
         """
-        folder = self.folder(name)
+        folder, user = self.folder(name), self.user_of(name)
         answer: dict[str, Any] = {}
         with suppress(OSError):
-            self._keep_logs(name)
+            self._keep_logs(user)
         with suppress(FileNotFoundError), self.in_use(name):
-            if keep and is_worth_keeping(folder, self.work(name), self.folder(KEPT)):
-                answer["kept"] = self._keep(name)
-            answer["lost"] = left_behind(folder, self.work(name))
+            if keep and is_worth_keeping(self.folder(user), self.work(name), self.folder(KEPT)):
+                answer["kept"] = self._keep(name, partial(os.rename, self.work(name)))
+            answer["lost"] = left_behind(self.folder(user), self.work(name))
             _remove_tree(self.work(name))  # Its record goes last.
             os.unlink(os.path.join(folder, RECORD_FILE))
         _remove_tree(folder)
@@ -238,23 +246,53 @@ class NodeDirectories:
             self._sweep()
         return answer
 
+    def remove_place(self, name: str, *, keep: bool) -> dict[str, Any]:
+        """The same for the place of a stopped task.  Only the task's own files go, or are kept."""
+        folder, work = self.folder(name), self.work(machine_of(name))
+        answer: dict[str, Any] = {}
+
+        def take(path: str) -> None:
+            full = os.path.join(work, path)
+            if "kept" in answer:
+                os.makedirs(
+                    os.path.dirname(kept := os.path.join(answer["kept"], path)), exist_ok=True
+                )
+                os.rename(full, kept)
+            else:
+                (_remove_tree if is_folder(full) else os.unlink)(full)
+
+        if os.path.islink(self.work(name)):
+            with self.in_use(name):
+                if keep and is_worth_keeping(folder, work, self.folder(KEPT)):
+                    answer["kept"] = self._keep(name, os.mkdir)
+                else:
+                    answer["lost"] = left_behind(folder, work)
+                end_turn(folder, take)
+        with suppress(OSError):
+            self._keep_logs(name)
+        _remove_tree(folder)
+        with suppress(OSError):
+            self._sweep()
+        return answer
+
     def _keep_logs(self, name: str) -> None:
-        folder, ended = self.folder(name), os.path.join(self.root, ENDED, name)
+        folder, ended = self.folder(name), os.path.join(self.root, ENDED, name.replace("/", "."))
         state = self.read(name, STATE_FILE)
         if state.get("reason") and state.get("end", {}).get("code") != 0:
             os.makedirs(ended, 0o700, exist_ok=True)
             for log in (one for one in os.listdir(folder) if one.endswith(".log")):
                 os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
-    def _keep(self, name: str) -> str:
+    def _keep(self, name: str, make: Callable[[str], None]) -> str:
         """It is moved, because a later run may give a directory the same name."""
         os.makedirs(self.folder(KEPT), 0o700, exist_ok=True)
-        stem = os.path.join(self.root, KEPT, name)
+        stem = os.path.join(self.root, KEPT, name.replace("/", "."))
         names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
         path = next(itertools.filterfalse(os.path.lexists, names))
-        os.rename(self.work(name), path)
+        make(path)
         with suppress(OSError):
-            self.write(KEPT, f".{os.path.basename(path)}", self.read(name, RECORD_FILE))
+            record = self.read(machine_of(name), RECORD_FILE)
+            self.write(KEPT, f".{os.path.basename(path)}", record)
         return path
 
     def kept(self) -> dict[str, dict[str, str]]:
@@ -283,6 +321,7 @@ class NodeDirectories:
     @contextmanager
     def in_use(self, name: str) -> Iterator[None]:
         """Wait until nobody else works on its files.  Raises FileNotFoundError if it is gone."""
+        name = machine_of(name)
         with open(_lock(os.path.join(self.root, name, "busy"), fcntl.LOCK_EX), "rb", 0):
             os.stat(os.path.join(self.root, name, RECORD_FILE))
             yield

@@ -20,6 +20,7 @@ from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     FetchesOutputs,
+    LendsMachines,
     ListedLease,
     MachineOff,
     Provider,
@@ -46,6 +47,7 @@ from cluster_reconciler.messages import (
     RunId,
     SwactorId,
 )
+from cluster_reconciler.messages.pools import Place
 
 T = TypeVar("T")
 
@@ -93,6 +95,12 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         return self._call(
             "create_lease", LeaseCreated, lambda: self.provider.create_lease(self.identity, spec)
         )
+
+    def lend(self, place: Place) -> LeaseCreated:
+        """See `LendsMachines`."""
+        provider = cast("LendsMachines", self.provider)
+        self._call("create_lease", NoneType, lambda: provider.lend(self.identity, place))
+        return LeaseCreated(place.lease_of(self.kind, self.identity.attempt))
 
     def find_lease(self) -> LeaseCreated | None:
         """See `Provider`."""

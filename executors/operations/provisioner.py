@@ -38,6 +38,7 @@ from cluster_reconciler.executors.operations.session_context import (
     make_context,
     other_attempt,
 )
+from cluster_reconciler.executors.provider import MachineSpoiled
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -206,6 +207,10 @@ class Provisioner(Struct, eq=False):
 
     def _create(self, command: CreateLease) -> LeaseCreated | LeaseAbsent | CreateDeferred:
         spec, adopt_only = command.spec, command.adopt_only
+        if (place := command.place) is not None:  # That makes nothing, so it needs no look.
+            lent = _definite(lambda: self.provider.lend(place))
+            self.lease = self.lease.found(lent)
+            return lent
         if self.lease.known is not None:
             return self.lease.known
         if adopt_only or self.lease.unresolved:
@@ -252,7 +257,13 @@ class Provisioner(Struct, eq=False):
 
     def _destroy(self, handle: DestroyHandle) -> LeaseDestroyed:
         self._destroy_requested_at = self._destroy_requested_at or self.now()
-        if not _definite(lambda: self.provider.destroy_lease(handle)):
+        try:
+            is_gone = self.provider.destroy_lease(handle)
+        except CallFailed as failed:
+            if isinstance(failed.__cause__, MachineSpoiled):
+                return LeaseDestroyed(False, spoiled=mask(failed.error.reason, self.secrets))
+            raise failed.meaning(Disposition.DEFINITE) from failed
+        if not is_gone:
             return LeaseDestroyed(False, self.now() - self._destroy_requested_at)
         self.lease = self.lease.ended()
         self.session = self.session.ended()  # A session ends with its lease.

@@ -83,7 +83,7 @@ def _tell_rerun(status: RunStatus, output: Output) -> None:
 
 def _tell_late(status: RunStatus, output: Output) -> None:
     calm, done = {"stopped", "running"}, {"succeeded", "skipped"}
-    late = [n for n in status.nodes if n.state not in (done if n.is_job else calm | done)]
+    late = [n for n in status.nodes if n.state not in (calm | done if n.is_service else done)]
     late = sorted(late, key=lambda node: node.error is None)[:NAMED_MAX]
     output.data(tables.headline(status))
     if late:

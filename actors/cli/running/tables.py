@@ -117,7 +117,7 @@ def headline(status: RunStatus) -> str:
     """Such as `run training: 2 of 3 nodes are running`."""
     run = status.run
     if jobs := jobs_of(status):
-        services = [node.state == "running" for node in status.nodes if not node.is_job]
+        services = [node.state == "running" for node in status.nodes if node.is_service]
         text = tally(node.state for node in jobs)
         if run.state != "running":
             text = f"{run.state}; {text}"

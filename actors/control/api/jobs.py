@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, Run
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import ClusterShape, NodeGroupId, Step, WaitKind
 from cluster_reconciler.messages.matrix import Row
+from cluster_reconciler.messages.pools import served_by
 
 NOTHING_TO_RUN = "there is no job to run: each group has count = 0"
 PROGRESS_EVERY = timedelta(seconds=2)
@@ -100,8 +101,11 @@ def awaited_at_start(
     jobs = [node for node in nodes if node.is_job and node.node not in unwanted]
     is_crowded = any(job.machine and job.wait_kind != WaitKind.QUEUE for job in jobs)
     begun = {job.group for job in jobs if job.node in launched or _has_begun(job)}
+    begun |= {served_by(node.group) for node in nodes if node.is_pool and _has_begun(node)}
 
     def is_awaited(node: NodeView) -> bool:
+        if node.is_pool:
+            return served_by(node.group) not in begun  # Its tasks cannot tell what is wrong.
         if node.state in {"stopped", "queued"} or node.wait_kind == WaitKind.NAMED_NODES:
             return False
         if node.is_job and node.node not in unwanted:

@@ -198,6 +198,15 @@ class NodeView(Struct, frozen=True, gc=False):
     """Its row of the group's `matrix`."""
     cost: float | None = None
     """Of a job with a result: the estimate for all its machines.  None: not known."""
+    is_pool: bool = False
+    """It holds a machine for the tasks of a group with `reuse`, and is neither job nor service."""
+    runs_on: str | None = None
+    """Of such a task: the node whose machine it has now."""
+
+    @property
+    def is_service(self) -> bool:
+        """Whether it is meant to run until it is stopped."""
+        return not (self.is_job or self.is_pool)
 
     def __post_init__(self) -> None:
         if self.wait_kind is None and self.waits_for:  # It is from an older reconciler.

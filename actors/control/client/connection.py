@@ -214,7 +214,7 @@ class Connection:
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
         if run.finishes_jobs and run.file:
-            has_services = not all(node.is_job for node in self.folder.last_status().nodes)
+            has_services = any(node.is_service for node in self.folder.last_status().nodes)
             return (
                 f"no reconciler keeps run {run.name}: jobs that have started run to their end"
                 f"{f', and services {nodes}' * has_services}; "

@@ -62,7 +62,7 @@ def set_cordon(
     if request.mark == "gone":
         return moves.await_running(limit)
     there = (node for node in before.nodes if node.host in answer.marked) if before else ()
-    services = {node.node for node in there if not node.is_job and node.state == "running"}
+    services = {node.node for node in there if node.is_service and node.state == "running"}
     answer = moves.await_empty(limit)
     moves.await_services(services, limit)
     return answer
@@ -90,7 +90,7 @@ class _Moves:
             told |= {event.text for event in self._tell()}
             left = {node for host in self._answer.of_marked() for node in host.nodes}
             there = [node for node in status.nodes if node.node in left]
-            is_held = any(not node.is_job and node.state == "running" for node in there)
+            is_held = any(node.is_service and node.state == "running" for node in there)
             staying = [node for host in self._answer.of_marked() for node in host.staying]
             why = status.stalled or self._lack_of_room([*without_place(status), *staying])
             if why and (is_held or staying) and limit is None:
@@ -164,7 +164,7 @@ class _Moves:
 
 def without_place(status: RunStatus) -> list[str]:
     """The services that wait for a slot or for GPUs."""
-    return [n.node for n in status.nodes if not n.is_job and n.wait_kind in FOR_CAPACITY]
+    return [n.node for n in status.nodes if n.is_service and n.wait_kind in FOR_CAPACITY]
 
 
 def not_empty(answer: HostList) -> str:

@@ -10,6 +10,7 @@ from cluster_reconciler.decider.state import DESTROYED, is_released
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import LogicalNodeId, RunNodeGroupSpec
+from cluster_reconciler.messages.pools import is_pool
 
 
 class RunDemand:
@@ -27,11 +28,13 @@ class RunDemand:
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
         """See `Demand`."""
-        return self._desired().shape.groups
+        return [group.pool or group for group in self._desired().shape.groups]
 
     def is_idle(self, node: LogicalNodeId) -> bool:
         """See `Demand`."""
         managed = self._state().nodes.get(node)
+        if managed is not None and is_pool(managed.record.desired):
+            return False  # Its tasks need its GPUs.
         life = managed and managed.life
         return managed is not None and managed.pending is None and not (life and life.may_run)
 
@@ -42,6 +45,8 @@ class RunDemand:
             return False
         if (group := desired.lives.get(spec.group_id)) is None:
             return True
+        if is_pool(spec):
+            return False  # Nobody can tell whether tasks will need another machine.
         if managed is not None and managed.life is not None and managed.life.result is not None:
             return False
         if managed is not None and is_released(managed, self._state()):

@@ -205,7 +205,9 @@ class HostDrain:
 
     def _look_at_silence(self) -> dict[str, str]:
         """Returns a warning for each host that nodes still wait for."""
-        limits = {one.group_id: one.replace_after for one in self._driver.desired.shape.groups}
+        limits = {
+            one.group_id: one.replace_after for one in self._driver.desired.shape.with_pools()
+        }
         waiting: dict[str, list[LogicalNodeId]] = defaultdict(list)
         silent: set[AttemptIdentity] = set()
         finishing: set[str] = set()

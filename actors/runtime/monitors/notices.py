@@ -62,12 +62,17 @@ class ProviderNotices:
         """The status with the providers' waits in place of the driver's, which say less."""
         with self._lock:
             waits = {(one.node, one.attempt): told for one, told in self._waits.items()}
-        now = self._clock.now()
+        if not waits:
+            return status
+        now, lent = self._clock.now(), {node.runs_on for node in status.nodes}
+        attempts = {node.node: node.attempt for node in status.nodes}
 
         def shown(node: NodeStatus) -> NodeStatus:
-            if node.attempt is None or (node.node, node.attempt) not in waits:
+            # A provider knows only machines, and the wait is that of the task which has one.
+            key = node.runs_on or node.node, attempts.get(node.runs_on or node.node)
+            if key not in waits or node.node in lent:
                 return node
-            (wait, since), until = waits[node.node, node.attempt], node.until
+            (wait, since), until = waits[key], node.until
             if node.wait_kind is WaitKind.POLL:  # It ends with the next question, not the answer.
                 until = None
             if wait.seconds == math.inf:
@@ -82,7 +87,7 @@ class ProviderNotices:
                 unreachable=wait.unreachable,
             )
 
-        return replace(status, nodes=tuple(map(shown, status.nodes))) if waits else status
+        return replace(status, nodes=tuple(map(shown, status.nodes)))
 
 
 def _is_queued(wait: Wait) -> bool:

@@ -56,6 +56,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     RunId,
 )
+from cluster_reconciler.messages.pools import is_pooled
 
 SHORT_TIMEOUT = timedelta(seconds=5)
 """For the listings, if the file names the machines."""
@@ -181,7 +182,7 @@ def _expect(
 ) -> None:
     keeping = by_kind(providers, lambda can: can.takeover)
     for identity, spec, lease in attempts:
-        if (provider := keeping.get(spec.provider)) is None:
+        if (provider := keeping.get(spec.provider)) is None or is_pooled(spec):
             continue
         known = None if spec == unknown_spec(identity, spec.provider) else spec
         try:

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.shapes.schema.group_keys import (
     LIFECYCLE_KEYS,
     OUTPUTS_TO,
 )
-from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of
+from cluster_reconciler.actors.shapes.schema.group_spec import OWN_MACHINES, lifecycle_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, as_text, entries
 from cluster_reconciler.executors.kinds.kind import GroupTable
@@ -60,6 +60,8 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
     is_clear, had_faults = not document.has_fault_in(_DECISIVE), bool(document.faults)
     for path, group in checked.groups.items():
         _judge_group(document, checked, path)
+        if group.of_lifecycle("reuse"):
+            _judge_reuse(document, path, group, checked.providers[group.provider].kind)
         for key, cause, remedy in _idle_keys(document, path, group) if is_clear else ():
             document.conflict(place_of(document, path, key), cause, remedy)
     _judge_shared_outputs(document, checked)
@@ -156,7 +158,7 @@ def _has_such_keys(group: GroupTable) -> bool:
     is_short = not LIFECYCLE_KEYS.keys().isdisjoint(group.short)
     stays = group.kind_restarts_on == "same-machine"
     has_own = group.after or group.parallel or group.gather_timeout or group.matrix
-    return bool(is_short or stays or group.boot.lifecycle or has_own)
+    return bool(is_short or stays or group.boot.lifecycle or has_own or group.idle_timeout)
 
 
 def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
@@ -215,6 +217,18 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
         else:
             remedy = f"{own_folders}, unless each node writes files of its own"
             document.notice(of_outputs, f"{SHARED_FOLDER}; {remedy}")
+
+
+def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
+    """A value in the setup is refused on every kind, so that a trial run here shows it."""
+    setup, names = group.of_lifecycle("setup") or "", group.matrix[0] if group.matrix else ()
+    if name := next((n for n in names if re.search(rf"\$\{{?{re.escape(n)}\b", setup)), None):
+        cause = f"with reuse, one setup serves many tasks, so it gets no ${name} from matrix"
+        remedy = "move that step into the command, or remove reuse"
+        document.conflict(place_of(document, path, "setup"), cause, remedy)
+    if kind in OWN_MACHINES:
+        text = f"reuse has no effect on kind {kind}: each task gets its own folder and setup"
+        document.notice(place_of(document, path, "reuse"), text)
 
 
 def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[str, str, str]]:

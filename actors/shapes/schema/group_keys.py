@@ -109,6 +109,14 @@ class GroupKeys(TypedDict, total=False):
             replaces=False,
         ),
     ]
+    idle_timeout: Annotated[
+        Duration | None,
+        Key(
+            "With reuse: how long a machine without a task is kept for the next `up`.  Default: 0.",
+            expected=partial(expected_time, "idle_timeout"),
+            replaces=False,
+        ),
+    ]
     command: Annotated[
         PathText,
         Key(
@@ -294,6 +302,13 @@ class GroupKeys(TypedDict, total=False):
             to="boot.lifecycle.summary",
             replaces=False,
             hint='such as summary = "metrics.json"',
+        ),
+    ]
+    reuse: Annotated[
+        bool,
+        Key(
+            "The tasks of a job take turns on at most `parallel` machines, each set up once.",
+            to="boot.lifecycle.reuse",
         ),
     ]
     outputs_to: Annotated[

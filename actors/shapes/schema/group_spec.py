@@ -34,6 +34,8 @@ _READ_ALIKE = (
     "copy", "image", "mounts", "gpus", "memory", "cpus", "network", "shm_size", "user", "ports",
 )  # fmt: skip
 """Docker's keys whose long forms are tidied for every kind.  One more would change digests."""
+OWN_MACHINES = "process", "docker"
+"""On these kinds `reuse` has no effect, so that a file can be tried before anything is rented."""
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
 
@@ -67,6 +69,8 @@ def spec_of(
         if value is not long:
             spec = _with(spec, key.destination, value)
     lifecycle = lifecycle_of(file, group)
+    if lifecycle and lifecycle.reuse and provider.kind in OWN_MACHINES:
+        lifecycle, spec = replace(lifecycle, reuse=False), replace(spec, idle_timeout=None)
     may_be_ignored = {*kind.opt_in} if knows_kind else {*kind.opt_in, COPY}
     names = {*group.short, *defaults} & may_be_ignored & spec.shape.options.keys()
     # A life brings its own code on every kind, and its machine outlasts a change of `copy`.
@@ -116,7 +120,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
     if made.together and made.checkpoints and not has_place:  # See `shares_checkpoints`.
         made = replace(made, restart_on="new-machine")
     has_steps = made.setup or made.time_limit or made.together or made.outputs or group.after
-    if not (long or stays or made.is_job or has_steps or made.inputs):
+    if not (long or stays or made.is_job or has_steps or made.inputs or made.reuse):
         return None
     folder = os.path.normpath(full_path(file, made.outputs_to or OUTPUTS_TO))
     inputs = {tidy_name(n): os.path.normpath(full_path(file, at)) for n, at in made.inputs.items()}

@@ -57,6 +57,7 @@ from cluster_reconciler.executors.node.machine import (
     close_inherited,
     read_record,
 )
+from cluster_reconciler.executors.node.places import begin_turn, forget_setup, machine_of
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
     last_output,
@@ -166,7 +167,10 @@ class Agent:
             self._directories_stay, self._has_left = self._after_hang_up, True
         self._reconciler.close()
         if "patience" in request:  # It is shorter, and outputs would end with the machine.
-            folders = map(self._directories.folder, self._directories.listing())
+            folders = map(
+                self._directories.folder,
+                map(self._directories.user_of, self._directories.listing()),
+            )
             if not any(map(owes_outputs, folders)):
                 self._presence.wait_for_next(request["patience"])
 
@@ -185,6 +189,15 @@ class Agent:
         """See `NodeDirectories.claim`."""
         asked = request["name"], request["tags"], request["slots"], request.get("takes")
         return {"slot": self._directories.claim(*asked)}
+
+    def on_enter(self, request: Message) -> None:
+        """See `places.begin_turn`."""
+
+        def in_child() -> None:
+            with self._directories.in_use(request["name"]):
+                begin_turn(self._directories.folder(request["name"]))
+
+        self._in_child(request, in_child)
 
     def on_drop(self, request: Message) -> Message:
         """See `NodeDirectories.drop`."""
@@ -267,7 +280,7 @@ class Agent:
             "has_lived": directories.has_lived(name),
             "code": delivered(folder),
             "inputs": delivered(folder, INPUTS),
-            "gpus": uuids_in(folder),
+            "gpus": uuids_in(directories.folder(machine_of(name))),
             "age": directories.age(name),
             "stop_in": stop_in(folder),
         }
@@ -285,6 +298,8 @@ class Agent:
         self._directories.write(name, START_FILE, request["start"])
         logs = [path for paths in spec["sources"].values() for path in paths]
         note_start(spec["folder"], request["outputs"], is_setup=request["is_setup"], logs=logs)
+        if request["is_setup"]:
+            forget_setup(spec["folder"])
         if request.get("result_waits") and not request["is_setup"]:
             owe(request["result_waits"])
         spec["is_setup"] = request["is_setup"]
@@ -360,6 +375,7 @@ class Agent:
             return self._remove(request)
 
         self._directories.release(request["name"])
+        self._directories.release(self._directories.user_of(request["name"]))
         self._presence.keep_outputs(0)
         self._in_child(request, remove)
 
@@ -468,15 +484,21 @@ class Agent:
         stays = request.get("is_shared", True) or isinstance(directories, SharedDirectories)
         try:
             if request.get("fetched"):
-                note_fetched(directories.folder(name), request["fetched"])
-            return directories.remove(name, keep=stays)
+                note_fetched(directories.folder(directories.user_of(name)), request["fetched"])
+            if name == machine_of(name):
+                return directories.remove(name, keep=stays)
+            answer = directories.remove_place(name, keep=stays)
+            owe(None)
+            return answer
         except OSError as error:
+            if name != machine_of(name):
+                return {"left": str(error)}
             cause = error.strerror or error
             return {"left": f"{directories.folder(name)} cannot be removed: {cause}"}
 
     def _begin_stop(self, request: Message) -> Callable[[], None]:
         """Returns the part that blocks.  An attached keeper is reached also without its folder."""
-        name, seconds = request["name"], request.get("stop_time", 0)
+        name, seconds = self._directories.user_of(request["name"]), request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:
             keeper.send(encoded({"t": "stop"}))
         folder = self._directories.folder(name)

@@ -76,7 +76,8 @@ class Presence:
         if end is not None and (end["cause"] == "orphaned" or end["code"] == 0):
             # Other reasons quote the command's output, and others may read a pod's status.
             told = {**end, "reason": how_it_ended(0)} if end["code"] == 0 else end
-            self._say(f"w{LAST_WORDS}{json.dumps({**told, 'holds': holds})}\n".encode())
+            words = {**told, "holds": holds, "folder": os.path.basename(spec["folder"])}
+            self._say(f"w{LAST_WORDS}{json.dumps(words)}\n".encode())
         if hold == FOREVER and not (is_shared or was_asked or spec.get("is_setup")):
             self.keep_outputs(FOREVER)
             return

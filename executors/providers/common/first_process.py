@@ -49,11 +49,13 @@ def cause_of_exit(code: int) -> str:
     return _CAUSES.get(code, "")
 
 
-def end_in(last_words: str) -> tuple[LifeEnd, bool] | None:
-    """The end in `Machine.last_words`, and whether outputs were lost with the machine."""
+def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] | None:
+    """The end in `Machine.last_words`, and whether outputs were lost with the machine.  With a
+    `folder`, only that of a command in the node directory of this name."""
     with suppress(ValueError, LookupError, TypeError, OverflowError):
         told = json.loads(last_words.partition(LAST_WORDS)[2].partition("\n")[0])
-        return life_end(aged(told)), bool(told["holds"])
+        if folder is None or told["folder"] == folder:
+            return life_end(aged(told)), bool(told["holds"])
     return None
 
 

@@ -51,6 +51,7 @@ _AGENTS = (
     "sync",
     "files",
     "checkpoints",
+    "places",
     "directories",
     "shared_directories",
     "exec.records",

@@ -28,6 +28,7 @@ from cluster_reconciler.executors.providers.remote.agent import checkpoints
 from cluster_reconciler.executors.providers.remote.agent.download import rescued_of
 from cluster_reconciler.executors.providers.remote.agent.exec import open_exec
 from cluster_reconciler.executors.providers.remote.agent.links import UnreadSink
+from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.agent.runner import (
     LOST_AFTER,
     Lookup,
@@ -51,6 +52,7 @@ from cluster_reconciler.messages import (
     CreateDeferred,
     DesiredNodeShape,
     DestroyHandle,
+    EndpointLookup,
     FetchAnswer,
     LeaseCreated,
     LeaseFacts,
@@ -58,12 +60,14 @@ from cluster_reconciler.messages import (
     LifeEnd,
     LogicalNodeSpec,
     ProviderKind,
+    ProviderLeaseId,
     RunId,
     RunNodeGroupSpec,
     Saved,
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.pools import Place
 
 LISTING_S = 30.0
 
@@ -111,6 +115,9 @@ class Source(Protocol):
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
         """Remove the node, then give its machine back.  False: ask again."""
+
+    def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
+        """`Runner.take_back`, if the machine can take another task.  False: ask again."""
 
 
 class MachinesProvider:
@@ -173,6 +180,7 @@ class MachinesProvider:
         self.unattended = timedelta(seconds=runner.links.settings.unattended)
         self._runner, self._source = runner, source
         self._links, self._ownership = runner.links, runner.ownership
+        self._places = runner.places
 
     @property
     def finishes_jobs(self) -> bool:
@@ -221,21 +229,39 @@ class MachinesProvider:
         self._runner.check(spec)
         return self._source.create_lease(identity, spec)
 
+    def lend(self, identity: AttemptIdentity, place: Place) -> None:
+        """See `LendsMachines`."""
+        self._runner.lend(identity, place)
+
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
-        return self._source.find_lease(identity)
+        found = self._source.find_lease(self._places.machine(identity))
+        is_task = found is not None and identity in self._places
+        return LeaseCreated(self._places.lease_of(identity)) if is_task else found
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """See `Provider`."""
-        return self._source.list_leases(run_id)
+        machines = self._source.list_leases(run_id)
+        return [*machines, *self._places.on(machines)]
 
     def lookup_endpoint(self, identity: AttemptIdentity, lease: LeaseFacts) -> Lookup:
         """See `Provider`."""
-        return self._source.lookup_endpoint(identity, lease.lease_id)
+        machine, lease_id = self._places.of(identity, lease.lease_id)
+        answer = self._source.lookup_endpoint(machine, lease_id)
+        if machine != identity and type(answer) is EndpointLookup and answer.endpoint:
+            return answer if self._runner.enter(machine) else EndpointLookup()
+        return answer
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """See `Provider`."""
-        return self._source.destroy(identity, handle.lease_id)
+        machine, lease_id = self._places.of(identity, handle.lease_id)
+        if machine == identity:
+            return self._source.destroy(identity, lease_id)
+        if is_gone := machine not in self._source.records or self._source.take_back(
+            machine, lease_id
+        ):
+            self._places.remove(identity)
+        return is_gone
 
     # -- commands ---------------------------------------------------------------------------------
 
@@ -243,11 +269,13 @@ class MachinesProvider:
         """Start the node, or attach to it if an earlier process has started it."""
         if session.boot.env_file and self._account_keys is not None:
             context = _without_keys(session, context, self._account_keys())
-        self._source.start(session, context)
+        machine, lease_id = self._places.of(context.identity, session.lease_id)
+        session = replace(session, lease_id=ProviderLeaseId(lease_id))
+        self._source.start(session, replace(context, identity=machine))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
         """Only sessions of this object are found.  `start_bootstrap` attaches to the others."""
-        if (session := self._runner.session(identity)) is None:
+        if (session := self._runner.session(self._places.machine(identity))) is None:
             return None
         session.repeat()
         return session.context.session_id
@@ -267,18 +295,18 @@ class MachinesProvider:
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
         """See `RunsLives`."""
-        return self._source.stop(identity, lease.lease_id, life)
+        return self._source.stop(*self._places.of(identity, lease.lease_id), life)
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
         """See `HearsAmendments`."""
-        if identity in self._source.records:
-            self._runner.amend(identity, lifecycle)
+        if (machine := self._places.machine(identity)) in self._source.records:
+            self._runner.amend(machine, lifecycle)
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
         """See `FetchesOutputs`."""
-        return self._source.fetch(identity, lease.lease_id, paths, folder)
+        return self._source.fetch(*self._places.of(identity, lease.lease_id), paths, folder)
 
     def limit_rescues(self, seconds: float) -> None:
         """See `RescuesFiles`."""
@@ -292,8 +320,11 @@ class MachinesProvider:
         """See `SyncsNodes`."""
         return self._open_exec(identity, request)
 
+    def _node(self, identity: AttemptIdentity) -> Node | None:
+        return self._runner.nodes.get(self._places.machine(identity))
+
     def _open_exec(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:
-        if (node := self._runner.nodes.get(identity)) is None:
+        if (node := self._node(identity)) is None:
             raise ProviderError(NO_MACHINE)
         return self._links.run(open_exec(node, request))
 
@@ -301,19 +332,19 @@ class MachinesProvider:
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
         """See `MeasuresNodes`."""
-        nodes = filter(None, map(self._runner.nodes.get, identities))
+        nodes = filter(None, map(self._node, identities))
         return self._links.run(self._runner.usage.measure([*nodes]))
 
     # -- the service ------------------------------------------------------------------------------
 
     def has_new_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> bool:
         """See `CopiesCheckpoints`."""
-        node = self._runner.nodes.get(identity)
+        node = self._node(identity)
         return node is not None and checkpoints.has_news(self._links, node, order)
 
     def copy_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> Saved:
         """See `CopiesCheckpoints`."""
-        if (node := self._runner.nodes.get(identity)) is None:
+        if (node := self._node(identity)) is None:
             raise ProviderError(NO_MACHINE)
         return checkpoints.copy(node, order)
 
@@ -369,7 +400,7 @@ class MachinesProvider:
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """See `Runner.describe`.  Also the time until its machine's wall time."""
-        details = self._runner.describe(identity)
+        details = self._runner.describe(identity := self._places.machine(identity))
         if details and (left := self._leases.expiry.wall_times.left(identity)) is not None:
             shown = round(left) if left < 600 else left // 60 * 60
             details["time_left"] = format_duration(timedelta(seconds=shown))

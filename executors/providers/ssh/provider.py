@@ -150,7 +150,8 @@ class SshProvider(MachinesProvider):
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
         """See `Runner.describe`.  Also its GPUs."""
-        return self._runner.describe(identity) | self._gpus.describe(identity)
+        machine = self._places.machine(identity)
+        return self._runner.describe(machine) | self._gpus.describe(machine)
 
     def close(self) -> None:
         """The nodes go on for `unattended`."""
@@ -206,12 +207,12 @@ class SshProvider(MachinesProvider):
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
         """See `HasOutages`."""
-        nodes = self._runner.nodes.copy().items()
-        return {identity: silence for identity, node in nodes if (silence := node.silence())}
+        nodes = self._runner.nodes.copy().values()
+        return {node.user: silence for node in nodes if (silence := node.silence())}
 
     def give_up(self, identity: AttemptIdentity) -> None:
         """See `HasOutages`."""
-        if (node := self._runner.nodes.get(identity)) is not None:
+        if (node := self._node(identity)) is not None:
             self._links.run(node.host_is_gone())
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:

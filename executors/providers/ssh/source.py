@@ -307,6 +307,11 @@ class Hosts:
         self.gpus.release(identity)
         return True
 
+    def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
+        """See `Source`."""
+        self._runner.take_back(identity, self._node(identity, machine))
+        return True
+
     # -- nodes ------------------------------------------------------------------------------------
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:

@@ -190,7 +190,7 @@ class Rescue(Struct):
         fetches.cancel(identity)
         if answer is not None:
             self.saved = [one for one in self.paths if os.path.lexists(f"{self.folder}/{one}")]
-        self._tell(identity)
+        self._tell(node.user)
         return self.fetched
 
     def _tell(self, identity: AttemptIdentity) -> None:
@@ -213,7 +213,7 @@ def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Res
 def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
     """For a job without `outputs`, which has no folder for them.  Raises OSError, ProviderError."""
     kept = default_state_dir() / UNFETCHED
-    target = str(kept / f"{node.name}-{os.urandom(4).hex()}")
+    target = str(kept / f"{node.name.replace('/', '.')}-{os.urandom(4).hex()}")
     if not has_room(str(kept)) or (rescue := _rescue(Fetched(), target, links, node)) is None:
         return None
     kept.mkdir(0o700, parents=True, exist_ok=True)

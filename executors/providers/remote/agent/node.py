@@ -21,11 +21,17 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.named_inputs import no_code
 from cluster_reconciler.executors.node.directories import KEPT
 from cluster_reconciler.executors.node.loop import FOREVER
+from cluster_reconciler.executors.node.places import PLACE, machine_of
 from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
 from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT, keeper_gone
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS
 from cluster_reconciler.executors.outages import Silence
-from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    MachineSpoiled,
+    ProviderError,
+    Wait,
+)
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.node_spec import is_job
 from cluster_reconciler.executors.providers.common.ownership import OWNER
@@ -72,6 +78,11 @@ BACKLOG_SHOWN_S = 1.0
 LATER_RELEASE = "a later release has started it; use that release"
 STARTS_MAX = 3
 """How often a keeper is started for a life that it does not begin."""
+
+
+def directory_of(own: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
+    """The machine's `own` directory, or the place of a task in it."""
+    return own if user == machine else f"{own}/{PLACE}{user.attempt}"
 
 
 class Session(KeeperReports):
@@ -156,13 +167,14 @@ class Node:
         is_inherited: bool,
     ) -> None:
         """Unless `is_inherited`, this process has made its machine, so nothing runs there yet."""
-        self.link, self.name = link, name
+        self.link, self.name, self.identity, self.is_forgotten = link, name, identity, False
         self.is_leaving = threading.Event()
         """It ends the copies that have a connection of their own."""
         self.session: Session | None = None
         self.code = ""
         """The fingerprint of the code that it was given."""
-        self.identity, self.is_forgotten = identity, False
+        self.user = identity
+        """Whose commands it runs: also a task that has its turn on the machine."""
         self.timeout = OutageTimeout(link, self.waits)
         self.gpus: NodeGpus | None = None
         """None: its provider hands out none."""
@@ -199,12 +211,44 @@ class Node:
         self._is_shared = link.settings.shares_hosts
         self._is_inherited = self._may_run = is_inherited
         self._following: asyncio.Task[None] | None = None
-        self._starting = asyncio.Lock()
-        self._detached = asyncio.Event()
+        self._starting, self._detached = asyncio.Lock(), asyncio.Event()
         self._fence, self._has_lived, self._has_stopped = 0, False, False
         self._fetched: Sequence[str] = ()
         self._takes_over = is_inherited
         """Whether what its folder holds is from an earlier process, and is still to be reported."""
+
+    def turn_to(self, user: AttemptIdentity) -> None:
+        """Work in this task's directory from now on, or again in the machine's own."""
+        if user == self.user:
+            return
+        if self._following is not None:
+            self._following.cancel()
+        self.link.listeners.pop(self.name, None)
+        self.user, self.name = user, directory_of(machine_of(self.name), self.identity, user)
+        self.session, self.copied, self.heard, self._planned = None, None, {}, math.inf
+        self._fence, self._has_lived, self._fetched = 0, False, ()
+        self._amended = self._untold = None
+        # Not unused: a start that the machine refuses has to cost a try, or it would never end.
+        self._is_unused, self._takes_over = False, self._is_inherited
+
+    async def enter(self) -> None:
+        """Make the place of its task, unless that exists."""
+        await self.link.ask("enter", name=self.name)
+
+    async def leave(self) -> list[str]:
+        """`remove`, for the place of its task.  Raises MachineSpoiled."""
+        if monotonic() >= self.stops_at:
+            raise MachineSpoiled("its wall time is near")
+        try:
+            done = await self._remove(self.name)
+        except ProviderError as error:
+            raise MachineSpoiled(str(error)) from error
+        if done is None or "left" in done:
+            raise MachineSpoiled(done["left"] if done else no_answer(self.link))
+        self.link.warn_of_kept(done)
+        self._is_inherited, self.is_leaving = False, threading.Event()
+        self.turn_to(self.identity)
+        return list(done.get("lost", ()))
 
     def stop_at(self, at: float) -> None:
         """Set `stops_at`, and tell its machine soon."""
@@ -303,25 +347,28 @@ class Node:
 
     async def claim(self) -> int | None:
         """Make its directory unless it exists.  Returns its slot; None: all are taken."""
-        claim = {"name": self.name, "tags": self._tags, "slots": self.slots()}
+        claim = {"name": machine_of(self.name), "tags": self._tags, "slots": self.slots()}
         slot: int | None = (await self.link.ask("claim", **claim))["slot"]
         return slot
 
     async def remove(self) -> list[str]:
         """End its processes and remove its directory.  Returns some files that are lost with it."""
-        self.is_leaving.set()
-        is_heard = self.session is not None and (self.session.was_heard or self.session.position)
-        if (unread := self._links.unread) is not None and self._takes_over and not is_heard:
-            with suppress(ProviderError):  # The removal matters more.
-                await self._read_unread(unread)
-        if (done := await self._end("remove", fetched=self._fetched)) is None:
-            self._links.abandon(self.link, self.name, self._tags)
+        if (done := await self._remove(name := machine_of(self.name))) is None:
+            self._links.abandon(self.link, name, self._tags)
             return []
         self.is_removed = "left" not in done
         if not (self.is_removed or self.link.settings.shares_disk):  # That gets a second try.
             logger.warning("{}: {}; remove it by hand", self.link.name, done["left"])
         self.link.warn_of_kept(done)
         return list(done.get("lost", ()))
+
+    async def _remove(self, name: str) -> Message | None:
+        self.is_leaving.set()
+        is_heard = self.session is not None and (self.session.was_heard or self.session.position)
+        if (unread := self._links.unread) is not None and self._takes_over and not is_heard:
+            with suppress(ProviderError):  # The removal matters more.
+                await self._read_unread(unread)
+        return await self._end("remove", name=name, fetched=self._fetched)
 
     async def _read_unread(self, unread: UnreadSink) -> None:
         key = uuid.uuid4().hex
@@ -330,7 +377,7 @@ class Node:
             if report.get("key") == key:
                 self._takes_over = False  # A second try of the removal must not repeat the lines.
                 for number, line in enumerate(report["text"].split("\n"), report["number"]):
-                    unread(self.identity, report["stream"], number, line)
+                    unread(self.user, report["stream"], number, line)
 
         await self._end("stop")  # Its keeper leaves the output when it ends.
         self.link.listeners[self.name] = take
@@ -344,7 +391,7 @@ class Node:
         fields |= {"stop_time": self.timeout.stop_time, "is_shared": self._is_shared}
         done = None
         try:
-            done = await self.link.ask(what, name=self.name, **fields)
+            done = await self.link.ask(what, **{"name": self.name} | fields)
         except Unreachable as error:
             if self._may_run and (seconds := self.timeout.stopped_at() - monotonic()) > 0:
                 self.waits(Wait(f"an answer of {self.link.name}", seconds, unreachable=True))
@@ -411,7 +458,7 @@ class Node:
     async def show_silence(self) -> float:
         """See `OutageTimeout`.  Hosts have their own ways out, which the runtime names."""
         if self._may_run and self.timeout.outlasts_period and not self._is_shared:
-            node = self.identity.node
+            node = self.user.node
             self._warn_of_silence(
                 f"{node} may still run on {self.link.name}, which does not answer; unless its "
                 f"machine is listed as ended or its time_limit passes, only `restart {node}` "
@@ -429,7 +476,7 @@ class Node:
     def _warn_of_silence(self, text: str | None) -> None:
         if text != self._silence_warning:
             self._silence_warning = text
-            self._links.notices.warn(f"silence of {self.name}", text)
+            self._links.notices.warn(f"silence of {machine_of(self.name)}", text)
 
     def silence(self) -> Silence | None:
         """None: nothing waits for its machine.  For any thread."""

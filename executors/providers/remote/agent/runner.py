@@ -12,10 +12,17 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
+from msgspec.structs import replace
+
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address
-from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    MachineSpoiled,
+    ProviderError,
+    Wait,
+)
 from cluster_reconciler.executors.providers.common.node_spec import join_after_of, node_spec
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.common.outputs import Fetches, LostFiles
@@ -32,15 +39,23 @@ from cluster_reconciler.executors.providers.remote.agent.download import (
     rescue_after,
     rescue_undeclared,
 )
-from cluster_reconciler.executors.providers.remote.agent.link import Link, Settings, happens
+from cluster_reconciler.executors.providers.remote.agent.link import (
+    AgentFailed,
+    Link,
+    Settings,
+    Unreachable,
+    happens,
+)
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
+from cluster_reconciler.executors.providers.remote.agent.places import Places
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import WithheldKeys
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
+    Disposition,
     EndpointLookup,
     FetchAnswer,
     Fetched,
@@ -53,6 +68,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
 )
 from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.pools import Place
 
 LOST_AFTER = timedelta(minutes=2)
 USAGE_S = GPU_ANSWER_S + 5.0
@@ -78,6 +94,7 @@ class Runner:
         self.kind, self.run_name = ProviderKind(kind), run_name
         self.ownership, self.links = Ownership(kind, owner), Links(settings)
         self.nodes: dict[AttemptIdentity, Node] = {}
+        self.places = Places(self.kind)
         self.fetches, self.lost_files = Fetches(), LostFiles()
         self._copy = full_path(copy) if copy else ""
         self._withheld, self.usage = WithheldKeys(account_keys), RemoteUsage()
@@ -128,6 +145,7 @@ class Runner:
             if earlier_orphan_after is not None:
                 node.timeout.inherit(spec, earlier_orphan_after)
             configure(node)
+            node.turn_to(self.places.tasks.get(identity, identity))
             self.nodes[identity] = node  # First, so that no amendment is missed.
             if (lifecycle := self.amended.get(identity)) is not None:
                 node.amend(lifecycle)
@@ -147,6 +165,8 @@ class Runner:
     def rescues(self, node: Node) -> bool:
         """Ask this before the `remove` of a job without `outputs`, until it is False.  Meanwhile
         its files are fetched, unless its machine keeps them.  Raises OSError, ProviderError."""
+        if node.identity in self._rescued:  # Before its place turned out to be spoiled.
+            return False
         rescue = self._rescues.pop(node.identity, None)
         if rescue is None and node.link.up.is_set() and not _keeps_files(node):
             rescue = rescue_undeclared(self.links, node)
@@ -163,7 +183,38 @@ class Runner:
     def remove(self, node: Node) -> None:
         """End its processes and remove its directory.  Raises ProviderError."""
         lost, rescued = self.links.run(node.remove()), self._rescued.get(node.identity, ())
-        self.lost_files.warn(node.identity, [one for one in lost if one not in rescued])
+        self.lost_files.warn(node.user, [one for one in lost if one not in rescued])
+
+    def lend(self, task: AttemptIdentity, place: Place) -> None:
+        """See `LendsMachines`."""
+
+        async def turn() -> None:
+            self.places.add(task, place)
+            self.amended.pop(machine := self.places.machine(task), None)
+            if (node := self.nodes.get(machine)) is not None:
+                node.turn_to(task)
+
+        if task not in self.places:
+            self.links.run(turn())
+
+    def enter(self, machine: AttemptIdentity) -> bool:
+        """Make the place of its task.  False: it does not answer.  Raises ProviderError."""
+        try:
+            self.links.run(self.nodes[machine].enter())
+        except AgentFailed as error:
+            raise ProviderError(str(error), Disposition.ATTEMPT_ENDING) from error
+        except Unreachable:
+            return False
+        return True
+
+    def take_back(self, machine: AttemptIdentity, node: Node | None) -> None:
+        """Remove the place of its task.  Raises MachineSpoiled."""
+        if node is None:
+            raise MachineSpoiled("it has no address any more")
+        self.fetches.cancel(machine)
+        task, lost = node.user, self.links.run(node.leave())
+        rescued = self._rescued.pop(machine, ())
+        self.lost_files.warn(task, [one for one in lost if one not in rescued])
 
     def disconnect(self, identity: AttemptIdentity) -> None:
         """Drop its node: the machine is about to end, or has another address."""
@@ -201,7 +252,7 @@ class Runner:
         """Start the node, or attach to it if an earlier process has started it."""
         if node is None:
             raise ProviderError("its machine has no address any more")
-        options = self._options_of(spec)
+        options, context = self._options_of(spec), replace(context, identity=node.user)
         join_after = join_after_of(options.join_after)
         for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
         folder = (session.life and session.life.copy) or options.copy
@@ -209,8 +260,8 @@ class Runner:
         if spec is not None:
             warning = self._loopback_warning(spec, session, node.link)
             self.links.notices.warn(f"addresses of {spec.logical_node_id}", warning)
-        if self._rescues.pop(context.identity, None):  # It belongs to the life before.
-            self.fetches.cancel(context.identity)
+        if self._rescues.pop(node.identity, None):  # It belongs to the life before.
+            self.fetches.cancel(node.identity)
         self.links.run(node.start(Session(context, node.link.name, session, for_keeper, copy)))
 
     def _loopback_warning(
@@ -296,7 +347,7 @@ class RemoteUsage:
         by_link: dict[Link, dict[str, AttemptIdentity]] = {}
         for node in nodes:
             if node.link.up.is_set() and node.link not in self._asked:
-                by_link.setdefault(node.link, {})[node.name] = node.identity
+                by_link.setdefault(node.link, {})[node.name] = node.user
         for link, names in by_link.items():
             self._asked[link] = asyncio.create_task(self._ask(link, names))
         if not by_link:
@@ -315,7 +366,8 @@ class RemoteUsage:
             del self._asked[link]
         if answer.get("hangs"):
             self._timeout.note_hang(link.name)
-        return {names[path.rpartition("/")[2]]: one for path, one in readings_in(answer).items()}
+        root, readings = f"{link.machine['root'].rstrip('/')}/", readings_in(answer)
+        return {names[path.removeprefix(root)]: one for path, one in readings.items()}
 
 
 def checked_settings(

@@ -69,7 +69,7 @@ class Scheduler:
         leases.is_being_ended = lambda record: bool(record.cause) or record.exit.was_told_to_end()
         poller.on_listing = partial(leases.take, may_be_lifted=True)
         runner.links.broke, runner.links.warns = poller.wake, False
-        self.fetch = leases.fetch
+        self.fetch, self.take_back = leases.fetch, leases.take_back
 
     def _waits(self, identity: AttemptIdentity, wait: Wait) -> None:
         self._runner.links.notices.waits(identity, wait)

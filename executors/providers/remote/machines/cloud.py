@@ -89,7 +89,7 @@ class Cloud:
         # A cloud adds nothing to these steps.
         self.expect, self.prepare_lease = leases.expect, leases.prepare
         self.find_lease, self.list_leases = leases.find, leases.of_run
-        self.start, self.fetch = leases.start, leases.fetch
+        self.start, self.fetch, self.take_back = leases.start, leases.fetch, leases.take_back
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """See `Source`."""

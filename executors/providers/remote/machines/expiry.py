@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.node.keeper.wall_time import REASON
+from cluster_reconciler.executors.node.places import PLACE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import end_in
 from cluster_reconciler.executors.providers.common.reporter import life_end
@@ -93,6 +94,8 @@ class Expiry:
             why = ", and moves to a new machine"
         elif lifecycle.restart == "never":
             cause, why = EndCause.TIME_LIMIT, '; raise that limit, or set restart = "on-failure"'
+        elif record.runner.places.was_used(record.identity):  # Others have had a part of its time.
+            why = ", and starts again on a new machine"
         elif await self._has_gang_progress(record, end.life) or found["has_progress"]:
             why = ", and resumes from its outputs on a new machine"
         else:
@@ -146,15 +149,22 @@ class Expiry:
         return False
 
 
+def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
+    """On a machine with a task, those of an earlier task or of the setup do not count."""
+    task = record.runner.places.tasks.get(record.identity)
+    place = None if task is None else f"{PLACE}{task.attempt}"
+    return end_in(record.listed.last_words, place) if record.listed else None
+
+
 def listed_end(record: LeaseRecord) -> LifeEnd | None:
     """The end of its command, as the first process of a machine that has ended has printed it."""
-    told = end_in(record.listed.last_words) if record.listed else None
+    told = _last_words(record)
     return None if told is None else replace(told[0], is_last=True)
 
 
 def lost_outputs(record: LeaseRecord) -> NotFetched | None:
     """Says why, if they have ended with a machine that was left without a reconciler."""
-    told = end_in(listed.last_words) if (listed := record.listed) else None
+    told, listed = _last_words(record), record.listed
     if told is None or listed is None or not is_unattended_end(listed.cause):
         return None
     if not told[1]:

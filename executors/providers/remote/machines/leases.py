@@ -14,6 +14,7 @@ from cluster_reconciler.executors.provider import (
     LeaseState,
     ListedLease,
     MachineOff,
+    MachineSpoiled,
     ProviderError,
     Wait,
 )
@@ -428,6 +429,22 @@ class Leases(Generic[R]):
                 self._links.run(happens(node.link.tried, RECONNECT_S))
                 return self._runner.rescues(node)
         return False
+
+    def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
+        """See `Source`.  One that was started again for a result has no timer within the budget."""
+        record = self.records.of(identity)
+        if self.rescues(record, machine):
+            return False
+        if record.has_died or record.was_resumed or self.is_being_ended(record):
+            raise MachineSpoiled(f"{self.records.name_of(machine)} has stopped")
+        try:
+            node = self._node(record, machine)
+        except ProviderError as error:
+            raise MachineSpoiled(str(error)) from error
+        self._runner.take_back(identity, node)
+        if self.disk is not None:
+            self.disk.after_turn(record)
+        return True
 
     def remove_node(self, record: R, machine: str) -> bool:
         """The first step of a destroy.  Returns whether certainly no command runs there."""

@@ -18,6 +18,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine
 from cluster_reconciler.executors.node.keeper.wall_time import BEAT_S
+from cluster_reconciler.executors.node.places import machine_of
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Stream
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.remote.agent.download import Download
@@ -28,7 +29,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
     happens,
 )
 from cluster_reconciler.executors.providers.remote.agent.links import Links
-from cluster_reconciler.executors.providers.remote.agent.node import Node
+from cluster_reconciler.executors.providers.remote.agent.node import Node, directory_of
 from cluster_reconciler.executors.providers.remote.machines.listing import Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched, RunId
@@ -114,13 +115,14 @@ class SharedDisk:
 
     def _name(self, identity: AttemptIdentity, machine: str) -> str:
         """With the machine's id: a later run may use the name again while the directory exists."""
-        return f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
+        own = f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
+        return directory_of(own, identity, self._runner.places.tasks.get(identity, identity))
 
     # -- while the machine runs -------------------------------------------------------------------
 
     def configure(self, record: LeaseRecord, machine: str, node: Node) -> None:
         """For a new node, on the links' thread."""
-        node.name = self._name(record.identity, machine)
+        node.name = machine_of(self._name(record.identity, machine))
         if node.link.is_relayed:
             node.on_attach.append(partial(self._allow_idle_release, record, node))
 
@@ -144,6 +146,12 @@ class SharedDisk:
             with suppress(ProviderError):
                 if (await self._host.ask("mark_shared", name=node.name))["is_marked"]:
                     return
+
+    def after_turn(self, record: LeaseRecord) -> None:
+        """The machine's next task has a directory of its own."""
+        self._remains.pop(record.identity, None)
+        if (node := record.node) is not None:
+            self._marking.pop(node, None)
 
     def before_disconnect(self, record: LeaseRecord) -> None:
         """Its node is about to be dropped."""
@@ -202,7 +210,12 @@ class SharedDisk:
                         if session is not None:
                             session.context.output(Stream(stream), number, line)
                         elif self._links.unread is not None:
-                            self._links.unread(identity, stream, number, line)
+                            self._links.unread(
+                                self._runner.places.tasks.get(identity, identity),
+                                stream,
+                                number,
+                                line,
+                            )
 
     def fetch(
         self,
@@ -255,7 +268,7 @@ class SharedDisk:
 
     async def remove(self, identity: AttemptIdentity, machine: str, fetched: Sequence[str]) -> None:
         """Remove the directory of a machine that is gone."""
-        name = self._name(identity, machine)
+        name = machine_of(self._name(identity, machine))
         try:
             if await self._may_be_in_use(identity, machine):
                 raise ProviderError("a command still works in it, although its machine is unlisted")
@@ -309,4 +322,4 @@ class SharedDisk:
 
 
 def _machine_in(name: str) -> str:
-    return unquote(name.partition(".")[2])
+    return unquote(machine_of(name).partition(".")[2])

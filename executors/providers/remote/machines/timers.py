@@ -307,7 +307,7 @@ class Timers:
         if text != kept.warning:
             kept.warning = text
             warning = text and f"{node.identity.node}: {text}"
-            self._links.notices.warn(f"timer of {node.name}", warning)
+            self._links.notices.warn(f"timer of {node.identity}", warning)
 
 
 def job_time(spec: LogicalNodeSpec | None) -> float:

@@ -1,0 +1,145 @@
+"""Which task gets which machine of its pool, and which machines the pool needs.
+
+- A machine has at most one task, from that task's create until its attempt is destroyed.  Meanwhile
+  its own node takes no step, so it is destroyed only after the task's stop and fetch.
+- The one exception is a place that cannot be removed.  The machine goes then, and the task waits
+  for its confirmed end, so it never runs again while that machine may exist.
+- A pool has as many machines as there are due and unfinished tasks, up to `parallel`.  A spare one
+  is given back after `idle_timeout`.
+
+See "Pools" in docs/design.md.
+"""
+
+from datetime import datetime
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.lives.groups import Condition, Groups, needs_setup
+from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import later
+from cluster_reconciler.decider.state import (
+    DESTROYED,
+    ClusterState,
+    ManagedNode,
+    hardware_of,
+    is_live,
+    place_of,
+)
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.ids import pool_of
+from cluster_reconciler.messages.money import PRICE
+from cluster_reconciler.messages.pools import Place
+
+_Has = frozenset[Condition]
+
+
+class Pool(Struct, frozen=True, gc=False):
+    """One pool, as a pass sees it.  A look costs as much as `parallel` tasks and machines."""
+
+    tasks: dict[LogicalNodeId, ManagedNode]
+    """By the node on whose machine each has its place."""
+    offers: dict[LogicalNodeId, Place]
+    """For the tasks that get a place now."""
+    needed: frozenset[LogicalNodeId]
+    """The nodes without a task that are to have a machine."""
+
+    @classmethod
+    def of(
+        cls, group: NodeGroupId, groups: Groups, observed: ClusterState, desired: ExpandedShape
+    ) -> "Pool":
+        """That of this group of tasks."""
+        nodes, members = observed.nodes, groups.members[pool_of(group)]
+        at_work = sorted((nodes[one] for one in groups.pooled[group]), key=lambda one: one.attempt)
+        tasks = {
+            machine.record.logical_node_id: task
+            for task in at_work
+            if (machine := machine_of(task, observed))
+        }
+        if group not in desired.pools:
+            return cls(tasks, {}, frozenset())
+        free = {name: has for name, has in members.items() if name not in tasks and _may_serve(has)}
+        order = sorted(free, key=lambda name: _rank(name, nodes.get(name), free[name]))
+        # A machine that was found without its stored state may still run any of the tasks.
+        is_safe = not any(Condition.UNACCOUNTED in has for has in members.values())
+        ready = [nodes[name] for name in order if is_safe and Condition.PREPARED in free[name]]
+        hosts = {hardware_of(nodes[name]) for name in (*tasks, *order) if name in nodes} - {""}
+        seekers = [task for task in at_work if _seeks(task, groups.members[group])]
+        offers = _offers(seekers, ready, hosts)
+        due = len(seekers)
+        if not groups.awaited_jobs(group, desired):
+            due += groups.count(group, Condition.NEEDS_MACHINE)
+        offered = {place.node for place in offers.values()}
+        more = min(due, desired.lives[group].at_once - len(tasks)) - len(offered)
+        others = [name for name in order if name not in offered][: max(0, more)]
+        return cls(tasks, offers, frozenset((*offered, *others)))
+
+
+def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
+    """The node on whose machine it has its place.  None: it has none, or that machine is gone."""
+    place = place_of(task)
+    node = observed.nodes.get(place.node) if place else None
+    is_there = node is not None and node.record.stage is not DESTROYED
+    return node if place and node and is_there and node.attempt == place.attempt else None
+
+
+def _may_serve(has: _Has) -> bool:
+    """Whether the pool's node has a machine for tasks, or may get one."""
+    return Condition.WANTED in has and has.isdisjoint((Condition.CONCLUDED, Condition.GOES))
+
+
+def _rank(name: LogicalNodeId, node: ManagedNode | None, has: _Has) -> tuple[object, ...]:
+    """Those that are nearest to their first task are the last to be given back."""
+    lacks = (one not in has for one in (Condition.PREPARED, Condition.WARM, Condition.BUSY))
+    has_address = node is not None and node.record.connection is not None
+    return *lacks, not has_address, Condition.HAS_SLOT not in has, len(name), name
+
+
+def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Has]) -> bool:
+    is_wanted = Condition.WANTED in members[task.record.logical_node_id]
+    return is_wanted and is_live(task) and place_of(task) is None
+
+
+def _offers(
+    seekers: list[ManagedNode], ready: list[ManagedNode], hosts: set[str]
+) -> dict[LogicalNodeId, Place]:
+    """A task that has got a try back for its host's sake waits for another, if the pool has one."""
+    offers = {}
+    for task in seekers:
+        life = task.life or Life()
+        failed = {one.host for one in life.setbacks if life.returned}
+        shunned = failed if hosts - failed else set()
+        if machine := next((one for one in ready if hardware_of(one) not in shunned), None):
+            ready = [one for one in ready if one is not machine]
+            offers[task.record.logical_node_id] = _place_on(machine)
+    return offers
+
+
+def _place_on(node: ManagedNode) -> Place:
+    lease, life = node.record.lease, node.life or Life()
+    assert lease is not None, f"{node.record.logical_node_id}: it is prepared"
+    metadata = {key: text for key, text in lease.provider_metadata.items() if key != PRICE}
+    is_later = life.idle_since is not None
+    return Place(node.record.logical_node_id, node.attempt, lease.lease_id, metadata, is_later)
+
+
+def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
+    """Until when the pool keeps this machine without a task.  None: it is not worth keeping."""
+    life, timeout = node.life or Life(), desired.lives[node.record.group_id].idle_timeout
+    since = life.idle_since or (life.end.at if life.end else node.started_at)
+    return later(since, timeout) if since and timeout and not needs_setup(node, life) else None
+
+
+def at_turn(
+    machine: ManagedNode, task: ManagedNode, now: datetime
+) -> tuple[ManagedNode, float | None]:
+    """The pool's node after this task has got or lost its place there.  With the loss also what the
+    turn has cost."""
+    life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
+    if place_of(task) is not None:
+        return replace(machine, life=replace(life, tries=0, billed=cost or 0.0)), None
+    # A machine on which an attempt has failed may be stopped, or about to end.
+    leaves = life.leaves or task.record.failed_at is not None
+    life = replace(life, idle_since=now, leaves=leaves)
+    return replace(machine, life=life), None if cost is None else max(0.0, cost - life.billed)

@@ -1,0 +1,148 @@
+"""The places of tasks that take turns on one machine, in the folder of its setup.
+
+    NAME/               the node directory of the machine; its setup has run in `NAME/work`
+    NAME/setup.json     what the setup has left there, apart from the code as it was delivered
+    NAME/task-N/        a place: the records of one task, as in any node directory
+    NAME/task-N/work    a link to `NAME/work`, because a virtual environment has absolute paths
+
+A task has its turn exactly while its link exists, and a machine has at most one such link.
+Functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.machine import names_in, read_file, read_record
+from cluster_reconciler.executors.node.trees.delivery import CODE
+from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Callable, Iterator
+
+    from cluster_reconciler.executors.node.trees.listing import Entry
+
+PLACE, SETUP_FILE = "task-", "setup.json"
+_CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
+"""They describe the working folder, so they go with it from task to task."""
+_FOLDER = [0, 0, 0]
+"""The signature of any folder."""
+
+
+def machine_of(name: str) -> str:
+    """The node directory that has this place.  Any other name stays as it is."""
+    return name.partition("/")[0]
+
+
+def place_in(folder: str) -> str | None:
+    """The name of the place that has its turn in this node directory."""
+    places = (name for name in names_in(folder) if name.startswith(PLACE))
+    return next((name for name in places if os.path.islink(f"{folder}/{name}/work")), None)
+
+
+def begin_turn(folder: str) -> None:
+    """Give this place its turn, unless it has it."""
+    machine, name = os.path.split(folder)
+    if (other := place_in(machine)) is not None:
+        if other != name:
+            raise OSError(f"another task has its files in {machine}")
+        return
+    if not read_record(machine, SETUP_FILE):
+        write_anew(f"{machine}/{SETUP_FILE}", encoded({"files": _left_by_setup(machine)}))
+    with suppress(FileExistsError):
+        os.mkdir(folder, 0o700)
+    _copy_records(machine, folder)
+    os.symlink("../work", f"{folder}/work")
+
+
+def forget_setup(machine: str) -> None:
+    """Before another setup."""
+    with suppress(FileNotFoundError):
+        os.unlink(f"{machine}/{SETUP_FILE}")
+
+
+def end_turn(folder: str, take: Callable[[str], None]) -> None:
+    """End this place's turn, and leave the working folder as the setup has left it.  `take` removes
+    the file or folder at a relative path.  Changed code is delivered again for the next task."""
+    machine = os.path.dirname(folder)
+    work, code = f"{machine}/work", _code_in(folder)
+    if (listed := read_record(machine, SETUP_FILE).get("files")) is None:
+        raise OSError("the list of the setup's files is lost")
+    seen = set()
+    for path, about in _walk(work, code):
+        if listed.get(path) == _signature(about) or (
+            path in code and _is_as(code[path], about, work)
+        ):
+            seen.add(path)
+        elif listed.get(path):
+            raise OSError(f"the task has changed {path}, which is the setup's")
+        else:
+            take(path)
+    for path in sorted(path for path, left in listed.items() if left and path not in seen):
+        if listed[path] != _FOLDER:
+            raise OSError(f"the task has removed {path}, which is the setup's")
+        os.makedirs(f"{work}/{path}", exist_ok=True)
+    if lacking := sorted(code.keys() - seen - listed.keys()):
+        # A delivery would undo what the setup has done to the code.
+        if any(listed.get(path, _FOLDER) != _FOLDER for path in code):
+            raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
+        write_anew(f"{folder}/{CODE}.name", b"")
+    _copy_records(folder, machine)
+    os.unlink(f"{folder}/work")
+
+
+def _left_by_setup(machine: str) -> dict[str, list[int] | None]:
+    """None stands for a file of the code that it has removed."""
+    work, code = f"{machine}/work", _code_in(machine)
+    listed: dict[str, list[int] | None] = dict.fromkeys(code)
+    for path, about in _walk(work, code):
+        listed[path] = _signature(about)
+        if path in code and not stat.S_ISDIR(about.st_mode) and _is_as(code[path], about, work):
+            del listed[path]
+    return listed
+
+
+def _walk(
+    work: str, code: dict[str, Entry], above: str = ""
+) -> Iterator[tuple[str, os.stat_result]]:
+    """A folder comes before its content, and may be removed meanwhile.  The bytecode of installed
+    libraries is left out: it is nobody's work, and each task would compile it again."""
+    for name in os.listdir(f"{work}/{above}"):
+        if name == "__pycache__" and above and above[:-1] not in code:
+            continue
+        yield (path := above + name), (about := os.lstat(f"{work}/{path}"))
+        if stat.S_ISDIR(about.st_mode) and os.path.lexists(f"{work}/{path}"):
+            yield from _walk(work, code, f"{path}/")
+
+
+def _signature(about: os.stat_result) -> list[int]:
+    """The time of an empty file does not count, because tools touch their locks."""
+    if stat.S_ISDIR(about.st_mode):
+        return _FOLDER
+    return [about.st_mode, about.st_size, about.st_size and about.st_mtime_ns]
+
+
+def _is_as(entry: Entry, about: os.stat_result, work: str) -> bool:
+    """Whether it is as it was delivered."""
+    if stat.S_IFMT(entry.mode) != stat.S_IFMT(about.st_mode):
+        return False
+    if stat.S_ISLNK(entry.mode):
+        return os.readlink(f"{work}/{entry.path}") == entry.link
+    size = about.st_size if entry.link else entry.size  # A hard link is listed without its size.
+    return _signature(about) in (_FOLDER, [entry.mode, size, size and entry.mtime_ns])
+
+
+def _code_in(folder: str) -> dict[str, Entry]:
+    with suppress(BadStream):
+        return {one.path: one for one in unpacked([read_file(f"{folder}/{CODE}.entries")])}
+    return {}
+
+
+def _copy_records(source: str, target: str) -> None:
+    for name in _CODE_RECORDS:
+        if os.path.exists(f"{source}/{name}"):
+            write_anew(f"{target}/{name}", read_file(f"{source}/{name}"))
