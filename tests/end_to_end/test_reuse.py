@@ -1,50 +1,122 @@
-"""`reuse` at the stand-in of Vast.ai, through the command line."""
+"""`reuse` at the stand-in of Vast.ai and on SSH hosts, through the command line."""
 
 import json
+import signal
 
 import pytest
 
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.exec_kit import User
+from tests.kits.process.process_kit import wait_until
+from tests.kits.reuse_kit import GRID, assert_took_turns, write_code
+from tests.kits.ssh.hosts import Lab
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-GRID = """
-image = 'pytorch/pytorch'
-matrix = { lr = ['1e-3', '1e-4'], seed = [1, 2, 3] }
-parallel = 2
-reuse = true
-copy = '.'
-setup = 'mkdir env && echo $PWD >env/home && echo set up'
-command = 'sh train.sh'
-restart = 'on-failure'
-summary = 'metrics.json'
-outputs = ['seen']
-"""
-TRAIN = """
-found=$(find . -type f | sort; cat notes env/home); echo "$found" >seen
-echo "by $lr $seed" | tee -a notes >scratch; mkdir env/cache; touch env/cache/$seed
-echo "{\\"score\\": $seed}" >metrics.json
+slow, proof = pytest.mark.slow, pytest.mark.proof
+pytestmark = pytest.mark.timeout(300)
+IMAGE, BUDGET = "image = 'pytorch/pytorch'\n", "budget = { total = 5.00 }"
+TWO = f"{IMAGE}count = 2\nparallel = 1\nreuse = true\nrestart = 'on-failure'\noutputs = ['model']\n"
+FIRST_WAITS = """command = '''echo $CLUSTER_RECONCILER_NODE >>model; echo began
+test $CLUSTER_RECONCILER_INDEX = 1 || until test -e /run/go; do sleep 0.1; done'''
 """
 
 
 @pytest.fixture
 def project(tmp_path):
     with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
-        (project.folder / "train.sh").write_text(TRAIN)
-        (project.folder / "notes").write_text("as written\n")
         yield project
 
 
-def test_six_tasks_take_turns_on_two_machines_and_none_sees_the_files_of_another(project):
-    project.write(GRID, "budget = { total = 5.00 }")
+def models(project):
+    return [path.read_text() for path in sorted(project.folder.glob("outputs/worker-*/model"))]
+
+
+def first_task(project, top=BUDGET):
+    """The machine on which it runs."""
+    project.write(TWO + FIRST_WAITS, top, "lost_after = '2s'")
+    project.up()
+    project.until(lambda: "| began" in project.said(), "the first task runs")
+    return project.fake.running()[0]
+
+
+@slow
+def test_tasks_take_turns_on_rented_machines_and_none_sees_the_files_of_another(project):
+    write_code(project.folder)
+    project.write(IMAGE + GRID, BUDGET)
 
     code, said = project.run("up", "--logs")
 
     assert code == 0, said
-    assert len(project.fake.rentals) == 2 == said.count("| set up")
+    assert_took_turns(project.folder, said, "worker")
+    assert (len(project.fake.rentals), project.fake.existing()) == (2, [])
+    rows = json.loads(project.run("results", "--json")[1])["rows"]
+    assert [row["score"] for row in rows] == [1, 2, 1, 2]
+    assert 0 < sum(row["cost"] for row in rows) < project.fake.cost()
+
+
+@slow
+def test_they_take_turns_on_ssh_hosts(tmp_path, monkeypatch):
+    (folder := tmp_path / "project").mkdir()
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with Lab(tmp_path / "lab") as lab:
+        write_code(folder)
+        table = f"hosts = ['{(host := lab.host()).name}']\nssh_config = '{lab.config}'\nslots = 2"
+        text = f"name = 'grid'\n[providers.ssh]\n{table}\n[groups.trial]\nprovider = 'ssh'\n{GRID}"
+        (folder / "cluster.toml").write_text(text)
+
+        done = User(folder)("up --logs")
+
+        assert_took_turns(folder, done.out + done.said, "trial")
+        assert host.places() == []
+
+
+@slow
+def test_in_the_morning_a_stopped_machine_gives_its_result_and_the_rest_goes_on(project):
+    machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
+    project.kill()
+    machine.box.run("touch /run/go")
+    wait_until(lambda: machine.status == "exited", "the machine stops")
+
+    code, said = project.run("up", "--logs")
+
+    assert code == 0, said
+    assert (models(project), project.fake.existing()) == (["worker-0\n", "worker-1\n"], [])
+    assert "worker-0 | began" not in said, said
+
+
+@proof
+def test_a_reconciler_that_has_slept_does_the_same(project):
+    machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
+    project.process.send_signal(signal.SIGSTOP)
+    machine.box.run("touch /run/go")
+    wait_until(lambda: machine.status == "exited", "the machine stops")
+
+    project.process.send_signal(signal.SIGCONT)
+
+    assert project.process.wait(90) == 0
+    assert (models(project), project.fake.existing()) == (["worker-0\n", "worker-1\n"], [])
+    assert project.said().count("| began") == 2
+
+
+@proof
+def test_down_fetches_the_outputs_of_a_running_task_before_its_machine_goes(project):
+    first_task(project)
+    assert project.run("exec", "worker-0", "--", "cat", "model") == (0, "worker-0\n")
+
+    project.run("down")
+
+    assert (models(project), project.fake.existing()) == (["worker-0\n"], [])
+
+
+@proof
+def test_a_task_that_changes_a_file_of_the_setup_costs_its_machine(project):
+    project.write(
+        f"{TWO}setup = 'echo 0 >state'\ncommand = 'cp state model; echo 1 >state'", BUDGET
+    )
+
+    code, said = project.run("up")
+
+    assert code == 0, said
+    assert "takes no further task: the task has changed state" in said
+    assert (models(project), len(project.fake.rentals)) == (["0\n", "0\n"], 2)
     assert project.fake.existing() == []
-    for seen in (project.folder / f"outputs/worker-{n}/seen" for n in range(6)):
-        *files, notes, _home = seen.read_text().splitlines()
-        assert files == ["./cluster.toml", "./env/home", "./notes", "./train.sh"]
-        assert notes == "as written"
-    rows = json.loads(project.run("results", "--json")[1])
-    assert rows

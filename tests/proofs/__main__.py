@@ -148,6 +148,7 @@ PROOFS = {
         "copies of checkpoints that are being written", "tests.proofs.checkpoints --seed SEED"
     ),
     "night-costs": Proof("what lost machines and finished jobs cost", "tests.proofs.night_costs"),
+    "grid": Proof("grids on reused machines, with faults", "tests.proofs.grid --seed SEED"),
     "nodes": Proof("real nodes on this machine, and what must not grow", "tests.proofs.checks all"),
 }
 

@@ -1,0 +1,159 @@
+"""A task leaves the folder of the setup as it has found it, or its machine goes."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.executors.code import tree_in
+from cluster_reconciler.executors.node.directories import NodeDirectories
+from cluster_reconciler.executors.node.files import note_start
+from cluster_reconciler.executors.node.places import begin_turn
+from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
+
+SETUP = "mkdir -p env/lib empty; echo library >env/lib/a.py; touch env/lock"
+AFTER_SETUP = {"env/lib/a.py": "library\n", "env/lock": "", "src/train.py": "code", "link": "code"}
+
+
+class Machine:
+    def __init__(self, folder, setup=SETUP):
+        self.project, self.directories = folder / "project", NodeDirectories(None)
+        self.directories.root = str(folder / "root")
+        self.directories.claim("m", {}, None)
+        self.directories.release("m")
+        self.work = Path(self.directories.work("m"))
+        (self.project / "src").mkdir(parents=True)
+        (self.project / "src/train.py").write_text("code")
+        (self.project / "link").symlink_to("src/train.py")
+        self.bring_code("m")
+        self.run(setup)
+
+    def bring_code(self, name):
+        version, tree = tree_in(self.project)
+        if delivered(folder := self.directories.folder(name)) != version:
+            deliver(tree, folder, self.directories.work(name), version)
+
+    def run(self, line):
+        subprocess.run(["sh", "-ec", line], cwd=self.work, check=True)
+
+    def begin(self, task, line=":", outputs=()):
+        begin_turn(folder := self.directories.folder(f"m/task-{task}"))
+        self.bring_code(f"m/task-{task}")
+        note_start(folder, outputs)
+        self.run(line)
+
+    def end(self, task, *, keep=False):
+        return self.directories.remove_place(f"m/task-{task}", keep=keep)
+
+
+def files_in(folder):
+    paths = (path for path in Path(folder).rglob("*") if path.is_file())
+    return {str(path.relative_to(folder)): path.read_text() for path in paths}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "echo x >model; mkdir -p a/b; echo x >a/b/c; echo x >env/lib/new; echo x >src/.hidden",
+        "mkdir closed; echo x >closed/file; chmod 0 closed",
+        "echo more >>src/train.py",
+        "rm -r src link empty",
+        "rm link; ln -s env/lib/a.py link",
+        "rm src/train.py; mkdir src/train.py; echo x >src/train.py/file",
+        "mkdir __pycache__ src/__pycache__; echo x | tee __pycache__/a >src/__pycache__/a",
+        "touch -d 2001-01-01 env/lock",
+    ],
+)
+def test_the_next_task_finds_the_folder_as_the_setup_has_left_it(tmp_path, line):
+    machine = Machine(tmp_path)
+    machine.begin(1, line)
+
+    machine.end(1)
+    machine.begin(2)
+
+    assert files_in(machine.work) == AFTER_SETUP
+    assert (machine.work / "empty").is_dir()
+    assert not (machine.work.parent / "task-1").exists()
+
+
+def test_a_link_that_the_task_has_made_is_not_followed(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1, f"ln -s {machine.project} data")
+
+    machine.end(1)
+
+    assert (machine.project / "src/train.py").exists()
+    assert not os.path.lexists(machine.work / "data")
+
+
+def test_the_bytecode_of_libraries_stays(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1, "mkdir env/lib/__pycache__; echo compiled >env/lib/__pycache__/a.pyc")
+
+    machine.end(1)
+
+    assert files_in(machine.work) == AFTER_SETUP | {"env/lib/__pycache__/a.pyc": "compiled\n"}
+
+
+def test_edited_code_serves_the_later_tasks_too(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1)
+    machine.end(1)
+    (machine.project / "link").unlink()
+    (machine.project / "src/train.py").rename(machine.project / "new.py")
+
+    for task in (2, 3):
+        machine.begin(task)
+        machine.end(task)
+
+    assert files_in(machine.work) == {"env/lib/a.py": "library\n", "env/lock": "", "new.py": "code"}
+
+
+@pytest.mark.parametrize(
+    ("setup", "line", "cause"),
+    [
+        (SETUP, "echo more >>env/lib/a.py", "has changed env/lib/a.py"),
+        (SETUP, "rm -r env/lib", "has removed env/lib/a.py"),
+        ("echo patch >>src/train.py", "rm link", "and the setup other files of `copy`"),
+        ("rm link", "echo more >>src/train.py", "and the setup other files of `copy`"),
+    ],
+)
+def test_what_cannot_be_undone_bars_the_next_task(tmp_path, setup, line, cause):
+    machine = Machine(tmp_path, setup)
+    machine.begin(1, line)
+
+    with pytest.raises(OSError, match=cause):
+        machine.end(1)
+
+    with pytest.raises(OSError, match="another task has its files"):
+        machine.begin(2)
+
+
+def test_the_late_removal_of_an_earlier_place_leaves_the_present_task_alone(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1)
+    machine.end(1)
+    machine.begin(2, "echo weights >model")
+
+    machine.end(1)
+
+    assert (machine.work / "model").exists()
+
+
+def test_a_host_keeps_unfetched_outputs_without_the_setup(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1, "echo weights >src/model", outputs=["src/model"])
+
+    kept = machine.end(1, keep=True)["kept"]
+
+    assert (files_in(kept), files_in(machine.work)) == ({"src/model": "weights\n"}, AFTER_SETUP)
+
+
+def test_a_host_keeps_them_also_if_the_whole_directory_is_removed(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1, "echo weights >model", outputs=["model"])
+
+    kept = machine.directories.remove("m")["kept"]
+
+    assert files_in(kept)["model"] == "weights\n"
