@@ -3,7 +3,7 @@
 The agent lives as long as that connection.  It takes node directories, starts keepers, and passes
 their reports on.  Keepers outlive it, and the next agent attaches to them.  See `node/protocol.py`.
 
-Outputs, large uploads and large copies do not take this way: an agent on another connection gets
+Large outputs, uploads and copies do not take this way: an agent on another connection gets
 `send`, `send_checkpoints`, `receive` or `sync` as its only request.
 
 Closing an SSH channel does not stop a process that has no terminal, so the agent ends when its
@@ -18,7 +18,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 
 from cluster_reconciler.executors.node.agent.bulk import Peer, serve_bulk
-from cluster_reconciler.executors.node.agent.send import send_outputs
+from cluster_reconciler.executors.node.agent.send import send_outputs, small_outputs
 from cluster_reconciler.executors.node.agent.send_checkpoints import send_checkpoints
 from cluster_reconciler.executors.node.agent.uploads import Caches, Upload
 from cluster_reconciler.executors.node.agent.usage import measure
@@ -431,6 +431,12 @@ class Agent:
         self._directories.root, name = request["root"], request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         serve_bulk(request, partial(send_outputs, folder, work, request))
+
+    def on_small_outputs(self, request: Message) -> None:
+        """See `send.small_outputs`."""
+        name = request["name"]
+        folder, work = self._directories.folder(name), self._directories.work(name)
+        self._in_child(request, lambda: small_outputs(folder, work, request))
 
     def on_checkpoints(self, request: Message) -> None:
         """See `checkpoints.probe`."""

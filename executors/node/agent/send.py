@@ -11,6 +11,7 @@ The sections of `trees/stream.py` have more around their list:
 
 from __future__ import annotations
 
+import base64
 import os
 import time
 from contextlib import suppress
@@ -20,7 +21,7 @@ from cluster_reconciler.executors.node.directories import START_FILE
 from cluster_reconciler.executors.node.files import NAMED_MAX, outputs_to_fetch
 from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.node.machine import read_record
-from cluster_reconciler.executors.node.trees.listing import packed
+from cluster_reconciler.executors.node.trees.listing import TooLarge, packed
 from cluster_reconciler.executors.node.trees.stream import (
     Progress,
     Reader,
@@ -37,15 +38,48 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.agent.bulk import Peer
     from cluster_reconciler.executors.node.files import Outputs
-    from cluster_reconciler.executors.node.trees.listing import Tree
+    from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 
 COARSE_NS = 2 * 10**9
 """A disk may give one time to all changes within this period."""
+SMALL_BYTES_MAX, SMALL_PATHS_MAX = 128 * 1024, 200
+"""Such outputs take the machine's link.  At 1 Mbit/s they hold it for less than two seconds."""
 
 
 def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) -> None:
     """Raises OSError and BadStream."""
     listed_at, outputs = time.time(), outputs_to_fetch(folder, work, request["paths"])
+    about, tree = _about(folder, work, request, outputs), outputs.tree(as_it_is=request["as_it_is"])
+    send_tree(peer, request, about, outputs, listed_at, tree)
+
+
+def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, str]:
+    """As `stream`, all that `send_outputs` sends to a receiver that has no file yet.  Empty: the
+    outputs are not small.  Raises OSError."""
+    listed_at, paths = time.time(), iter(range(SMALL_PATHS_MAX))
+
+    def count(_path: str) -> None:
+        if next(paths, None) is None:  # A long list must not be made twice.
+            raise TooLarge
+
+    try:
+        outputs = outputs_to_fetch(folder, work, request["paths"], count)
+    except TooLarge:
+        return {}
+    if sum(one.size + len(one.path + one.link) for one in outputs.entries) > SMALL_BYTES_MAX:
+        return {}
+    tree = outputs.tree(as_it_is=request["as_it_is"])
+    head = _head(_about(folder, work, request, outputs), outputs, listed_at)
+    stream = b"".join([*head, *content(tree, all_of(tree.entries), Progress())])
+    return {"stream": base64.b64encode(stream).decode()}
+
+
+def all_of(entries: Iterable[Entry]) -> dict[int, int]:
+    """What a receiver wants that has no file yet."""
+    return {index: 0 for index, entry in enumerate(entries) if entry.size}
+
+
+def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) -> dict[str, Any]:
     about: dict[str, Any] = {
         "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
         "unreadable": _some(outputs.unreadable),
@@ -54,7 +88,13 @@ def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) ->
     }
     with suppress(OSError):  # The outputs matter more.
         about["is_cut"] = is_cut(folder, work, read_record(folder, START_FILE).get("stop_time", 0))
-    send_tree(peer, request, about, outputs, listed_at, outputs.tree(as_it_is=request["as_it_is"]))
+    return about
+
+
+def _head(about: dict[str, Any], outputs: Outputs, listed_at: float) -> Iterator[bytes]:
+    yield from section([encoded(about)])
+    yield from section(packed(outputs.entries))
+    yield from naming(_recent(outputs.tree(as_it_is=False), int(listed_at * 1e9)))
 
 
 def send_tree(
@@ -77,9 +117,7 @@ def send_tree(
             peer.write(block)
 
     reader = Reader(peer.pieces())
-    write(section([encoded(about)]))
-    write(section(packed(outputs.entries)))
-    write(naming(_recent(outputs.tree(as_it_is=False), int(listed_at * 1e9))))
+    write(_head(about, outputs, listed_at))
     if request["compares"]:
         write(digests(tree, wanted_in(reader.section(), tree.entries)))
     prepare(wanted := wanted_in(reader.section(), tree.entries))

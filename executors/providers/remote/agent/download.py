@@ -1,9 +1,12 @@
 """Reads a node's outputs from its machine.  `node/agent/send.py` is the other end."""
 
+import asyncio
+import base64
 import itertools
 import math
 import os
 from collections.abc import Iterable, Sequence
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from time import monotonic
 
@@ -13,14 +16,15 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.node.agent.send import all_of
 from cluster_reconciler.executors.node.files import has_room, may_be_mistyped
-from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
+from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, unpacked
 from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, naming, wanted_in
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
 from cluster_reconciler.executors.providers.remote.agent.bulk import LOOK_S, Bulk, open_bulk
-from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link
+from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Message
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
@@ -29,6 +33,8 @@ from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, F
 
 TRIES_MAX = 3
 """So many connections in a row may bring nothing, although the machine's link is up."""
+SMALL_S = 3.0
+"""A fetch waits so long for its turn on the link, and again for the answer.  Then it logs in."""
 RESCUED = "rescued"
 RESCUE_BYTES_MAX = 2 * 10**9
 """Nobody has asked for these files, and traffic costs money."""
@@ -76,7 +82,7 @@ class _Sender(Struct):
 
 
 class Download:
-    """One fetch.  It runs on the thread of that fetch, and only reads the link's state."""
+    """One fetch.  It runs on the thread of that fetch, and changes nothing of the link's state."""
 
     def __init__(
         self,
@@ -119,15 +125,53 @@ class Download:
                 tries = 0
 
     def _try(self, transfer: Transfer, as_it_is: bool) -> Sequence[str]:
-        request = {"t": "send", "name": self._directory, "paths": self._paths, "as_it_is": as_it_is}
-        request["compares"] = transfer.base is not None
-        with open_bulk(self._link, request, transfer.cancelled) as bulk:
-            transfer.trouble, reader = None, Reader(bulk.pieces())
-            lines = [*itertools.islice(reader.section(), 2)]
-            about = msgspec.json.decode(b"".join(lines), type=About)
-            transfer.is_cut = UNSET if about.is_cut is None else about.is_cut
-            receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
+        request: Message = {"name": self._directory, "paths": self._paths, "as_it_is": as_it_is}
+        if (about := self._over_the_link(transfer, request)) is None:
+            request |= {"t": "send", "compares": transfer.base is not None}
+            with open_bulk(self._link, request, transfer.cancelled) as bulk:
+                about = _begin(reader := Reader(bulk.pieces()), transfer)
+                receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
         return [path for index, path in enumerate(self._paths) if index in about.missing]
+
+    def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:
+        """Small outputs need no login, which would cost both sides more than all else of a short
+        task.  None: they are not small, or anything else is unusual."""
+        stream = _small_outputs(self._link, request)
+        transfer.raise_if_cancelled()
+        if not stream:
+            return None
+        about = _begin(reader := Reader([stream]), transfer)
+        entries = _list_in(reader, transfer)
+        with transfer.listed(entries, about.unreadable, about.large_links) as receiver:
+            if receiver is not None:
+                if receiver.wanted != all_of(entries):  # An earlier try has left some.
+                    return None
+                receiver.receive(reader.section())
+        return about
+
+
+def _small_outputs(link: Link, request: Message) -> bytes:
+    """The link's turn lasts until the answer has come, also if nobody waits for it any more."""
+    if not (link.up.is_set() and link.small_fetch.acquire(timeout=SMALL_S)):
+        return b""
+    answer = asyncio.run_coroutine_threadsafe(link.ask("small_outputs", **request), link.loop)
+    answer.add_done_callback(lambda _answer: link.small_fetch.release())
+    with suppress(ProviderError, TimeoutError, CancelledError, KeyError, TypeError, ValueError):
+        return base64.b64decode(answer.result(SMALL_S)["stream"])
+    return b""
+
+
+def _begin(reader: Reader, transfer: Transfer) -> About:
+    transfer.trouble = None
+    about = msgspec.json.decode(b"".join([*itertools.islice(reader.section(), 2)]), type=About)
+    transfer.is_cut = UNSET if about.is_cut is None else about.is_cut
+    return about
+
+
+def _list_in(reader: Reader, transfer: Transfer) -> Sequence[Entry]:
+    entries = unpacked(reader.section())
+    transfer.recent = wanted_in(reader.section(), entries).keys()
+    return entries
 
 
 def receive_tree(
@@ -139,9 +183,7 @@ def receive_tree(
     smallest_first: bool = False,
 ) -> None:
     """All that follows the line about the outputs."""
-    entries = unpacked(reader.section())
-    transfer.recent = wanted_in(reader.section(), entries).keys()
-    sender = _Sender(bulk, reader, link.silence / 5)
+    entries, sender = _list_in(reader, transfer), _Sender(bulk, reader, link.silence / 5)
     listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
     with listed as receiver:
         if receiver is not None:

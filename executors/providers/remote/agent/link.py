@@ -110,6 +110,8 @@ class Link:
             self.dialer = Dialer(address, settings.ssh_config, self.heard.set)
         self._python = python_line(settings.python)
         self.logins = threading.Semaphore(LOGINS_MAX)
+        self.loop, self.small_fetch = asyncio.get_running_loop(), threading.Lock()
+        """One at a time, so that other answers never wait behind more than one."""
         self.silence = PING_S * PINGS_MAX
         self.lasting_pause_max = LASTING_PAUSE_MAX_S
         self.up, self.tried = asyncio.Event(), asyncio.Event()
