@@ -12,6 +12,7 @@ standard input does.
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from contextlib import nullcontext, suppress
@@ -24,7 +25,8 @@ from cluster_reconciler.executors.node.agent.uploads import Caches, Upload
 from cluster_reconciler.executors.node.agent.usage import measure
 from cluster_reconciler.executors.node.checkpoints import probe, runs
 from cluster_reconciler.executors.node.directories import START_FILE, NodeDirectories
-from cluster_reconciler.executors.node.exec.tunnels import Tunnels
+from cluster_reconciler.executors.node.exec.records import end_commands
+from cluster_reconciler.executors.node.exec.tunnels import Tunnels, await_ends
 from cluster_reconciler.executors.node.files import (
     has_unfetched,
     list_outputs,
@@ -86,7 +88,11 @@ def main() -> NoReturn:
 
 
 class Agent:
-    """Each request `X` is carried out by the method `on_X`.  What may take long runs in a child."""
+    """Each request `X` is carried out by the method `on_X`.  What may take long runs in a child.
+
+    What each task needs is then done by `do_X`, in a worker.  That is a child which stays for the
+    next request, because a fork and its imports cost several times as much as such work.
+    """
 
     def __init__(self) -> None:
         self._loop = Loop()
@@ -100,6 +106,7 @@ class Agent:
         to hold `FOREVER` also get that as their `orphan_after`, and keep it."""
         self._awaited: dict[Connection, Message] = {}
         """Requests that are answered when a keeper or child says something."""
+        self._idle_worker: Connection | None = None
         self._caches = Caches()
         self._after_hang_up: float | None = None
         self._directories_stay = 0.0
@@ -357,27 +364,27 @@ class Agent:
                 os.makedirs(self._directories.root, 0o700, exist_ok=True)
                 os.makedirs(folder, 0o700, exist_ok=True)
             fence(folder, request["fence"])
-        stop = self._begin_stop(request)
+        self._in_worker(self._begin_stop(request))
 
-        def in_child() -> Message:
-            stop()
-            return {"end": end_of(folder)} if "fence" in request else {}
-
-        self._in_child(request, in_child)
+    def do_stop(self, request: Message) -> Message:
+        """See `on_stop`."""
+        self._finish_stop(request)
+        folder = self._directories.folder(request["name"])
+        return {"end": end_of(folder)} if "fence" in request else {}
 
     def on_remove(self, request: Message) -> None:
         """Stop the node, then see `NodeDirectories.remove`.  `left` says why its folder has
         stayed."""
-        stop = self._begin_stop(request)
-
-        def remove() -> Message:
-            stop()
-            return self._remove(request)
-
+        request = self._begin_stop(request)
         self._directories.release(request["name"])
         self._directories.release(self._directories.user_of(request["name"]))
         self._presence.keep_outputs(0)
-        self._in_child(request, remove)
+        self._in_worker(request)
+
+    def do_remove(self, request: Message) -> Message:
+        """See `on_remove`."""
+        self._finish_stop(request)
+        return self._remove(request)
 
     def on_clear(self, request: Message) -> None:
         """The same for the node directory of a machine that has ended.  It signals no process."""
@@ -434,9 +441,13 @@ class Agent:
 
     def on_small_outputs(self, request: Message) -> None:
         """See `send.small_outputs`."""
+        self._in_worker(request)
+
+    def do_small_outputs(self, request: Message) -> Message:
+        """See `on_small_outputs`."""
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
-        self._in_child(request, lambda: small_outputs(folder, work, request))
+        return small_outputs(folder, work, request)
 
     def on_checkpoints(self, request: Message) -> None:
         """See `checkpoints.probe`."""
@@ -502,19 +513,20 @@ class Agent:
             cause = error.strerror or error
             return {"left": f"{directories.folder(name)} cannot be removed: {cause}"}
 
-    def _begin_stop(self, request: Message) -> Callable[[], None]:
-        """Returns the part that blocks.  An attached keeper is reached also without its folder."""
+    def _begin_stop(self, request: Message) -> Message:
+        """Returns the request for a worker.  An attached keeper is reached without its folder."""
         name, seconds = self._directories.user_of(request["name"]), request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:
             keeper.send(encoded({"t": "stop"}))
-        folder = self._directories.folder(name)
-        await_exec_processes = self._tunnels.end(name, folder, is_removed=request["t"] == "remove")
+        pids = self._tunnels.end(name) if request["t"] == "remove" else []
+        return {**request, "begun": (name, seconds, keeper is not None, pids)}
 
-        def stop() -> None:
-            await_exec_processes()
-            self._directories.stop(name, seconds, has_term=keeper is not None)
-
-        return stop
+    def _finish_stop(self, request: Message) -> None:
+        """The part that blocks."""
+        name, seconds, has_term, pids = request["begun"]
+        end_commands(self._directories.folder(name), is_removed=request["t"] == "remove")
+        await_ends(pids)
+        self._directories.stop(name, seconds, has_term=has_term)
 
     def _carry_out(self, _connection: Connection, request: Message) -> None:
         if time.monotonic() > self._pinged_at + self._reconciler.silence / 10:
@@ -562,6 +574,28 @@ class Agent:
             self._answer(self._awaited.pop(connection, None), answer)
 
         self._awaited[self._connect(fork(child)[1], done)] = request
+
+    def _in_worker(self, request: Message) -> None:
+        """No request waits for another: if no worker is idle, a new one is made."""
+
+        def work() -> None:
+            close_inherited()
+            with open(0, "rb") as lines:
+                for asked in map(json.loads, lines):
+                    os.write(1, encoded(getattr(self, f"do_{asked['t']}")(asked)))
+
+        def done(worker: Connection, answer: Message) -> None:
+            self._answer(self._awaited.pop(worker, None), answer)
+            if self._idle_worker is None and "error" not in answer:  # An error has ended it.
+                self._idle_worker = worker
+            else:
+                worker.close()
+
+        worker, self._idle_worker = self._idle_worker, None
+        if worker is None or not worker.is_open:
+            worker = self._connect(fork(work)[1], done)
+        self._awaited[worker] = request
+        worker.send(encoded(request))
 
     def _tick(self, _now: float) -> float:
         with suppress(ChildProcessError):

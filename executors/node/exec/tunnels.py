@@ -21,7 +21,7 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.exec.records import END_S, end_commands
+from cluster_reconciler.executors.node.exec.records import END_S
 from cluster_reconciler.executors.node.keeper.connections import Connection
 from cluster_reconciler.executors.node.keeper.main import fork
 from cluster_reconciler.executors.node.loop import NEVER, Loop
@@ -41,6 +41,16 @@ def _become_exec_process() -> None:
     close_inherited()
     with open(0, "rb", 0, closefd=False) as stdin:
         exec(eval(stdin.readline()), {})  # noqa: S102, S307 - as `keeper_program.ARGUMENTS`
+
+
+def await_ends(pids: list[int]) -> None:
+    """For a child of the agent, since this blocks."""
+    deadline = time.monotonic() + END_S
+    for pid in pids:
+        with suppress(OSError):
+            while time.monotonic() < deadline:
+                os.kill(pid, 0)
+                time.sleep(0.005)
 
 
 class Tunnels:
@@ -78,23 +88,12 @@ class Tunnels:
         """This child of the agent has ended."""
         self._exec_processes.pop(pid, None)
 
-    def end(self, name: str, folder: str, *, is_removed: bool) -> Callable[[], None]:
-        """End the commands in this node; if it is removed, all its exec sessions.  Returns the part
-        that blocks, for a child."""
-        pids = [pid for pid, its in self._exec_processes.items() if is_removed and its == name]
+    def end(self, name: str) -> list[int]:
+        """Begin to end the exec sessions of this node.  Returns their pids, for `await_ends`."""
+        pids = [pid for pid, its in self._exec_processes.items() if its == name]
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
-
-        def wait() -> None:
-            end_commands(folder, is_removed=is_removed)
-            deadline = time.monotonic() + END_S
-            for pid in pids:
-                with suppress(OSError):
-                    while time.monotonic() < deadline:
-                        os.kill(pid, 0)
-                        time.sleep(0.005)
-
-        return wait
+        return pids
 
     def _has_room(self) -> bool:
         """The reports of keepers must not wait behind a copy."""
