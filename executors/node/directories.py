@@ -148,6 +148,11 @@ class NodeDirectories:
                 self.drop(takes)
             return slot
 
+    def held_slot(self, name: str) -> int | None:
+        """Its slot if this process holds it, so that a `claim` would change nothing."""
+        entry = self._entry(name) if name in self._held else None
+        return entry["slot"] if entry else None
+
     def _free_slot(self, slots: int | None, earlier: str) -> int | None:
         """The earlier directory's if it can be had, even if runs with more `slots` have come."""
         entries = self._listing()

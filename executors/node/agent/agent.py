@@ -290,6 +290,7 @@ class Agent:
             "gpus": uuids_in(directories.folder(machine_of(name))),
             "age": directories.age(name),
             "stop_in": stop_in(folder),
+            "slot": directories.held_slot(name),
         }
         if not has_ended:
             return answer

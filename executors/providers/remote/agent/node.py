@@ -22,7 +22,7 @@ from cluster_reconciler.executors.named_inputs import no_code
 from cluster_reconciler.executors.node.directories import KEPT
 from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.node.places import PLACE, machine_of
-from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec
+from cluster_reconciler.executors.node.protocol import VERSION, Hello, Spec, State
 from cluster_reconciler.executors.node.reasons import ANOTHER_BOOT, keeper_gone
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS
 from cluster_reconciler.executors.outages import Silence
@@ -104,9 +104,17 @@ class Session(KeeperReports):
         """Stands in the node's folder, so a start whose answer was lost is not made again."""
         self.refusal: str | None = None
         """Why the latest keeper has not started, if it has said so."""
+        self.is_over = False
+        """Its command has exited by itself, and its keeper has said that no process is left."""
         self._backlog: int | None = None
         """How much output has arrived since its end is known to follow that."""
         self._show_at = 0.0
+
+    def take_state(self, state: State) -> None:
+        """See `KeeperReports`."""
+        super().take_state(state)
+        has_exited = self.life_end is not None and self.life_end.cause is EndCause.EXIT
+        self.is_over = has_exited and state["stage"] == "ended" and bool(state.get("clean"))
 
     def wait_for_log(self, report: Message) -> Wait | None:
         """A new state of that wait, if this report gives one.  After a takeover the node joins only
@@ -325,6 +333,11 @@ class Node:
     async def stop_command(self, life: int) -> LifeEnd | None:
         """See `RunsLives`."""
         self._fence = max(self._fence, life)
+        session = self.session
+        if session and session.life == self._fence and session.is_over and self._detached.is_set():
+            await self._stop_following()  # Its record is its fence, and no process is left.
+            self._may_run = False
+            return session.life_end
         try:
             done = await self._end("stop", fence=self._fence)
         except AgentFailed:  # As when its folder cannot be made.
@@ -589,7 +602,7 @@ class Node:
     async def _begin(self, session: Session, found: Message) -> None:
         link, spec, life = self.link, session.spec, session.asked.life
         # Again, because a slot without a keeper is free while the connection is broken.
-        if (slot := await self.claim()) is None:
+        if (slot := found["slot"]) is None and (slot := await self.claim()) is None:
             session.fail("another run has taken its place")
             return
         if self.gpus is not None:
