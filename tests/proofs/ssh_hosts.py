@@ -1,10 +1,12 @@
 """SSH hosts at their real sizes and times.  Needs root.
 
-python -m tests.proofs.ssh_hosts [cost] [many] [partition] [power] [outage] [restart]
+python -m tests.proofs.ssh_hosts [cost] [tasks] [turns] [many] [partition] [power] [outage] [restart]
 """
 
 import os
+import resource
 import shlex
+import shutil
 import signal
 import statistics
 import subprocess
@@ -14,14 +16,16 @@ import time
 from contextlib import contextmanager
 
 from cluster_reconciler import Cluster, ReadyCheck, SshProvider, list_runs
-from cluster_reconciler.executors.node.machine import stat
+from cluster_reconciler.executors.node.machine import descendants, stat
 from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh import outage_kit
 from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, states, workers
 from tests.proofs.command_line import parser_of
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+TASKS, TURNS, TIMES_LOCAL_MAX = 50, 20, 2
 
 
 @contextmanager
@@ -68,6 +72,64 @@ def cost(lab):
         time.sleep(60)
         used = (sum(map(int, stat(pid)[11:13])) - before) / os.sysconf("SC_CLK_TCK")
     print(f"steady for a minute: {used / 60:.2%} of a core")
+
+
+def sweep(lab, host, count, keys="parallel = 1"):
+    """Tasks with one small output each, on one slot of the host, or else locally.  Returns when
+    each has written it."""
+    ssh = host and f"[providers.ssh]\nhosts = ['{host.name}']\nssh_config = 'config'\n"
+    (lab.folder / "cluster.toml").write_text(
+        f"{ssh or ''}[groups.t]\ncount = {count}\n{keys}\nrestart = 'never'\n"
+        f"provider = '{'ssh' if host else 'process'}'\n"
+        "command = 'echo done > result'\noutputs = ['result']\n"
+    )
+    typed(lab, "up", shows=False)
+    results = [*lab.folder.glob("outputs/t-*/result")]
+    assert [one.read_text() for one in results] == ["done\n"] * count
+    written = sorted(one.stat().st_mtime for one in results)
+    shutil.rmtree(lab.folder / "outputs")
+    return written
+
+
+def tasks(lab):
+    """A run of one task is subtracted, which leaves out the start and the login."""
+    host = lab.isolated_host()
+
+    def of_host():
+        """Its sshd is process 1 there, and so collects all that ends."""
+        wait_until(lambda: len(descendants(host.sshd.pid)) == 1, "only sshd is left")
+        [sshd] = descendants(host.sshd.pid)
+        return sum(map(int, stat(sshd)[11:15])) / os.sysconf("SC_CLK_TCK")
+
+    def of_children():
+        return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+
+    def milliseconds(on, used):
+        readings = [used()]
+        for count in (1, TASKS + 1):
+            sweep(lab, on, count)
+            readings.append(used())
+        return (readings[2] - 2 * readings[1] + readings[0]) / TASKS * 1000
+
+    rounds = [(milliseconds(host, of_host), milliseconds(None, of_children)) for _ in range(3)]
+    remote, local = map(statistics.median, zip(*rounds, strict=True))
+    print(
+        f"CPU for a task with one small output: {remote:.1f} ms of all the host's processes, "
+        f"{local:.1f} ms in all for a local one; {remote / local:.2f} times, aim {TIMES_LOCAL_MAX}"
+    )
+    assert remote <= TIMES_LOCAL_MAX * local
+
+
+def turns(lab):
+    near, far = lab.isolated_host(), lab.isolated_host()
+    SlowLine(lab, far, round_trip=0.1)
+    for title, host, keys in (
+        ("parallel = 1", near, "parallel = 1"),
+        ("parallel = 1, round trips of 100 ms", far, "parallel = 1"),
+        ("all wait for the slot", near, ""),
+    ):
+        first, *_, last = sweep(lab, host, TURNS + 1, keys)
+        print(f"from one task to the next, {title}: {(last - first) / TURNS * 1000:.0f} ms")
 
 
 def many(lab):
@@ -175,7 +237,7 @@ if __name__ == "__main__":
     parser = parser_of(".ssh_hosts", __doc__)
     parser.add_argument("parts", nargs="*")
     parts = parser.parse_args().parts
-    for proof in (cost, many, partition, power, outage, restart):
+    for proof in (cost, tasks, turns, many, partition, power, outage, restart):
         if proof.__name__ in (parts or [proof.__name__]):
             with tempfile.TemporaryDirectory() as folder, Lab(folder) as made:
                 os.environ["XDG_STATE_HOME"] = folder

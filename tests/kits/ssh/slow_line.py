@@ -1,9 +1,10 @@
-"""A ProxyCommand with a limited rate, which counts the bytes that go to the host.
+"""A ProxyCommand with a limited rate and a delay, which counts the bytes that go to the host.
 
-python slow_line.py ADDRESS PORT BYTES_PER_SECOND COUNT_FILE
+python slow_line.py ADDRESS PORT BYTES_PER_SECOND SECONDS_EACH_WAY COUNT_FILE
 """
 
 import os
+import queue
 import socket
 import sys
 import threading
@@ -14,10 +15,10 @@ from contextlib import suppress
 class SlowLine:
     """Puts one between the lab's user and a host."""
 
-    def __init__(self, lab, host, rate=10**12):
+    def __init__(self, lab, host, rate=10**12, round_trip=0.0):
         self._counts = lab.folder / f"{host.name}.sent"
         self._counts.touch()
-        words = f"{sys.executable} -IS {__file__} %h %p {rate} {self._counts}"
+        words = f"{sys.executable} -IS {__file__} %h %p {rate} {round_trip / 2} {self._counts}"
         lab.configure_first(f"Host {host.name}\n ProxyCommand {words}")
 
     @property
@@ -29,24 +30,33 @@ class SlowLine:
         return sum(map(int, self._counts.with_suffix(".sent-back").read_text().split()))
 
 
-def _relay(address, port, rate, counts):
-    def back():
-        with open(f"{counts}-back", "ab", 0) as noted, suppress(OSError):
-            while data := line.recv(65536):
+def _relay(address, port, rate, delay, counts):
+    def carry(read, write, counts):
+        under_way = queue.Queue(1000 if float(delay) else 1)
+
+        def take():
+            with suppress(OSError):
+                while data := read(65536):
+                    under_way.put((time.monotonic() + float(delay), data))
+            under_way.put((0, b""))
+
+        threading.Thread(target=take, daemon=True).start()
+        with open(counts, "ab", 0) as noted, suppress(OSError):
+            for due, data in iter(under_way.get, (0, b"")):
+                time.sleep(max(0, due - time.monotonic()))
                 noted.write(b"%d\n" % len(data))
-                sys.stdout.buffer.write(data)
-                sys.stdout.buffer.flush()
+                write(data)
                 time.sleep(len(data) / int(rate))
         os._exit(0)
 
+    def to_user(data):
+        sys.stdout.buffer.write(data)
+        sys.stdout.buffer.flush()
+
     line = socket.create_connection((address, int(port)))
-    threading.Thread(target=back, daemon=True).start()
-    with open(counts, "ab", 0) as noted, suppress(OSError):
-        while data := os.read(0, 65536):
-            noted.write(b"%d\n" % len(data))
-            line.sendall(data)
-            time.sleep(len(data) / int(rate))
-    os._exit(0)
+    line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    threading.Thread(target=carry, args=(line.recv, to_user, f"{counts}-back"), daemon=True).start()
+    carry(lambda size: os.read(0, size), line.sendall, counts)
 
 
 if __name__ == "__main__":
