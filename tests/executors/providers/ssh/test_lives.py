@@ -4,6 +4,7 @@ import gc
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -14,6 +15,7 @@ import pytest
 from cluster_reconciler import MachinesProvider, ProviderError, SshProvider
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.machines import CommandAddress, Machine
+from cluster_reconciler.executors.node.machine import stat
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.common import outputs
 from cluster_reconciler.executors.providers.remote.agent import bulk, link, node
@@ -84,6 +86,26 @@ def test_lives_share_a_folder_get_new_code_and_leave_their_outputs(provider, tmp
     with logged("WARNING") as lines:
         job.destroy()
     assert len(lines) == 1 and "(scrap); to keep such files, name them in `outputs`" in lines[0]
+
+
+def test_short_tasks_share_one_login_and_one_worker_which_may_die(lab, provider, tmp_path):
+    host = lab.host()
+    hosts, seen = provider(), []
+
+    for name in ("w-0", "w-1", "w-2"):
+        job = Job(hosts, ("result",), name)
+        job.run(1, f"echo {name} > result")
+        job.fetch(tmp_path / name)
+        job.destroy()
+        assert read(tmp_path / name) == {"result": f"{name}\n"}
+        wait_until(lambda: len(host.processes("python")) == 2, "the agent and its worker are left")
+        pids = host.processes("python")
+        seen += (pid for pid in pids if int(stat(pid)[1]) in pids)
+        if name == "w-1":
+            os.kill(seen[-1], signal.SIGKILL)
+            wait_until(lambda: not stat(seen[-1]), "it is collected")
+
+    assert host.logins() == 1 and seen[0] == seen[1] != seen[2]
 
 
 def test_a_job_resumes_from_its_fetched_outputs_once(provider, tmp_path):

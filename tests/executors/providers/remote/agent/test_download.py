@@ -1,7 +1,10 @@
 """A fetch sends only what its base lacks, and never takes a file that differs."""
 
+import asyncio
+import base64
 import os
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -12,6 +15,7 @@ import pytest
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.agent import send
 from cluster_reconciler.executors.node.trees.stream import Receiver
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import base_folder
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import Transfer
@@ -25,6 +29,7 @@ class Machine:
 
     def __init__(self, top, monkeypatch):
         self.work, self.sent, self.hashed = top / "work", [], []
+        self.has_link, self.logins = False, 0
         self.work.mkdir()
         files.note_start(str(top), ["*"])
         receive, digests = Receiver.receive, send.digests
@@ -37,8 +42,13 @@ class Machine:
             self.hashed += [tree.entries[index].path for index in indexes]
             return digests(tree, indexes)
 
+        def over_the_link(_link, request):
+            answer = send.small_outputs(str(top), str(self.work), request) if self.has_link else {}
+            return base64.b64decode(answer.get("stream", ""))
+
         @contextmanager
         def open_bulk(_link, request, _cancelled):
+            self.logins += 1
             there, back = SimpleQueue(), SimpleQueue()
             with ThreadPoolExecutor(1) as pool:
                 peer = end_of(there, back)
@@ -49,6 +59,7 @@ class Machine:
         monkeypatch.setattr(Receiver, "receive", receiving)
         monkeypatch.setattr(send, "digests", hashing)
         monkeypatch.setattr(download, "open_bulk", open_bulk)
+        monkeypatch.setattr(download, "_small_outputs", over_the_link)
 
     def fetch(self, folder, base=None, run="a"):
         self.sent, self.hashed = [], []
@@ -77,6 +88,62 @@ def forge(path, text):
     while path.stat().st_ctime_ns == before.st_ctime_ns:
         path.write_text(text)
         os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@pytest.mark.parametrize(
+    ("made", "logins"),
+    [
+        ({"d/a": "1", "empty": "", "b": "x" * 100_000}, 0),
+        ({"a": "1", "b": "x" * send.SMALL_BYTES_MAX}, 1),
+        ({f"d/{n}": "" for n in range(send.SMALL_PATHS_MAX)}, 1),
+    ],
+)
+def test_only_small_outputs_take_the_link(machine, tmp_path, made, logins):
+    write(machine.work, made)
+    machine.has_link = True
+
+    machine.fetch(tmp_path / "out/n-0")
+
+    assert machine.logins == logins
+
+
+def test_a_small_fetch_goes_on_from_what_a_broken_one_has_left(machine, tmp_path, monkeypatch):
+    def first_file_only(receiver, _descriptor, index, *rest):
+        if index:
+            raise ProviderError("it broke")
+        fill(receiver, _descriptor, index, *rest)
+
+    write(machine.work, {"a": "1", "b": "22"})
+    machine.has_link, fill = True, Receiver._fill
+    with monkeypatch.context() as patch, pytest.raises(ProviderError, match="it broke"):
+        patch.setattr(Receiver, "_fill", first_file_only)
+        machine.fetch(tmp_path / "out/n-0")
+
+    machine.fetch(tmp_path / "out/n-0")
+
+    assert (machine.sent, machine.logins) == ([2], 1)
+
+
+def test_no_second_answer_is_asked_for_while_the_link_carries_one(monkeypatch):
+    async def ask(what, **_request):
+        asked.append(what)
+        await arrives.wait()
+        return {"stream": base64.b64encode(b"late")}
+
+    async def fetches():
+        link.loop = asyncio.get_running_loop()
+        found = [await asyncio.to_thread(download._small_outputs, link, {}) for _ in range(2)]
+        assert (found, len(asked)) == ([b"", b""], 1)
+        arrives.set()
+        monkeypatch.setattr(download, "SMALL_S", 30)
+        assert await asyncio.to_thread(download._small_outputs, link, {}) == b"late"
+
+    monkeypatch.setattr(download, "SMALL_S", 0.01)
+    asked, arrives = [], asyncio.Event()
+    link = SimpleNamespace(up=threading.Event(), small_fetch=threading.Lock(), ask=ask)
+    link.up.set()
+
+    asyncio.run(fetches())
 
 
 def test_only_what_differs_on_either_side_is_sent_again(machine, tmp_path):

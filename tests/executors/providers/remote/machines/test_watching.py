@@ -481,7 +481,7 @@ def test_a_drain_ends_a_rescue_in_time_and_keeps_the_whole_files(monkeypatch, ab
         write(receiver, descriptor, offset, data)
 
     monkeypatch.setattr(Receiver, "_write", stall_at_the_large_file)
-    job = workers(1, "seq 999 > large; echo 1 > small", lifecycle=Lifecycle(restart="never"))
+    job = workers(1, "seq 99999 > large; echo 1 > small", lifecycle=Lifecycle(restart="never"))
     with running(cloud := Cloud(), job) as cluster:
         wait_until(is_stalled.is_set, "a rescue")
 
