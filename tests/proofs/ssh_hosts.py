@@ -126,6 +126,8 @@ def turns(lab):
     for title, host, keys in (
         ("parallel = 1", near, "parallel = 1"),
         ("parallel = 1, round trips of 100 ms", far, "parallel = 1"),
+        ("reuse", near, "parallel = 1\nreuse = true"),
+        ("reuse, round trips of 100 ms", far, "parallel = 1\nreuse = true"),
         ("all wait for the slot", near, ""),
     ):
         first, *_, last = sweep(lab, host, TURNS + 1, keys)

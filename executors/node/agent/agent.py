@@ -199,12 +199,13 @@ class Agent:
 
     def on_enter(self, request: Message) -> None:
         """See `places.begin_turn`."""
+        self._in_worker(request)
 
-        def in_child() -> None:
-            with self._directories.in_use(request["name"]):
-                begin_turn(self._directories.folder(request["name"]))
-
-        self._in_child(request, in_child)
+    def do_enter(self, request: Message) -> Message:
+        """See `on_enter`."""
+        with self._directories.in_use(request["name"]):
+            begin_turn(self._directories.folder(request["name"]))
+        return {}
 
     def on_drop(self, request: Message) -> Message:
         """See `NodeDirectories.drop`."""
@@ -290,7 +291,7 @@ class Agent:
             "gpus": uuids_in(directories.folder(machine_of(name))),
             "age": directories.age(name),
             "stop_in": stop_in(folder),
-            "slot": directories.held_slot(name),
+            "slot": directories.held_slot(machine_of(name)),
         }
         if not has_ended:
             return answer
@@ -416,9 +417,13 @@ class Agent:
 
     def on_strays(self, request: Message) -> None:
         """See `files.strays`."""
+        self._in_worker(request)
+
+    def do_strays(self, request: Message) -> Message:
+        """See `on_strays`."""
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
-        self._in_child(request, lambda: {"files": strays(folder, work)})
+        return {"files": strays(folder, work)}
 
     def on_size(self, request: Message) -> None:
         """Say how many bytes a fetch of these outputs would bring now."""

@@ -75,6 +75,8 @@ UNREAD_S = 15.0
 """How long a removal waits for the node's last output."""
 BACKLOG_SHOWN_S = 1.0
 """How often the progress of a log is told."""
+KEEPER_ENDS_S = 0.05
+"""A keeper ends a few milliseconds after its command.  Waiting for that saves a round trip."""
 LATER_RELEASE = "a later release has started it; use that release"
 STARTS_MAX = 3
 """How often a keeper is started for a life that it does not begin."""
@@ -104,8 +106,8 @@ class Session(KeeperReports):
         """Stands in the node's folder, so a start whose answer was lost is not made again."""
         self.refusal: str | None = None
         """Why the latest keeper has not started, if it has said so."""
-        self.is_over = False
-        """Its command has exited by itself, and its keeper has said that no process is left."""
+        self.is_clean = False
+        """Its keeper has ended, and has said that no process is left."""
         self._backlog: int | None = None
         """How much output has arrived since its end is known to follow that."""
         self._show_at = 0.0
@@ -113,8 +115,7 @@ class Session(KeeperReports):
     def take_state(self, state: State) -> None:
         """See `KeeperReports`."""
         super().take_state(state)
-        has_exited = self.life_end is not None and self.life_end.cause is EndCause.EXIT
-        self.is_over = has_exited and state["stage"] == "ended" and bool(state.get("clean"))
+        self.is_clean = state["stage"] == "ended" and bool(state.get("clean"))
 
     def wait_for_log(self, report: Message) -> Wait | None:
         """A new state of that wait, if this report gives one.  After a takeover the node joins only
@@ -333,11 +334,10 @@ class Node:
     async def stop_command(self, life: int) -> LifeEnd | None:
         """See `RunsLives`."""
         self._fence = max(self._fence, life)
-        session = self.session
-        if session and session.life == self._fence and session.is_over and self._detached.is_set():
+        if (end := await self._clean_exit()) is not None:
             await self._stop_following()  # Its record is its fence, and no process is left.
             self._may_run = False
-            return session.life_end
+            return end
         try:
             done = await self._end("stop", fence=self._fence)
         except AgentFailed:  # As when its folder cannot be made.
@@ -348,6 +348,15 @@ class Node:
             return None
         self._has_lived = True
         return life_end(done["end"])
+
+    async def _clean_exit(self) -> LifeEnd | None:
+        """The end of the life that is to stop, if that leaves its machine nothing to do."""
+        session = self.session
+        if session is None or (end := session.life_end) is None:
+            return None
+        has_exited = end.cause is EndCause.EXIT and end.life == self._fence
+        is_gone = has_exited and await happens(self._detached, KEEPER_ENDS_S)
+        return end if is_gone and session.is_clean else None
 
     async def _has_never_started(self) -> bool:
         if self._has_lived or (self._may_run and self._is_shared):
