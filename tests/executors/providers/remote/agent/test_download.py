@@ -115,10 +115,11 @@ def test_a_small_fetch_goes_on_from_what_a_broken_one_has_left(machine, tmp_path
 
     write(machine.work, {"a": "1", "b": "22"})
     machine.has_link, fill = True, Receiver._fill
-    with monkeypatch.context() as patch, pytest.raises(ProviderError, match="it broke"):
-        patch.setattr(Receiver, "_fill", first_file_only)
+    monkeypatch.setattr(Receiver, "_fill", first_file_only)
+    with pytest.raises(ProviderError, match="it broke"):
         machine.fetch(tmp_path / "out/n-0")
 
+    monkeypatch.setattr(Receiver, "_fill", fill)
     machine.fetch(tmp_path / "out/n-0")
 
     assert (machine.sent, machine.logins) == ([2], 1)
