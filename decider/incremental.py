@@ -138,8 +138,6 @@ class IncrementalReconciler:
         self._groups = Groups()
         self._views: dict[NodeGroupId, tuple[GangStep, bool, bool]] = {}
         """What the kept decisions have seen of each group with lives."""
-        self._had_pools = False
-        """Whether a task had a place at the latest pass, also of a group that is removed."""
         self._kept_lives: set[LogicalNodeId] = set()
         """The keys of `_kept` whose decision is of `LifeRules`."""
         self._now = END_OF_TIME
@@ -315,12 +313,11 @@ class IncrementalReconciler:
                 self._views[name] = view
                 self._open |= dict.fromkeys(groups.members[name])
         groups.changed.clear()
-        if desired.pools or groups.total[Condition.POOLED] or self._had_pools:
+        if desired.pools or groups.total[Condition.POOLED]:
             self._open_pools()
 
     def _open_pools(self) -> None:
         groups = self._groups
-        self._had_pools = bool(groups.total[Condition.POOLED])
         for name in sorted({served_by(group_of(node_id)) for node_id in self._open}):
             self._open |= dict.fromkeys(groups.members.get(pool_of(name), ()))
             self._open |= dict.fromkeys(sorted(groups.pooled.get(name, ())))

@@ -247,6 +247,11 @@ def place_of(node: ManagedNode) -> Place | None:
     return None if node.life is None else node.life.place
 
 
+def is_spoiled(node: ManagedNode) -> bool:
+    """Whether it has a place that can only go with its machine."""
+    return (place := place_of(node)) is not None and bool(place.spoiled)
+
+
 def is_billed(node: ManagedNode) -> bool:
     """Whether its machine costs money, also if it only has a place there."""
     if place_of(node) is None or node.record.lease is None:

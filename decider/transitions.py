@@ -287,8 +287,10 @@ def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
     )
     fresh = fresh_node(action.new_attempt, action.desired, now)
     if fresh.life is not None and node.life is not None:
-        # With other values it is another task, which must not get this one's checkpoint.
+        # With other values it is another task, which must not get this one's checkpoint.  What
+        # was fetched from a pool's machine is that of an unknown task.
         is_same = node.record.desired.values == action.desired.values
+        is_same = is_same and not (is_pool(action.desired) and node.life.has_run)
         life = node.life if is_same else Life(node.life.number)
         fresh = replace(fresh, life=_carried_over(life, renews=action.cause == "change"))
     return replace(

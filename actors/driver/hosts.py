@@ -118,20 +118,28 @@ class Hosts:
         waiting: dict[str, list[LogicalNodeId]] = {}
         for node_id, node in state.nodes.items() if self._judges else ():
             if node.life and node.life.setbacks and is_live(node) and not node.record.connection:
-                for host in self.avoided_by(node).difference(
+                for host in self.avoided_by(node, state).difference(
                     self._avoided.get(node.record.group_id, ())
                 ):
                     waiting.setdefault(host, []).append(node_id)
         avoided = (one.text for some in self._avoided.values() for one in some.values())
         return (*avoided, *(why_waiting(*one) for one in sorted(waiting.items())))
 
-    def avoided_by(self, node: ManagedNode) -> frozenset[str]:
+    def avoided_by(self, node: ManagedNode, state: ClusterState) -> frozenset[str]:
         """See `AvoidsHosts`.  For any thread."""
         group = node.record.group_id
         judge = self._judges.get(group)
         own = judge.doubted(node.life) if judge and node.life else ()
-        for_tasks = self._avoided.get(served_by(group), ()) if is_pool(node.record.desired) else ()
+        for_tasks = self._of_tasks(served_by(group), state) if is_pool(node.record.desired) else ()
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *own))
+
+    def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
+        """What the group avoids, and those of its tasks that wait for another host."""
+        yield from self._avoided.get(group, ())
+        if (judge := self._judges.get(group)) is not None:
+            for task in filter(None, map(state.nodes.get, judge.debtors())):
+                if (life := task.life) and life.returned and not life.place and is_live(task):
+                    yield from judge.doubted(life)
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
         """For any thread."""

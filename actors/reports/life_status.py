@@ -16,14 +16,16 @@ from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.gathering import ASKS, ends_at, members_with
 from cluster_reconciler.decider.lives.groups import Condition, GangStep, Groups
-from cluster_reconciler.decider.lives.pools import Pool, idle_until
+from cluster_reconciler.decider.lives.pools import idle_until
 from cluster_reconciler.decider.lives.results import Result, results_of
+from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     DELETING,
     DESTROYED,
     is_live,
     is_released,
+    is_spoiled,
     keeps_disk,
     lifecycle_of,
     owes_outputs,
@@ -37,6 +39,7 @@ from cluster_reconciler.messages import (
     WaitKind,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.ids import pool_of
 from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 
 
@@ -62,7 +65,7 @@ class Lives:
         )
         self._results = results_of(resting, desired, now)
         """A result shows once the job's machine is gone."""
-        self._pools = {g: Pool.of(g, self.groups, state, desired) for g in desired.pools}
+        self._rules = LifeRules(state, desired, self.groups, now)
         self._gatherings = state.gatherings or {}
         self._late: dict[NodeGroupId, str] = {}
         self._named: dict[tuple[NodeGroupId, Condition], str] = {}
@@ -151,17 +154,17 @@ class Lives:
 
     def _in_pool(self, node: ManagedNode, life: Life) -> Wait | None:
         spec, name, group = node.record.desired, node.record.logical_node_id, node.record.group_id
-        if life.place is not None and life.place.spoiled:
+        if life.place and is_spoiled(node):
             return Wait(f"the end of the machine of {life.place.node}")
         if is_pooled(spec) and life.place is None and is_live(node):
-            return Wait(f"a machine of {self._desired.pools.get(group)}", None, WaitKind.POOL)
-        if (
-            not is_pool(spec)
-            or not is_live(node)
-            or not (pool := self._pools.get(served_by(group)))
-        ):
+            machines = self._desired.members.get(pool_of(group), ())
+            way_out = f"; `start {pool_of(group)}` allows more"
+            way_out *= any(one in self._desired.stopped for one in machines)
+            return Wait(f"a machine of {pool_of(group)}{way_out}", None, WaitKind.POOL)
+        if not is_pool(spec):
             return None
-        if task := pool.tasks.get(name):
+        pool = self._rules.pool(served_by(group))
+        if (task := pool.tasks.get(name)) and not is_spoiled(task):
             return Wait(f"the end of {task.record.logical_node_id}", None, WaitKind.POOL)
         if Condition.PREPARED not in self.groups.members[group][name]:
             return None

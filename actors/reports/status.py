@@ -33,10 +33,11 @@ from cluster_reconciler.decider import (
 )
 from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.convergence import is_converged
+from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import needs_repair
-from cluster_reconciler.decider.steps import is_in_doubt
+from cluster_reconciler.decider.steps import due, is_in_doubt
 from cluster_reconciler.decider.stop_order import StopOrder
 from cluster_reconciler.messages import (
     LogicalNodeId,
@@ -52,6 +53,7 @@ from cluster_reconciler.messages import (
     Spend,
     WaitKind,
 )
+from cluster_reconciler.messages.pools import is_pool
 
 
 class FailureNote(Struct, frozen=True, gc=False):
@@ -290,7 +292,9 @@ def cluster_status(
         count, code = restarted.get(node_id, 0), codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    nodes = _with_lives_and_stops(tuple(map(status_of, _shown(state, desired))), lives, desired)
+    nodes = _with_lives_and_stops(
+        tuple(map(status_of, _shown(state, desired, now))), lives, desired
+    )
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -308,7 +312,7 @@ def cluster_status(
     )
 
 
-def _shown(state: ClusterState, desired: ExpandedShape) -> list[LogicalNodeId]:
+def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[LogicalNodeId]:
     """A task that was taken out of a `matrix` shows only while it has a machine."""
     gone = {
         n
@@ -318,14 +322,18 @@ def _shown(state: ClusterState, desired: ExpandedShape) -> list[LogicalNodeId]:
     present = state.nodes.keys() - gone
     shown = present | desired.nodes.keys() | desired.stopped.keys()
     pools = (name for pool in desired.pools.values() for name in desired.members[pool])
-    spare = {name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name))}
+    spare = {
+        name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name), now)
+    }
     return sorted(shown - spare, key=_natural)
 
 
-def _is_spare(node: ManagedNode | None) -> bool:
+def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
     """Whether a pool's node has neither a machine nor a failure to show."""
-    is_gone = node is None or node.record.stage is NodeStage.DESTROYED
-    return is_gone and not (node and (node.retry.restart_at or (node.life and node.life.result)))
+    if node is None or node.record.stage is not NodeStage.DESTROYED:
+        return node is None
+    life = node.life or Life()
+    return life.result is None and due(node.retry.restart_at, now) and due(life.next_at, now)
 
 
 def _with_lives_and_stops(
@@ -383,7 +391,8 @@ def _stopped(spec: LogicalNodeSpec, note: FailureNote | None, now: datetime) -> 
         waits_for=None,
         until=None,
         wait_kind=None,
-        is_job=lifecycle is not None and lifecycle.is_job,
+        is_job=lifecycle is not None and lifecycle.is_job and not is_pool(spec),
+        is_pool=is_pool(spec),
     )
 
 

@@ -293,7 +293,9 @@ class Assembly:
 
     def _avoided_by(self, node_id: LogicalNodeId) -> frozenset[str]:
         node = self.driver.state.nodes.get(node_id)
-        return frozenset() if node is None else self.driver.hosts.avoided_by(node)
+        return (
+            frozenset() if node is None else self.driver.hosts.avoided_by(node, self.driver.state)
+        )
 
     def unknown_leases(self) -> list[ListedLease]:
         """Leases of this run that a provider lists and no node has."""

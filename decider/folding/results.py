@@ -153,10 +153,8 @@ def _success(
     if type(outcome) is LeaseDestroyed:
         if outcome.confirmed:
             return _lease_destroyed(node)
-        if outcome.spoiled and node.life and (place := node.life.place) and not place.spoiled:
-            spoiled = replace(place, spoiled=outcome.spoiled)
-            return replace(node, life=replace(node.life, place=spoiled))
-        return _still_there(node, outcome.requested_for, now, retry)
+        spoiled = _spoiled(node, outcome.spoiled)
+        return spoiled or _still_there(node, outcome.requested_for, now, retry)
     assert isinstance(outcome, LeaseAbsent | BootstrapAbsent), f"{outcome} answers no {pending}"
     if pending.kind is OperationKind.LOOKUP_ENDPOINT:
         return _lease_gone(node, outcome.conclusive, now, retry)
@@ -287,6 +285,13 @@ def _lease_destroyed(node: ManagedNode) -> ManagedNode:
     return replace(_unambiguous(node), record=record, active_bootstrap=None, kept=(), life=life)
 
 
+def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
+    """The task, once its place can only go with its machine.  None: that is no news."""
+    if not why or node.life is None or (place := node.life.place) is None or place.spoiled:
+        return None
+    return replace(node, life=replace(node.life, place=replace(place, spoiled=why)))
+
+
 def _still_there(
     node: ManagedNode, requested_for: timedelta, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
@@ -344,6 +349,9 @@ def _failure_of_life(
         return fold_failed_fetch(node, life, error, now, retry)
     if kind is OperationKind.STOP_COMMAND and node.deleting_since is None:
         return fold_failed_stop(node, life, error, now, retry)
+    if kind is OperationKind.DESTROY_LEASE and due(node.cancel_deadline, now):
+        # Or a place that cannot be removed would keep its machine for ever, even beyond a budget.
+        return _spoiled(node, f"a task's files cannot be removed: {error.reason}")
     if kind in _OF_A_SESSION and not life.runs:
         return node
     is_refused = error.disposition is Disposition.DEFINITE and not error.not_run

@@ -16,6 +16,7 @@
 from collections import ChainMap, Counter
 from datetime import datetime
 
+from cluster_reconciler.decider.invariants.pools import check_places
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.plan import (
     Amend,
@@ -54,6 +55,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.lifecycle import GATHER_TIMEOUT
 from cluster_reconciler.messages.money import RENTALS_MAX
+from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 _ANEW = frozenset({SpecChange.NEW_LIFE, SpecChange.NEW_MACHINE})
@@ -149,6 +151,7 @@ def check_lives(
             _check_gang(group, groups[name], plan)
             _check_gathering(group, groups[name], observed, desired, now, plan)
     _check_rolling_update(observed, desired, plan)
+    check_places(observed, plan)
 
 
 def _lifecycle(node: ManagedNode) -> Lifecycle:
@@ -274,6 +277,8 @@ def why_unsettled(node_id: LogicalNodeId, node: ManagedNode | None, desired: Exp
     life, record = node.life, node.record
     if life is None and record.desired == desired.nodes.get(node_id):
         return "" if record.ready else f"{node_id}: not ready"
+    if life and is_pool(record.desired) and is_live(node) and node_id in desired.nodes:
+        return "" if life.set_up else f"{node_id}: is not set up"  # A change waits for its task.
     if life is None or not is_live(node) or record.desired != desired.nodes.get(node_id):
         return f"{node_id}: is being replaced or removed"
     return "" if record.ready or life.has_succeeded else f"{node_id}: neither runs nor is done"

@@ -16,6 +16,7 @@ from cluster_reconciler.decider.addresses import awaited, why_replaced
 from cluster_reconciler.decider.life import JobResult, Life
 from cluster_reconciler.decider.node import is_steady
 from cluster_reconciler.decider.plan import ExpandedShape
+from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import (
     DESTROYED,
     ClusterState,
@@ -384,7 +385,7 @@ def _conditions(
         Condition.LEFT_OUT: rests and life.outcome is JobResult.FAILED and spec is None,
     }
     if is_pool(spec or node.record.desired):
-        facts |= _of_a_pool(node, life, desired, now, outdated=outdated)
+        facts |= _of_a_pool(node, life, desired, outdated=outdated)
     if is_pooled(node.record.desired):
         facts[Condition.POOLED] = not is_gone
     if spec is not None and life.result is None and lifecycle_of(node).together:
@@ -410,13 +411,13 @@ def _conditions(
 
 
 def _of_a_pool(
-    node: ManagedNode, life: Life, desired: ExpandedShape, now: datetime, *, outdated: bool
+    node: ManagedNode, life: Life, desired: ExpandedShape, *, outdated: bool
 ) -> dict[Condition, bool]:
     spec, is_gone = desired.nodes.get(node.record.logical_node_id), node.record.stage is DESTROYED
     goes = not is_gone and (not is_live(node) or must_leave(node, life, desired))
     is_warm = spec is not None and not (is_gone or goes or needs_setup(node, life))
     is_kept_idle = spec is not None and is_warm and desired.lives[spec.group_id].idle_timeout
-    is_prepared = spec is not None and is_warm and _is_prepared(node, life, spec, now)
+    is_prepared = spec is not None and is_warm and _is_prepared(node, life, spec, END_OF_TIME)
     return {
         Condition.NEEDS_MACHINE: False,
         Condition.AT_WORK: not (is_gone or is_kept_idle),
@@ -424,7 +425,7 @@ def _of_a_pool(
         Condition.WARM: is_warm,
         Condition.PREPARED: is_prepared and not outdated,
         Condition.GOES: goes,
-        Condition.UNACCOUNTED: life.has_run and not is_gone,
+        Condition.UNACCOUNTED: not is_gone and (life.has_run or node.life is None),
     }
 
 

@@ -142,6 +142,10 @@ class Judge:
         """The jobs for whose sake the host is avoided."""
         return self._hosts[name].proof if name in self._bad else self._hosts[name].failed
 
+    def debtors(self) -> set[LogicalNodeId]:
+        """The jobs that have failed somewhere, and have not succeeded.  For any thread."""
+        return {job for host in self._hosts.copy().values() for job in host.debtors.copy()}
+
     def has_better(self, name: str) -> bool:
         """Whether a job has succeeded on another host."""
         return len(self._proven) > (name in self._proven)

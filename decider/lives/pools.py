@@ -44,6 +44,8 @@ class Pool(Struct, frozen=True, gc=False):
     """For the tasks that get a place now."""
     needed: frozenset[LogicalNodeId]
     """The nodes without a task that are to have a machine."""
+    refused: frozenset[LogicalNodeId] = frozenset()
+    """Those whose machine is free, and on a host that all waiting tasks must leave."""
 
     @classmethod
     def of(
@@ -64,16 +66,17 @@ class Pool(Struct, frozen=True, gc=False):
         # A machine that was found without its stored state may still run any of the tasks.
         is_safe = not any(Condition.UNACCOUNTED in has for has in members.values())
         ready = [nodes[name] for name in order if is_safe and Condition.PREPARED in free[name]]
-        hosts = {hardware_of(nodes[name]) for name in (*tasks, *order) if name in nodes} - {""}
         seekers = [task for task in at_work if _seeks(task, groups.members[group])]
-        offers = _offers(seekers, ready, hosts)
+        offers = _offers(seekers, ready)
+        offered = {place.node for place in offers.values()}
+        unused = {one.record.logical_node_id for one in ready} - offered
+        refused = frozenset(unused if len(offers) < len(seekers) else ())
         due = len(seekers)
         if not groups.awaited_jobs(group, desired):
             due += groups.count(group, Condition.NEEDS_MACHINE)
-        offered = {place.node for place in offers.values()}
         more = min(due, desired.lives[group].at_once - len(tasks)) - len(offered)
-        others = [name for name in order if name not in offered][: max(0, more)]
-        return cls(tasks, offers, frozenset((*offered, *others)))
+        others = [name for name in order if name not in offered and name not in refused]
+        return cls(tasks, offers, frozenset((*offered, *others[: max(0, more)])), refused)
 
 
 def machine_of(task: ManagedNode, observed: ClusterState) -> ManagedNode | None:
@@ -101,19 +104,21 @@ def _seeks(task: ManagedNode, members: dict[LogicalNodeId, _Has]) -> bool:
     return is_wanted and is_live(task) and place_of(task) is None
 
 
-def _offers(
-    seekers: list[ManagedNode], ready: list[ManagedNode], hosts: set[str]
-) -> dict[LogicalNodeId, Place]:
-    """A task that has got a try back for its host's sake waits for another, if the pool has one."""
+def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[LogicalNodeId, Place]:
     offers = {}
     for task in seekers:
-        life = task.life or Life()
-        failed = {one.host for one in life.setbacks if life.returned}
-        shunned = failed if hosts - failed else set()
-        if machine := next((one for one in ready if hardware_of(one) not in shunned), None):
+        if machine := next((one for one in ready if _suits(one, task)), None):
             ready = [one for one in ready if one is not machine]
             offers[task.record.logical_node_id] = _place_on(machine)
     return offers
+
+
+def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
+    """A task that has got a try back for its host's sake needs another.  A machine that was made
+    while it waited is on that host only if the provider has no other."""
+    life = task.life or Life()
+    failed = (one.host for one in life.setbacks if life.returned)
+    return machine.attempt > task.attempt or hardware_of(machine) not in failed
 
 
 def _place_on(node: ManagedNode) -> Place:

@@ -60,6 +60,7 @@ from cluster_reconciler.decider.state import (
     is_asked_to_move,
     is_live,
     is_released,
+    is_spoiled,
     lifecycle_of,
     outputs_folder,
     owes_outputs,
@@ -150,8 +151,8 @@ class LifeRules:
 
     def _in_turn(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
         group, action = task.record.group_id, alone.action
-        if (place := place_of(task)) is not None:
-            return WAITS if place.spoiled and machine_of(task, self._observed) else alone
+        if place_of(task) is not None:
+            return WAITS if is_spoiled(task) and machine_of(task, self._observed) else alone
         if (
             type(action) is not Dispatch
             or type(command := action.effect.command) is not CreateLease
@@ -172,7 +173,7 @@ class LifeRules:
         if node is None or node.life is None:
             return alone
         if (task := pool.tasks.get(name)) is not None:
-            if (place := place_of(task)) and place.spoiled:
+            if is_spoiled(task):
                 return steps.begin_delete(node, spec, self._now) if is_live(node) else alone
             # After a takeover its lease is found first.  The task's own calls judge the machine.
             return self._by_the_table(node) if node.record.lease is None else WAITS
@@ -180,7 +181,8 @@ class LifeRules:
             alone = WAITS
         if name in pool.needed or not is_live(node) or isinstance(action, BeginDelete | Conclude):
             return alone
-        if (until := idle_until(node, self._desired)) is None or until <= self._now:
+        until = idle_until(node, self._desired)
+        if until is None or until <= self._now or name in pool.refused:
             return steps.begin_delete(node, spec, self._now)
         return NodeDecision(alone.action, min(until, alone.requeue_at or until))
 

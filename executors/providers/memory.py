@@ -50,6 +50,7 @@ from cluster_reconciler.messages import (
     SwactorId,
     SwactorJoined,
 )
+from cluster_reconciler.messages.pools import Place
 
 __all__ = [
     "Call",
@@ -110,6 +111,7 @@ class MemoryProvider:
         self.throttle_retry_after: timedelta | None = None
         """The `retry_after` of such a refusal."""
         self._recent_creates: deque[datetime] = deque()
+        self._lent: dict[AttemptIdentity, Place] = {}
         self.closed = False
 
     @property
@@ -128,6 +130,10 @@ class MemoryProvider:
         """See `Provider`."""
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
 
+    def lend(self, identity: AttemptIdentity, place: Place) -> None:
+        """See `LendsMachines`.  The look-up of its endpoint makes the place."""
+        self._lent[identity] = place
+
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
 
@@ -143,6 +149,8 @@ class MemoryProvider:
         """See `Provider`."""
 
         def look() -> EndpointLookup | LeaseAbsent:
+            if (place := self._lent.get(identity)) is not None:
+                self.world.enter(identity, place)
             found = self.world.lease(lease.lease_id)
             if found is None or not self._shows(found):
                 return LeaseAbsent()
@@ -204,6 +212,7 @@ class MemoryProvider:
 
         def destroy() -> bool:
             self.world.destroy(handle.lease_id)
+            self._lent.pop(identity, None)
             return True
 
         return self._play(CallKind.DESTROY_LEASE, identity, handle, destroy)
@@ -216,6 +225,7 @@ class MemoryProvider:
                 ListedLease(lease.identity, lease.facts, detail=f"since {lease.created_at}")
                 for lease in self.world.leases
                 if lease.identity.run_id == run_id and self._shows(lease)
+                if lease.machine is None or lease.identity in self._lent
             )
 
         return self._play(CallKind.LIST_LEASES, None, run_id, listed)
@@ -250,6 +260,7 @@ class MemoryProvider:
     def close(self) -> None:
         """See `Provider`.  Calls that hang are released."""
         self.closed = True
+        self._lent.clear()
         self.script.clear()
 
     # -- what a test does to the machines ---------------------------------------------------------
@@ -286,11 +297,11 @@ class MemoryProvider:
         return self.lives.end(identity, EndCause.EXIT, f"exited with code {code}", code)
 
     def remove(self, identity: AttemptIdentity) -> bool:
-        """Delete the attempt's machines without a report, as a person might by hand.  False if
-        there are none."""
+        """Delete the attempt's machines without a report, as a person might by hand.  For a
+        task with `reuse` that is its pool's.  False if there are none."""
         leases = self.world.leases_of(identity)
         for lease in leases:
-            self.world.destroy(lease.facts.lease_id)
+            self.world.destroy(lease.machine or lease.facts.lease_id)
         return bool(leases)
 
     # -- how the calls go -------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     ProviderLeaseId,
 )
+from cluster_reconciler.messages.pools import Place
 
 HISTORY_MAX = 100_000
 
@@ -61,13 +62,15 @@ class Call(Struct, frozen=True):
 
 
 class MemoryLease(Struct, frozen=True):
-    """A machine that exists."""
+    """A machine that exists, or the place of a task on one."""
 
     identity: AttemptIdentity
     facts: LeaseFacts
     endpoint: LocalEndpoint
     spec: LogicalNodeSpec
     created_at: datetime
+    machine: ProviderLeaseId | None = None
+    """Of a place.  Its other facts are those of that machine."""
 
 
 class MemorySession(Struct, eq=False):
@@ -94,6 +97,8 @@ class MemoryWorld:
         self._leases: dict[ProviderLeaseId, MemoryLease] = {}
         self._leases_of: dict[AttemptIdentity, dict[ProviderLeaseId, MemoryLease]] = {}
         """The same machines by attempt.  No entry is empty."""
+        self._places: dict[ProviderLeaseId, ProviderLeaseId] = {}
+        """By machine."""
         self._sessions: dict[AttemptIdentity, list[MemorySession]] = {}
         self._creations: Counter[AttemptIdentity] = Counter()
         self._calls: deque[Call] = deque(maxlen=history_max)
@@ -120,7 +125,7 @@ class MemoryWorld:
     @property
     def size(self) -> int:
         """How many machines exist now."""
-        return len(self._leases)
+        return len(self._leases) - len(self._places)
 
     @property
     def live(self) -> frozenset[AttemptIdentity]:
@@ -130,8 +135,8 @@ class MemoryWorld:
 
     @property
     def doubles(self) -> frozenset[AttemptIdentity]:
-        """The attempts that had two machines, or two live sessions, at the same time.  This must
-        never happen."""
+        """The attempts that had two machines, or two live sessions, at the same time, and the tasks
+        that were sent to a machine with another.  This must never happen."""
         with self.lock:
             return frozenset(self._doubles)
 
@@ -201,12 +206,30 @@ class MemoryWorld:
             self._leases_of.setdefault(identity, {})[lease_id] = lease
             return lease
 
-    def destroy(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
-        """End a machine and its sessions."""
+    def enter(self, task: AttemptIdentity, place: Place) -> None:
+        """Make the task's place, unless that exists or its machine is gone."""
+        facts = place.lease_of(self._kind, task.attempt)
         with self.lock:
+            machine = self._leases.get(on := ProviderLeaseId(place.lease_id))
+            if machine is None or facts.lease_id in self._leases:
+                return
+            self.changes += 1
+            if self._places.setdefault(on, facts.lease_id) != facts.lease_id:
+                self._doubles.add(task)
+                return
+            lease = replace(machine, identity=task, facts=facts, machine=on)
+            self._leases[facts.lease_id], self._leases_of[task] = lease, {facts.lease_id: lease}
+
+    def destroy(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
+        """End a machine with its sessions and the place on it, or only a place."""
+        with self.lock:
+            if lease_id in self._places:
+                self.destroy(self._places[lease_id])
             lease = self._leases.pop(lease_id, None)
             if lease is None:
                 return None
+            if lease.machine is not None:
+                del self._places[lease.machine]
             self.changes += 1
             others = self._leases_of[lease.identity]
             del others[lease_id]

@@ -10,7 +10,6 @@ from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.messages import EndpointLookup, HostEndpoint
 from cluster_reconciler.messages.money import IS_FREE
 from tests.kits.decider.lives_kit import World
-from tests.kits.decider.queueing import Queue
 
 
 class Rack(MemoryProvider):
@@ -41,6 +40,10 @@ class Rack(MemoryProvider):
         return replace(super()._created(lease), endpoint=None)
 
     def lookup_endpoint(self, identity, lease):
+        if place := self._lent.get(identity):
+            machine = replace(identity, node=place.node, attempt=place.attempt)
+            self.placed[identity] = self.placed[machine]
+            self.world.enter(identity, place)
         if identity not in self.world.live:
             return super().lookup_endpoint(identity, lease)
         if (host := self._place(identity)) is None:
@@ -51,7 +54,8 @@ class Rack(MemoryProvider):
 class Fleet(World):
     """`fails(index, host)`: whether a command exits with 1 at once.  Others take `seconds`."""
 
-    take_over = Queue.take_over
+    unfit = ""
+    """The hosts on which the setup of a pool fails."""
 
     def __init__(self, *groups, fails, hosts="abc", seconds=10, queues=False):
         self.fails, self.seconds, self._since = fails, seconds, {}
@@ -60,7 +64,7 @@ class Fleet(World):
 
     def _avoided(self, node):
         driver = self.cluster._driver
-        return driver.hosts.avoided_by(driver.state.nodes[node])
+        return driver.hosts.avoided_by(driver.state.nodes[node], driver.state)
 
     def work(self, until=None):
         """Until all jobs have ended, or else `until()`."""
@@ -70,7 +74,9 @@ class Fleet(World):
                     return
                 node, host = life.identity.node, self.provider.placed[life.identity]
                 since = self._since.setdefault((node, life.session.life.number), self.now)
-                if self.fails(int(node.rpartition("-")[2]), host):
+                if ".pool" in node:
+                    self.exit(node, code=int(host in self.unfit))
+                elif self.fails(int(node.rpartition("-")[2]), host):
                     self.exit(node, code=1)
                 elif self.now - since >= timedelta(seconds=self.seconds):
                     self.exit(node)

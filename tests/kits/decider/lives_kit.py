@@ -4,13 +4,29 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.reports.events import state_word
+from cluster_reconciler.actors.runtime.driver_actor import DriverActor
+from cluster_reconciler.actors.store.file import decoded, encoded
+from cluster_reconciler.actors.store.first_state import Listing, first_state
+from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.system.actor import ActorSystem
+from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
-from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.messages import NEXT_GENERATION, BootSpec, Lifecycle, OrderNodes
+from cluster_reconciler.executors import Executors
+from cluster_reconciler.executors.provider import ListedLease, ProviderError
+from cluster_reconciler.executors.providers.digest import digest_of
+from cluster_reconciler.messages import (
+    NEXT_GENERATION,
+    BootSpec,
+    Lifecycle,
+    OrderNodes,
+)
 
 OF_THE_GROUP = ("parallel", "after", "max_unavailable", "repair_share", "shape", "gather_timeout")
+OF_THE_GROUP += ("idle_timeout",)
 
 
 def service(name="g", count=1, command="run", env=None, **keys):
@@ -75,6 +91,35 @@ class World(SteppingWorld):
 
     def told(self, kind):
         return [f"{e.node} {e.text}" for e in self.cluster.events if e.kind == kind]
+
+    def take_over(self, down=0, *, has_file=True):
+        """Ends the reconciler, and starts another after so many seconds."""
+        cluster, shape, retry = self.cluster, self.cluster.desired, self.cluster._driver._retry
+        record = RunRecord(cluster._driver, first_state(None, {}, shape))
+        stored, ticket = decoded(encoded(record.stored()), "the file"), self.executors._ticket
+        self.executors.close(timedelta(0))
+        self.provider.world._sessions.clear()
+        cluster.sleep(timedelta(seconds=down))
+        machines = (one for one in self.provider.world.leases if one.machine is None)
+        leases = [ListedLease(m.identity, m.facts, digest=digest_of(m.spec)) for m in machines]
+        listings = {"memory": Listing(tuple(leases), timedelta(hours=1))}
+        first = first_state(stored if has_file else None, listings, shape)
+        if not has_file:  # Only their machines are found.
+            self.excused |= {one.identity for one in self.provider.world.leases if one.machine}
+        system = ActorSystem("again", cluster.clock, ticks=lambda: 0.0)
+        self._spawner = SteppingSpawner(system)
+        self.executors = Executors(
+            shape.run_id, self.providers, self._spawner, self.deliver, cluster.clock.now, ticket
+        )
+        self.executors.inherited = first.leases
+        cluster._world.recording = None
+        driver = Driver(shape, retry, first_attempt=first.first_attempt, check_invariants=True)
+        inherit(driver, first.inherited, self.now, retry)
+        actor = DriverActor(system, driver, cluster._world, cluster._after)
+        cluster._driver, cluster._actor = driver, actor
+        cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None
+        cluster.trigger()
+        self.settle()
 
 
 def refuses(reason):

@@ -4,17 +4,8 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.driver import Driver
-from cluster_reconciler.actors.driver.inherited import inherit
-from cluster_reconciler.actors.runtime.driver_actor import DriverActor
-from cluster_reconciler.actors.store.file import decoded, encoded
-from cluster_reconciler.actors.store.first_state import Listing, first_state
-from cluster_reconciler.actors.store.run_record import RunRecord
-from cluster_reconciler.actors.system.actor import ActorSystem
-from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.testing.words import NO_JITTER
-from cluster_reconciler.executors import Executors, MemoryProvider
-from cluster_reconciler.executors.provider import ListedLease
+from cluster_reconciler.executors import MemoryProvider
 from cluster_reconciler.messages import EndpointLookup, FetchOutputs
 from cluster_reconciler.messages.money import IS_FREE
 from tests.kits.decider.lives_kit import World
@@ -69,29 +60,3 @@ class Queue(World):
     @property
     def placed(self):
         return {one.node for one in self.provider.placed}
-
-    def take_over(self, down):
-        """Ends the reconciler while no command runs, and starts another after so many seconds."""
-        cluster, shape = self.cluster, self.cluster.desired
-        record = RunRecord(cluster._driver, first_state(None, {}, shape))
-        stored, ticket = decoded(encoded(record.stored()), "the file"), self.executors._ticket
-        self.executors.close(timedelta(0))
-        cluster.sleep(timedelta(seconds=down))
-        leases = tuple(ListedLease(one.identity, one.facts) for one in self.provider.world.leases)
-        first = first_state(stored, {"memory": Listing(leases, timedelta(hours=1))}, shape)
-        system = ActorSystem("again", cluster.clock, ticks=lambda: 0.0)
-        self._spawner = SteppingSpawner(system)
-        self.executors = Executors(
-            shape.run_id, self.providers, self._spawner, self.deliver, cluster.clock.now, ticket
-        )
-        self.executors.inherited = first.leases
-        cluster._world.recording = None
-        driver = Driver(
-            shape, SLOW_RETRIES, first_attempt=first.first_attempt, check_invariants=True
-        )
-        inherit(driver, first.inherited, self.now, SLOW_RETRIES)
-        actor = DriverActor(system, driver, cluster._world, cluster._after)
-        cluster._driver, cluster._actor = driver, actor
-        cluster._world.note, cluster._world.tell, cluster._world.wake = actor.note, actor.tell, None
-        cluster.trigger()
-        self.settle()

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import T0, group, op, shape
 from cluster_reconciler.decider import (
+    BeginDelete,
     Conclude,
     Dispatch,
     Ending,
@@ -23,8 +24,10 @@ from cluster_reconciler.decider.invariants.lives import (
     check_put_back,
 )
 from cluster_reconciler.decider.invariants.plan import check_actions
-from cluster_reconciler.decider.steps import destroy, start
-from cluster_reconciler.messages import EndCause, Fetched, NodeIntent, PlannedEffect
+from cluster_reconciler.decider.invariants.pools import check_places
+from cluster_reconciler.decider.steps import destroy, dispatch, start
+from cluster_reconciler.messages import CreateLease, EndCause, Fetched, NodeIntent, PlannedEffect
+from cluster_reconciler.messages.pools import Place
 from tests.kits.decider.lives_kit import World, gang, job, service
 
 JOB = job(outputs=("a",))
@@ -104,7 +107,32 @@ def begins(**life):
     return run
 
 
+def in_a_pool(action):
+    """`g-0` has its turn on `g.pool-0`, and `g-1` waits for `g.pool-1`."""
+
+    def run():
+        world = World(job(count=2, reuse=True))
+        world.exit("g.pool-0")
+        check_places(world.cluster.state, ReconcilePlan((action(world),), 1))
+
+    return run
+
+
+def asks_for(machine):
+    def action(world):
+        place = machine and Place(machine, world.node(machine).attempt, "lease")
+        task = world.node("g-1")
+        return dispatch(task, CreateLease(task.record.desired, place=place)).action
+
+    return action
+
+
 BROKEN_LIVES = [
+    ("asks for the place None", in_a_pool(asks_for(None))),
+    ("g.pool-1 is not prepared", in_a_pool(asks_for("g.pool-1"))),
+    ("2 tasks share its folder", in_a_pool(asks_for("g.pool-0"))),
+    ("does not wait for g-0", in_a_pool(lambda _: BeginDelete("g.pool-0", 3))),
+    ("runs the command of its tasks", in_a_pool(lambda _: NextLife("g.pool-1", 4, 1, 2))),
     ("would replace newer files", step(node, lambda: node(resumes="copy"))),
     ("forgot its copy", step(lambda: saving(saved_to="copy"), saving)),
     ("progress of an earlier try", step(
@@ -114,6 +142,7 @@ BROKEN_LIVES = [
     ("gets torn checkpoints", lambda: check_put_back(
         "g-0", node(is_torn=True, fetched_to="cut").life, node(resumes="cut").life
     )),
+    ("with the old outputs of earlier jobs", begins(is_overtaken=True)),
     ("a try back for nothing", begins(tries=1)),
     ("beside its own old checkpoints", begins(has_run=True)),
     ("its own are not shared", begins(has_run=False, resumes="copy")),

@@ -1,0 +1,487 @@
+"""With `reuse`, tasks take turns on the machines of a pool."""
+
+from itertools import count
+
+import pytest
+
+from cluster_reconciler import messages as msg
+from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
+from cluster_reconciler.actors.testing.world import SteppingWorld
+from cluster_reconciler.actors.trace.reader import read_trace
+from cluster_reconciler.actors.trace.replay import Replay
+from cluster_reconciler.actors.trace.writer import TraceWriter
+from cluster_reconciler.executors.provider import MachineSpoiled
+from tests.kits.decider.broken.budget import HOUR, MINUTE, Rented
+from tests.kits.decider.fleet import Fleet
+from tests.kits.decider.lives_kit import World, job, service
+
+pytestmark = pytest.mark.usefixtures("quiet_log")
+
+FIRST, SECOND = "g.pool-0", "g.pool-1"
+
+
+def sweep(count=3, parallel=1, **keys):
+    keys = {"reuse": True, "setup": "install", "outputs": ("score",), **keys}
+    return job(count=count, parallel=parallel, **keys)
+
+
+def warm(*groups, kind=World, **options):
+    """A world whose first machines are set up."""
+    world = kind(*groups, **options)
+    world.exit(*(node for node in world.running if ".pool" in node))
+    return world
+
+
+def finish(world):
+    while world.running or world.run(60) or world.running:
+        world.exit(*world.running)
+    assert world.status().finished
+
+
+def turns(world):
+    return {node.node: node.runs_on for node in world.status().nodes if node.runs_on}
+
+
+def machines(world):
+    return [lease.identity.node for lease in world.provider.world.leases if not lease.machine]
+
+
+def started(world):
+    return [(one.identity.node, one.session.boot.start_swactor_command) for one in lives(world)]
+
+
+def lives(world):
+    return world.provider.lives.started
+
+
+def waits(world):
+    return {node.node: node.waits_for for node in world.status().nodes if node.waits_for}
+
+
+def vanish(world, task):
+    world.provider.remove(world.identity(task))
+    world.lose(task)
+    world.settle()
+
+
+# -- turns ----------------------------------------------------------------------------------------
+
+
+def test_tasks_take_turns_after_one_setup_for_each_machine():
+    world = warm(sweep(4, 2))
+    assert turns(world) == {"g-0": FIRST, "g-1": SECOND}
+
+    world.exit("g-1")
+    assert turns(world) == {"g-0": FIRST, "g-2": SECOND}
+    finish(world)
+
+    assert [node for node, command in started(world) if command == "install"] == [FIRST, SECOND]
+    assert world.states == {f"g-{n}": "succeeded" for n in range(4)}
+    assert (world.provider.world.creations(), world.live) == (2, frozenset())
+    assert len(world.provider.lives.fetched) == 4
+
+
+def test_the_next_task_waits_for_the_fetch_and_the_removal_of_the_one_before():
+    world = warm(sweep(2, 2))
+    world.order("stop", "g-1", SECOND)
+    world.order("start", "g-1")
+    world.provider.script.fetch("g-0").answer(msg.Fetching(), times=2)
+    world.provider.script.destroy("g-0").unfinished(times=2)
+
+    world.exit("g-0")
+    assert waits(world)["g-1"] == "a machine of g.pool; `start g.pool` allows more"
+    world.run_until(lambda: "g-1" in world.running, within=60)
+
+    assert world.provider.world.story("g-0")[-3:] == ["destroy_lease"] * 3
+    assert not world.status(SECOND).is_job
+
+
+def test_a_machine_goes_as_soon_as_no_task_is_left_for_it_also_during_its_setup():
+    world = World(sweep(2, 2))
+
+    world.exit(FIRST)
+    world.exit("g-0")
+
+    assert (turns(world), machines(world)) == ({"g-1": FIRST}, [FIRST])
+
+
+def test_the_pool_follows_parallel_and_a_machine_that_must_go_lets_its_task_finish():
+    world = warm(sweep(5, 1))
+
+    world.change(sweep(5, 2))
+    world.exit(SECOND)
+    world.change(sweep(5, 1))
+    assert turns(world) == {"g-0": FIRST, "g-1": SECOND}
+    assert waits(world)[SECOND] == "the end of g-1"
+
+    world.exit("g-1")
+    assert (turns(world), machines(world)) == ({"g-0": FIRST}, [FIRST])
+
+
+@pytest.mark.parametrize(("restart_on", "places"), [("same-machine", 1), ("new-machine", 2)])
+def test_a_failed_try_costs_no_machine(restart_on, places):
+    world = warm(sweep(1, restart_on=restart_on))
+
+    world.exit("g-0", code=1)
+    finish(world)
+
+    assert len({attempt for attempt, _ in world.commands("g-0")}) == places
+    assert world.provider.world.creations() == 1
+
+
+def test_an_idle_machine_is_kept_for_new_work_until_its_idle_timeout():
+    world = warm(sweep(1, idle_timeout=10 * MINUTE))
+    world.exit("g-0")
+    world.run(9 * MINUTE)
+    assert world.status().finished and world.cluster.converged
+    assert waits(world) == {FIRST: "a task, or it is given back (idle_timeout)"}
+
+    world.change(sweep(1, idle_timeout=10 * MINUTE, command="other"))
+    world.exit("g-0")
+
+    assert started(world) == [(FIRST, "install"), ("g-0", "run"), ("g-0", "other")]
+    assert world.status(FIRST).until == world.now + 10 * MINUTE
+    assert world.run_until(lambda: not world.live, within=3600) == 600
+
+
+def test_no_machine_is_rented_before_the_jobs_in_after_have_succeeded():
+    world = World(job("data", outputs=("set",)), sweep(2, after=("data",)), job("z", after=("g",)))
+    assert machines(world) == ["data-0"]
+
+    world.exit("data-0")
+    assert world.running[FIRST].life.inputs == ()
+    world.exit(FIRST)
+    assert world.running["g-0"].life.inputs == ("/results/data-0",)
+    finish(world)
+
+    assert [node for node, _ in started(world)] == ["data-0", FIRST, "g-0", "g-1", "z-0"]
+
+
+# -- faults ---------------------------------------------------------------------------------------
+
+
+def test_a_lost_machine_is_replaced_and_only_its_task_runs_again():
+    world = warm(sweep(2, 2, fetch_timeout=1))
+
+    vanish(world, "g-1")
+    finish(world)
+
+    assert [len(world.commands(task)) for task in ("g-0", "g-1")] == [1, 2]
+    assert world.states == {"g-0": "succeeded", "g-1": "succeeded"}
+
+
+def test_a_machine_that_has_vanished_while_it_was_idle_costs_the_next_task_no_try():
+    world = warm(sweep(1, idle_timeout=HOUR, restart="never"))
+    world.exit("g-0")
+    world.provider.remove(world.identity(FIRST))
+
+    world.order("restart", "g-0")
+    finish(world)
+
+    assert (world.states["g-0"], len(world.commands(FIRST))) == ("succeeded", 2)
+
+
+def test_a_machine_that_is_said_to_be_lost_stays_until_its_task_has_brought_its_outputs_home():
+    world = warm(sweep(1))
+
+    world.lose(FIRST)
+    world.run(HOUR)
+    assert waits(world)[FIRST] == "the end of g-0"
+    world.exit("g-0")
+
+    assert (world.states["g-0"], world.live) == ("succeeded", frozenset())
+    world.run(MINUTE)
+    assert FIRST not in world.states
+
+
+def test_a_spoiled_place_goes_with_its_machine_and_its_task_waits_for_that():
+    world = warm(sweep(2, 2, restart_on="new-machine"))
+    world.exit("g-1")
+    world.provider.script.destroy("g-0").fail(MachineSpoiled("it has changed lib/a.py"), times=2)
+    world.provider.script.destroy(FIRST).unfinished(times=None)
+
+    world.exit("g-0", code=1)
+    world.run(HOUR / 6)
+    assert not world.running
+    assert waits(world)["g-0"] == "the end of the machine of g.pool-0"
+    assert waits(world)[FIRST] != "the end of g-0"
+    assert "takes no further task: it has changed lib/a.py" in world.told("progress")[-1]
+
+    world.provider.script._lines.pop()
+    finish(world)
+    assert world.states == {"g-0": "succeeded", "g-1": "succeeded"}
+
+
+def test_a_place_whose_removal_keeps_failing_does_not_keep_its_machine():
+    world = warm(sweep(1))
+    world.provider.script.destroy("g-0", when=lambda _: machines(world)).refuse(times=None)
+
+    world.exit("g-0")
+    world.run(HOUR)
+
+    assert (world.states, world.live) == ({"g-0": "succeeded"}, frozenset())
+
+
+def test_the_other_machines_go_on_if_the_setup_fails_on_one():
+    world = World(sweep(3, 2, retries=0))
+
+    world.exit(FIRST, code=1)
+    finish(world)
+
+    assert world.states == {FIRST: "failed"} | {f"g-{n}": "succeeded" for n in range(3)}
+    assert world.status().failure is None
+
+
+@pytest.mark.parametrize("order", [("rerun", "g"), ("restart", "g.pool"), None])
+def test_the_tasks_are_skipped_if_the_setup_fails_everywhere_until_it_is_tried_again(order):
+    world = World(sweep(3, 2, retries=0), job("z", after=("g",)))
+
+    world.exit(FIRST, SECOND, code=1)
+
+    status = world.status()
+    assert (status.finished, status.counts.skipped, world.live) == (True, 4, frozenset())
+    assert status.failure == "g.pool-0: `setup` exited with code 1"
+    assert world.status("g-0").verdict.startswith("no machine of g.pool could be set up: `setup`")
+
+    world.order(*order) if order else world.change(sweep(3, 2, setup="b"), job("z", after=("g",)))
+    finish(world)
+    assert {*world.states.values()} == {"succeeded"}
+
+
+# -- changes and orders ---------------------------------------------------------------------------
+
+
+def test_a_restart_of_the_pool_repeats_the_setup_between_two_tasks():
+    world = warm(sweep(2))
+
+    world.order("restart", "g.pool")
+    finish(world)
+
+    assert [node for node, _ in started(world)] == [FIRST, "g-0", FIRST, "g-1"]
+    assert world.provider.world.creations() == 1
+
+
+@pytest.mark.parametrize(
+    ("then", "starts", "rented"),
+    [
+        (sweep(2, command="b"), [("g-0", "b"), ("g-1", "b")], 1),
+        (sweep(2, setup="b"), [(FIRST, "b"), ("g-0", "run"), ("g-1", "run")], 1),
+        (sweep(2, retries=7), [("g-1", "run")], 1),
+        (
+            sweep(2, shape=msg.DesiredNodeShape(gpu_name="H100")),
+            [(FIRST, "install"), ("g-0", "run"), ("g-1", "run")],
+            2,
+        ),
+        (
+            sweep(2, reuse=False),
+            [("g-0", "install"), ("g-0", "run"), ("g-1", "install"), ("g-1", "run")],
+            3,
+        ),
+    ],
+)
+def test_a_change_repeats_only_what_it_concerns(then, starts, rented):
+    world = warm(sweep(2))
+
+    world.change(then)
+    finish(world)
+
+    assert (started(world)[2:], world.provider.world.creations()) == (starts, rented)
+    assert not world.live
+
+
+def test_a_success_outlasts_turning_reuse_on():
+    world = World(sweep(2, reuse=False))
+    world.exit("g-0")
+    world.exit("g-0")
+
+    world.change(sweep(2))
+    finish(world)
+
+    assert started(world)[3:] == [(FIRST, "install"), ("g-1", "run")]
+
+
+def test_a_stopped_group_gives_its_machines_back_and_goes_on_with_its_outputs():
+    world = warm(sweep(2))
+    world.exit("g-0")
+
+    world.order("stop", "g")
+    assert not world.live
+    world.order("start", "g")
+    finish(world)
+
+    assert [node for node, _ in started(world)[3:]] == [FIRST, "g-1"]
+    assert lives(world)[-1].session.life.resumes == "/results/g-1"
+
+
+def test_down_stops_and_fetches_before_a_machine_goes_and_ends_a_named_service_last():
+    world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
+    world.provider.world.forget()
+
+    world.cluster.tell(msg.Drain())
+    world.settle()
+
+    calls = [(call.identity.node, call.kind.value) for call in world.provider.world.calls()]
+    assert [call for call in calls if call[0] != "db-0"] == [
+        ("g-0", "stop_command"),
+        ("g-0", "fetch_outputs"),
+        ("g-0", "destroy_lease"),
+        (FIRST, "destroy_lease"),
+    ]
+    assert calls[0] == ("g-0", "stop_command") and not world.cluster.state.nodes
+
+
+# -- money ----------------------------------------------------------------------------------------
+
+
+def test_a_task_costs_its_turn_and_the_run_counts_each_machine_once():
+    world = Rented(sweep(2), prices=(2.0,))
+    for node, hours in ((FIRST, 1), ("g-0", 2), ("g-1", 3)):
+        world.run(hours * HOUR * (0.5 if node == FIRST else 1))
+        world.exit(node)
+
+    assert [world.status(task).cost for task in ("g-0", "g-1")] == [4, 6]
+    assert world.status().spend.total == pytest.approx(world.provider.cost)
+
+
+def test_per_hour_limits_the_machines_and_all_tasks_get_their_turn():
+    world = warm(sweep(3, 2), kind=Rented, budget=msg.Budget(per_hour=1.5))
+    assert waits(world)[SECOND].startswith("room in budget.per_hour")
+
+    finish(world)
+
+    assert len(world.provider.ledger) == 1
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_the_total_stops_the_task_and_gives_up_only_a_fetch_that_would_pass_it(is_slow):
+    world = warm(sweep(), kind=Rented, budget=msg.Budget(total=1, margin=MINUTE))
+    if is_slow:
+        world.provider.script.fetch().refuse(times=None)
+
+    world.run(2 * HOUR)
+
+    assert (len(world.told("fetched")), world.live) == (not is_slow, frozenset())
+    assert 0.98 < world.provider.cost < 1
+
+
+# -- bad hosts ------------------------------------------------------------------------------------
+
+
+def on_a(_index, host):
+    return host == "a"
+
+
+def test_a_machine_on_a_bad_host_is_given_back_and_every_task_succeeds():
+    world = Fleet(sweep(6, 2, retries=0), fails=on_a)
+
+    world.work()
+
+    assert world.results == {"succeeded": 6}
+    assert len(world.jobs_on("a") - {FIRST}) == 3
+
+
+def test_the_last_task_gets_another_host_even_if_the_pool_has_no_other_left():
+    world = Fleet(sweep(2, 2, retries=3), fails=on_a, seconds=0)
+
+    world.work()
+
+    assert (world.results, world.starts("g-0")) == ({"succeeded": 2}, "aaaab")
+
+
+def test_a_setup_that_fails_only_on_one_host_is_tried_on_another():
+    world = Fleet(sweep(4, 2, retries=0), fails=lambda *_: False)
+    world.unfit = "a"
+
+    world.work()
+
+    assert (world.results, world.starts(FIRST)) == ({"succeeded": 4}, "ac")
+
+
+# -- takeover, traces and the status --------------------------------------------------------------
+
+
+class Unbegun(World):
+    __init__ = SteppingWorld.__init__
+
+
+def step(world):
+    """One call whose answer the driver has not read yet, or else the end of a command."""
+    world.cluster.drive()
+    return world.pump() or any(world.provider.exit(world.identity(n)) for n in world.running)
+
+
+@pytest.mark.proof
+def test_a_takeover_at_any_step_repeats_nothing():
+    for steps in count():
+        world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
+        if not all(step(world) for _ in range(steps)):
+            break
+
+        world.take_over()
+        finish(world)
+
+        assert started(world) == [(FIRST, "install"), ("g-0", "run"), ("g-1", "run")], steps
+        assert world.states == {"g-0": "succeeded", "g-1": "succeeded"} and not world.live
+    assert steps > 20
+
+
+def test_a_takeover_attaches_to_the_task_and_keeps_the_others_waiting():
+    world = World(sweep(2, 2))
+    world.exit(FIRST)
+
+    world.take_over()
+
+    assert (turns(world), waits(world)["g-1"]) == ({"g-0": FIRST}, "a machine of g.pool")
+    finish(world)
+    assert len(lives(world)) == 4
+
+
+@pytest.mark.parametrize("then", [sweep(2, 2), sweep(2, 2, shape=msg.DesiredNodeShape("other"))])
+def test_without_the_state_file_no_task_runs_before_the_old_machines_are_gone(then):
+    world = warm(sweep(2, 2))
+    world.provider.script.destroy(FIRST).unfinished(times=None)
+    world.cluster._driver.offer(shape(then, generation=2), world.now)
+    world.provider.close = lambda: None  # It would clear the script.
+
+    world.take_over(has_file=False)
+    world.exit(SECOND)
+    assert world.states["g-1"] == "starting"
+
+    world.provider.script.clear()
+    world.run(60)
+    finish(world)
+    assert not any(life.session.life.resumes for life in lives(world))
+
+
+def test_a_trace_replays_to_the_same_state(tmp_path):
+    world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
+    trace = TraceWriter(tmp_path / "trace", shape=shape(sweep(2)), policy=NO_JITTER, started_at=T0)
+    world.cluster.record(trace)
+    world.provider.script.destroy("g-0").fail(MachineSpoiled("it is full"))
+    finish(world)
+    trace.close()
+
+    header, *lines = read_trace(trace.path)
+    replay = Replay(header)
+    list(replay.run(lines))
+
+    assert (replay.difference, replay.state) == (None, world.cluster.state)
+
+
+def test_the_status_shows_each_wait_and_only_the_machines_that_exist():
+    world = World(sweep(3, 2))
+    assert world.states == {
+        "g-0": "starting", "g-1": "starting", "g-2": "queued", FIRST: "setup", SECOND: "setup",
+    }  # fmt: skip
+
+    world.exit(FIRST)
+
+    assert waits(world) == {
+        "g-1": "a machine of g.pool",
+        "g-2": "its turn (parallel = 2)",
+        FIRST: "the end of g-0",
+        SECOND: "its setup",
+    }
+    assert [node.node for node in world.status().nodes if node.is_job] == ["g-0", "g-1", "g-2"]
+    finish(world)
+    assert (world.status().counts.wanted, world.status().counts.succeeded) == (3, 3)
