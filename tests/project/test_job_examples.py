@@ -1,13 +1,14 @@
-"""The examples of the guides.  `.ci/run` runs the training, which needs PyTorch."""
+"""The examples of the guides.  `.ci/run` runs those that need PyTorch or other libraries."""
 
 import json
+import re
 import shutil
 import tomllib
 
 import pytest
 
 from cluster_reconciler import Cluster, load_shape
-from tests.kits.documents import blocks
+from tests.kits.documents import blocks, read
 
 GUIDES = "docs/guides/training.md", "docs/guides/sweeps.md"
 
@@ -18,6 +19,20 @@ def test_the_guides_show_the_files_of_the_examples_and_they_have_no_warnings(rep
     shown = [tomllib.loads(blocks(page, "toml")[0]) for page in GUIDES]
 
     assert shown == [tomllib.loads(file.read_text()) for file in files]
+    assert [warning for file in files for warning in load_shape(file).warnings] == []
+
+
+def test_the_recipes_are_shown_as_they_are_run_and_have_no_warnings(repository, monkeypatch):
+    monkeypatch.setenv("STUDY", "/shared/study")
+    page, recipes = "docs/guides/frameworks.md", repository / "examples" / "recipes"
+    folders = [recipes / name for name in re.findall(r"`examples/recipes/(\w+)/`", read(page))]
+    files = [folder / "cluster.toml" for folder in folders]
+    programs = [file.read_text() for file in recipes.glob("*/*.py")]
+
+    assert sorted(files) == sorted(recipes.glob("*/cluster.toml"))
+    assert blocks(page, "toml") == [file.read_text() for file in files]
+    for excerpt in blocks(page, "py"):
+        assert any(all(part in one for part in excerpt.split("...\n")) for one in programs), excerpt
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 

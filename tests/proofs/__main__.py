@@ -125,6 +125,10 @@ PROOFS = {
         """tests.proofs.real_jobs training
         tests.proofs.real_jobs sweep --seed SEED""",
     ),
+    "recipes": Proof(
+        "Trainer, accelerate, Lightning, Hydra, Optuna and uv, as the guide has them",
+        "tests.proofs.recipes --mistakes",
+    ),
     "schedulers": Proof(
         "kills of the reconciler on Slurm and Kubernetes, and what nodes cost there",
         """tests.proofs.scheduler_kills slurm --seed SEED

@@ -2,8 +2,8 @@
 
     python -m tests.proofs.trainer --python PYTHON [--ranks 2] [--steps 240]
 
-PYTHON has torch, transformers and accelerate.  The program knows nothing of the reconciler: it
-saves as Trainer does, and resumes from the last folder that it finds.  It runs twice on SSH hosts.
+PYTHON has torch, transformers and accelerate.  The program is the recipe for Trainer, with a pause
+after each step.  It runs twice on SSH hosts.
 In the second run a machine is wiped three times, each time after a new copy of the checkpoints.
 With one retry, the job succeeds only if these losses use up no try.
 """
@@ -23,46 +23,30 @@ from cluster_reconciler.executors.node.machine import read
 from tests.kits.ssh.hosts import IP, Lab
 from tests.proofs.command_line import parser_of
 from tests.proofs.real_jobs import project_in
+from tests.proofs.recipes import BATCHES, copy_recipe, edit
 
 LOSSES = 3
-TRAINING = """
-import os, sys, time
-import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
-from transformers import set_seed
-from transformers.trainer_utils import get_last_checkpoint
+SLOWLY = """
+import time, transformers
 
-class Slowly(TrainerCallback):
+class Slowly(transformers.TrainerCallback):
     def on_step_end(self, *_, **__):
         time.sleep(0.4)
 
-set_seed(0)
 torch.set_num_threads(1)
-config = GPT2Config(vocab_size=64, n_positions=16, n_embd=32, n_layer=2, n_head=2)
-model = GPT2LMHeadModel(config)
-data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (512, 16))]
-arguments = TrainingArguments(
-    "ckpt", max_steps=int(sys.argv[1]), save_steps=20, save_total_limit=2, use_cpu=True,
-    disable_tqdm=True, report_to=[], ddp_find_unused_parameters=False,
-)
-trainer = Trainer(model, arguments, train_dataset=data, callbacks=[Slowly()])
-os.makedirs("ckpt", exist_ok=True)
-last = get_last_checkpoint("ckpt")
-print(f"begins from {last} in a world of {arguments.world_size}", flush=True)
-trainer.train(resume_from_checkpoint=last)
-trainer.save_model("model")
+trainer.add_callback(Slowly())
 """
 
 
 def start(project, options):
-    (project.folder / "train.py").write_text(TRAINING)
-    launcher = "-m torch.distributed.run --nproc-per-node 1 " * (options.ranks > 1)
+    copy_recipe("trainer", project.folder)
+    edit(project.folder / "train.py", "trainer.train(", f"{SLOWLY}trainer.train(")
+    shape = project.folder / "cluster.toml"
+    edit(shape, "count = 2", f"count = {options.ranks}")
+    edit(shape, "torchrun", f"{options.python} -m torch.distributed.run")
+    edit(shape, "--epochs 1", f"--epochs {options.steps * options.ranks // BATCHES}")
     project.write(
-        f"name = '{project.folder.name}'\n"
-        f"[groups.rank]\ncount = {options.ranks}\ntogether = {str(options.ranks > 1).lower()}\n"
-        f"copy = '.'\ncommand = '{options.python} {launcher}train.py {options.steps}'\n"
-        "restart = 'on-failure'\nretries = 1\ncheckpoints = ['ckpt']\ncheckpoint_every = '5s'\n"
-        "outputs = ['model*']"
+        f"name = '{project.folder.name}'\n{shape.read_text()}retries = 1\ncheckpoint_every = '5s'"
     )
     project.up()
 
@@ -107,7 +91,7 @@ def compare(folder, lab, options):
             said = project.log.read_text()
             left += project.left()
         print(f"{name:12}", weights[name], flush=True)
-    pattern = rf"begins from ckpt/checkpoint-(\d+) in a world of {options.ranks}"
+    pattern = r"begins from ckpt/checkpoint-(\d+)"
     steps = sorted({*map(int, re.findall(pattern, said))})
     is_same = len({*weights.values()}) == 1
     print(f"resumed after steps {steps}")

@@ -21,7 +21,10 @@ _FLAGS = {"--standalone", "-m", "--module", "--no_python", "--run_path", "--use_
 """The options of torchrun that take no value."""
 _JOINS_OTHERWISE = {"--config_file", "--cpu", "--mpirun_hostfile", "--deepspeed_hostfile"}
 """With `--cpu`, accelerate reads the variables of the gang."""
+_STARTS_RANKS = {"--use_deepspeed", "--use_fsdp", "--use_megatron_lm", "--tpu"}
+"""Like `--multi_gpu`.  Without any, a member with one GPU ignores the other options."""
 _JOINING = {
+    "--num_processes": "$WORLD_SIZE",
     "--num_machines": "$WORLD_SIZE",
     "--machine_rank": "$RANK",
     "--main_process_ip": "$MASTER_ADDR",
@@ -49,7 +52,7 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
         long = (*path, "boot", "start_swactor_command")
         place = (*path, "command") if "command" in group.short else long
         hint = ", inside `sh -c '...'`" * (document.is_from_options and "$" in found[0])
-        document.caution(place, found[0] + hint, LoggedNotice)
+        document.caution(place, f"{found[0]}{hint} (see docs/guides/frameworks.md)", LoggedNotice)
 
 
 def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
@@ -91,7 +94,7 @@ def _of_accelerate(words: list[str]) -> str:
     own = [*takewhile(lambda word: not word.endswith(".py"), words), ""]
     options = dict(_option(*pair) for pair in pairwise(own))
     may_have_more = any(
-        word.startswith(("$", "`")) and _option(before, "")[0] not in {*_JOINING, "--num_processes"}
+        word.startswith(("$", "`")) and _option(before, "")[0] not in _JOINING
         for before, word in pairwise(["", *own])
     )
     if options.get("--num_machines") == "1":
@@ -99,10 +102,13 @@ def _of_accelerate(words: list[str]) -> str:
     if _is_one_rank(options, "--machine_rank"):
         del options["--machine_rank"]
     lacking = [name for name in _JOINING if name not in options]
-    if may_have_more or _JOINS_OTHERWISE & {*options} or lacking in ([], ["--main_process_port"]):
+    given = [] if {"--multi_gpu", *_STARTS_RANKS} & {*options} else ["--multi_gpu"]
+    has_defaults = not given and {*lacking} <= {"--num_processes", "--main_process_port"}
+    if may_have_more or _JOINS_OTHERWISE & {*options} or has_defaults:
         return ""
-    given = " ".join(f"{name} {_JOINING[name]}" for name in lacking)
+    given += [f"{name} {_JOINING[name]}" for name in lacking]
+    more = ", where --num_processes counts the GPUs of all members" * ("--num_processes" in lacking)
     return (
         "accelerate is not told how to join the members of the gang, so each may train alone and "
-        f"succeed; give it `{given}`, with --multi_gpu and the --num_processes of all members"
+        f"succeed; give it `{' '.join(given)}`{more}"
     )

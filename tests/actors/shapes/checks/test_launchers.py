@@ -2,13 +2,16 @@
 
 import json
 import re
+import tomllib
 
 import pytest
 
 from tests.kits.cli.shape_file_kit import read
+from tests.kits.documents import HERE
 
 JOINED = "--num_machines $WORLD_SIZE --machine_rank $RANK --main_process_ip $MASTER_ADDR"
 PORT = "--main_process_port $MASTER_PORT"
+ALL = f"--multi_gpu --num_processes $WORLD_SIZE {JOINED} {PORT}"
 
 
 def notices(command, **keys):
@@ -21,10 +24,14 @@ def notices(command, **keys):
 @pytest.mark.parametrize(
     ("command", "remedy"),
     [
-        ("accelerate launch x.py --lr $lr --cpu", f"`{JOINED} {PORT}`"),
-        ("cd a && .venv/bin/accelerate launch --num_processes $N x.py", f"`{JOINED} {PORT}`"),
-        ("python -m accelerate.commands.launch --num_machines=1 x.py", f"`{JOINED} {PORT}`"),
-        (f"accelerate launch {JOINED.replace('$RANK', '0')} {PORT} x.py", "`--machine_rank $RANK`"),
+        ("accelerate launch x.py --lr $lr --cpu", f"`{ALL}`"),
+        (
+            "cd a && .venv/bin/accelerate launch --num_processes $N x.py",
+            f"`--multi_gpu {JOINED} {PORT}`",
+        ),
+        ("python -m accelerate.commands.launch --num_machines=1 x.py", f"`{ALL}`"),
+        (f"accelerate launch {ALL.replace('$RANK', '0')} x.py", "`--machine_rank $RANK`"),
+        (f"accelerate launch --num_processes 2 {JOINED} {PORT} x.py", "`--multi_gpu` (see"),
         ("torchrun --nproc-per-node 2 \\\n --standalone x.py", "remove --standalone,"),
         ("uv run torchrun --standalone --nnodes=1 x.py", "remove --standalone and --nnodes,"),
         ("bash -lc 'torchrun --nnodes 2 --node_rank 0 x.py'", "remove --node-rank,"),
@@ -37,10 +44,13 @@ def test_the_notice_names_what_to_change(command, remedy):
     assert notices(command, count=1) == notices(command, together=False) == []
 
 
-def test_its_remedy_ends_the_notice():
+def test_its_remedy_is_the_recipe_and_ends_the_notice():
+    recipe = tomllib.loads((HERE / "examples/recipes/accelerate/cluster.toml").read_text())
+
     [notice] = notices("accelerate", args=["launch", "x.py"])
 
-    assert notices(f"accelerate launch {re.search('`(.*?)`', notice)[1]} x.py") == []
+    command = f"accelerate launch {re.search('`(.*?)`', notice)[1]} train.py"
+    assert command == recipe["groups"]["rank"]["command"] and notices(command) == []
 
 
 @pytest.mark.parametrize(
@@ -53,7 +63,8 @@ def test_its_remedy_ends_the_notice():
         "torchrun x.py && torchrun --standalone score.py",
         "torchrun x.py # or accelerate launch x.py",
         f"accelerate launch --multi_gpu --num_processes $((8 * WORLD_SIZE)) {JOINED} x.py",
-        "accelerate launch --num-machines=2 --machine-rank=$RANK --main-process-ip=$MASTER_ADDR x.py",
+        "accelerate launch --multi-gpu --num-machines=2 --machine-rank=$RANK --main-process-ip=$IP x.py",
+        f"accelerate launch --use_fsdp {JOINED} x.py",
         "accelerate launch --config_file gang.yaml x.py",
         "accelerate launch --config-file=gang.yaml x.py",
         "accelerate launch --cpu x.py",

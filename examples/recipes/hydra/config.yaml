@@ -1,0 +1,4 @@
+seed: 0
+steps: 20
+optimizer:
+  lr: 0.001

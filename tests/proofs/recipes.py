@@ -1,0 +1,190 @@
+"""The recipes of docs/guides/frameworks.md, as they are, with the real libraries.
+
+    python -m tests.proofs.recipes [NAME ...] [--venv FOLDER] [--mistakes]
+
+The members of a gang must each see their share of the batches, and still end with the same weights.
+`--mistakes` also runs them as the guide says not to, and then each must fail.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import venv
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.proofs.command_line import parser_of
+from tests.proofs.real_jobs import EXAMPLE, PATIENCE, PROGRAM, project_in
+
+RECIPES = EXAMPLE.with_name("recipes")
+BATCHES = 32
+AS_ON_A_GPU = "cpu=not torch.cuda.is_available()", "cpu='LOCAL_RANK' in os.environ"
+"""With `cpu=True` the members join under any launcher.  On GPUs they need this variable from it."""
+
+
+def call(project, *words):
+    return subprocess.check_output(words, cwd=project.folder, text=True, timeout=PATIENCE)
+
+
+def copy_recipe(name, folder):
+    left_out = shutil.ignore_patterns("outputs", ".venv", "uv.lock")
+    shutil.copytree(RECIPES / name, folder, ignore=left_out, dirs_exist_ok=True)
+
+
+@contextmanager
+def recipe(name, folder):
+    with project_in(folder, None) as project:
+        copy_recipe(name, project.folder)
+        yield project
+
+
+def edit(file, old, new):
+    assert old in file.read_text(), f"{file} lacks {old}"
+    file.write_text(file.read_text().replace(old, new))
+
+
+def run(project):
+    """The rows of `results`."""
+    project.up()
+    project.finish()
+    return json.loads(call(project, *PROGRAM, "results", "--json"))["rows"]
+
+
+def gang(project, model):
+    rows = run(project)
+
+    assert [(row["world_size"], row["steps"]) for row in rows] == [(2, BATCHES / 2)] * 2, rows
+    assert [*project.folder.glob(f"outputs/rank-0/{model}")], f"{model} has not arrived"
+    assert rows[0]["norm"] == rows[1]["norm"], rows
+    return f"a world of 2, half of the batches each, and both norms are {rows[0]['norm']}"
+
+
+def trainer(project):
+    return gang(project, "model/model.safetensors")
+
+
+def accelerate(project):
+    edit(project.folder / "train.py", *AS_ON_A_GPU)
+    return gang(project, "model/model.safetensors")
+
+
+def lightning(project):
+    return gang(project, "lightning_logs/*/checkpoints/*.ckpt")
+
+
+def hydra(project):
+    rows = run(project)
+
+    for row in rows:
+        used = (project.folder / "outputs" / row["node"] / "run/.hydra/config.yaml").read_text()
+        assert f"seed: {row['seed']}\n" in used and f"lr: {float(row['lr'])}\n" in used, used
+    assert len({(row["lr"], row["seed"]) for row in rows}) == 4, rows
+    assert len({row["error"] for row in rows}) == 4, rows
+    return "4 settings, each with its own configuration and error"
+
+
+KILLED_IN_A_TRIAL = """
+import os, signal
+
+def train(lr, really=train, calls=[]):
+    calls.append(lr)
+    mark = os.environ["STUDY"] + os.environ["CLUSTER_RECONCILER_NODE"]
+    is_killed = len(calls) == 4 and not os.path.exists(mark)
+    with open(os.environ["STUDY"] + (".killed" if is_killed else ".done"), "a") as witness:
+        print(lr, file=witness)
+    if is_killed:
+        open(mark, "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return really(lr)
+"""
+
+
+def optuna(project):
+    # Given workers that are each killed in their fourth trial
+    study = os.environ["STUDY"] = str(project.folder.with_name("study"))
+    with (project.folder / "model.py").open("a") as model:
+        model.write(KILLED_IN_A_TRIAL)
+
+    run(project)
+
+    # Then each setting, also of those three, was trained to its end once, and is in the study
+    listing = "trials", "--study-name=tune", f"--storage={study}", "--format=json"
+    trials = json.loads(call(project, "optuna", *listing))
+    killed, done = (Path(f"{study}.{end}").read_text().split() for end in ("killed", "done"))
+    complete = [str(one["params"]["lr"]) for one in trials if one["state"] == "COMPLETE"]
+    assert Counter(one["state"] for one in trials) == {"COMPLETE": 30, "FAIL": 3}, trials
+    assert sorted(complete) == sorted(done) == sorted({*done, *killed}), (trials, killed, done)
+    return "30 trials in one study, none lost or doubled by 3 kills"
+
+
+def uv(project):
+    # This machine may reach its package index only with a proxy or a certificate.
+    edit(project.folder / "cluster.toml", "setup =", "inherit_env = true\nsetup =")
+    call(project, "uv", "lock", "--quiet")
+
+    [row] = run(project)
+
+    assert round(row["slope"], 6) == 3, row
+    [said] = (line for line in project.log.read_text().splitlines() if "NumPy is in" in line)
+    assert os.environ["XDG_STATE_HOME"] in said and "/.venv/" in said, said
+    return "NumPy came from the node's own environment"
+
+
+CHECKS = {one.__name__: one for one in (trainer, accelerate, lightning, hydra, optuna, uv)}
+ALONE = "the members of the gang have not joined"
+MISTAKES = {
+    "trainer": ("train.py", "use_cpu=on_cpu", "", ALONE),
+    "accelerate": ("cluster.toml", "--multi_gpu", "", ALONE),
+    "lightning": ("train.py", "num_nodes=members,", "", ALONE),
+    "optuna": ("cluster.toml", "env:STUDY", "a-relative-path", "Record does not exist"),
+}
+
+
+def mistake(name, folder, file, old, new, cause):
+    with recipe(name, folder) as project:
+        edit(folder / file, old, new)
+        edit(folder / "cluster.toml", '"on-failure"', '"never"')
+        if name == "accelerate":
+            edit(folder / "train.py", *AS_ON_A_GPU)
+
+        project.up()
+
+        assert project.process.wait(PATIENCE) == 5 and cause in project.log.read_text()
+    print(f"{'':11} and it fails without {old}", flush=True)
+
+
+def main():
+    parser = parser_of(".recipes", __doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(CHECKS))
+    parser.add_argument("--mistakes", action="store_true", help="also run the wrong forms")
+    parser.add_argument(
+        "--venv", type=Path, metavar="FOLDER", help="has their requirements; default: install them"
+    )
+    options = parser.parse_args()
+    if unknown := {*options.names} - {*CHECKS}:
+        parser.error(f"no such recipe: {', '.join(sorted(unknown))}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        programs = (options.venv or folder / "venv").absolute() / "bin"
+        if options.venv is None:
+            venv.create(programs.parent, symlinks=True, with_pip=True)
+            pip = programs / "pip", "install", "-q", "-r", RECIPES / "requirements.txt"
+            subprocess.run(pip, check=True)
+        os.environ.update(PATH=f"{programs}:{os.environ['PATH']}", HOME=temporary, TMPDIR=temporary)
+        os.environ["XDG_STATE_HOME"] = f"{folder}/state"
+        for name in options.names or CHECKS:
+            with recipe(name, folder / name) as project:
+                print(f"{name:11} {CHECKS[name](project)}", flush=True)
+                assert not project.left(), project.left()
+            if options.mistakes and name in MISTAKES:
+                mistake(name, folder / f"{name}-mistake", *MISTAKES[name])
+
+
+if __name__ == "__main__":
+    sys.exit(main())
