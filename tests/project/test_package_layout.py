@@ -43,6 +43,14 @@ def test_the_top_of_the_repository_holds_only_what_belongs_there(committed_files
     assert {name for name in top if not name.startswith(".")} - AT_THE_TOP == set()
 
 
+def test_no_regular_expression_repeats_a_group_possessively(repository, committed_files):
+    """Python 3.11.2, which Debian 12 has, matches those wrongly.  An atomic group does the same."""
+    sources = (p for p in committed_files if p.suffix == ".py" and p.parts[0] not in NOT_INSTALLED)
+    possessive = re.compile(r"(?<![\\(])\)[*+?]\+")
+
+    assert [p for p in sources if possessive.search((repository / p).read_text("utf-8"))] == []
+
+
 def statements(node):
     """Like `ast.walk`, but without the many expressions."""
     for part in ("body", "orelse", "handlers", "finalbody", "cases"):

@@ -25,7 +25,7 @@ _LINE_MAX = 8192
 """A longer command is not judged, because some patterns here take quadratic time."""
 
 _NO_CODE = (
-    r"""(?s)(?P<nothing>\\\n|(?<![^\s;])#[^\n]*)|\\.|'[^']*+'|"(?:\\.|[^"\\])*+"|`[^`]*+`"""
+    r"""(?s)(?P<nothing>\\\n|(?<![^\s;])#[^\n]*)|\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|`[^`]*+`"""
     r"""|(?<!<)<<-?[ \t]*['"\\]?(?P<end>\w+)['"]?(?P<rest>[^\n]*).*?(?:\n\t*(?P=end)(?![^\n])|\Z)"""
 )
 """Comments, quoted text and here-documents."""

@@ -13,7 +13,7 @@ _SIGNS = (
     "[[", "<(", "<<<", "&>", "..",
 )  # fmt: skip
 """Most commands have none of these, and need not wait for the patterns to be compiled."""
-_NO_CODE = r"""(?s)\\.|'[^']*+'|"(?:\\.|[^"\\])*+"|(?<!\S)#[^\n]*|(?<!<)<<(?!<).*"""
+_NO_CODE = r"""(?s)\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|(?<!\S)#[^\n]*|(?<!<)<<(?!<).*"""
 """Quoted text, comments, and everything from a here-document on."""
 _BEGIN = r"(?:^|[\n;&|({]|\b(?:then|do|else|if|while|until)[ \t])[ \t]*+"
 _OF_BASH = (

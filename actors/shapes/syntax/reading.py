@@ -20,13 +20,14 @@ _TOO_LONG = re.compile(r"(?m)^[ \t]*\[*(?:[\w-]+[ \t]*\.[ \t]*){64}|(?<=[=:,\[\s
 """A key of thousands of parts, or a number of thousands of digits, would keep parsers busy."""
 
 
-_STRING = r'"(?:[^"\\\n]|\\.)*+"' + r"|'[^'\n]*'"
+_STRING = r'"(?>(?:[^"\\\n]|\\.)*)"' + r"|'[^'\n]*'"
 _PART = re.compile(rf"{_STRING}|[\w-]+")
-_KEYS = rf"(?:{_PART.pattern})(?:[ \t]*\.[ \t]*(?:{_PART.pattern}))*+"
+_KEYS = rf"(?:{_PART.pattern})(?>(?:[ \t]*\.[ \t]*(?:{_PART.pattern}))*)"
 _TOKEN = re.compile(
     rf"#.*|[=:]|^[ \t]*(?P<is_entry>\[?)\[[ \t]*(?P<table>{_KEYS})[ \t]*\]*"
     rf"|(?P<key>{_KEYS}(?=\s*=)|(?:{_STRING})(?=\s*:))|(?P<end>[\]}}])"
-    r'|(?P<value>[\[{]|"""(?:[^"\\]|\\[\s\S]|"(?!""))*+"{3,5}|' + r"'''(?:[^']|'(?!''))*+'{3,5}"
+    r'|(?P<value>[\[{]|"""(?>(?:[^"\\]|\\[\s\S]|"(?!""))*)"{3,5}|'
+    r"'''(?>(?:[^']|'(?!''))*)'{3,5}"
     rf"|{_STRING}|\d{{4}}-\d\d-\d\d \d[^\s,\]}}#]*|[^\s,\]}}#]+)",
     re.MULTILINE,
 )

@@ -10,10 +10,10 @@ from cluster_reconciler.executors.providers.docker.engine.api import Json
 
 _MAY_DROP = re.compile(r"(\S*/)?(sh|dash|ash)( -[eu]+)*")
 """A shell that may not pass on a variable such as `a.b`, and that reads no profile."""
-_WORD = r"""(?:[\w./~:,@%+=-]|\$\w|\$\{\w+\}|'[^']*'|"(?:[^"\\`$]|\$\w|\$\{\w+\})*+")++"""
+_WORD = r"""(?>(?:[\w./~:,@%+=-]|\$\w|\$\{\w+\}|'[^']*'|"(?>(?:[^"\\`$]|\$\w|\$\{\w+\})*)")+)"""
 _FIRST_PROGRAM = re.compile(
     rf"[ \t\n]*+(?:cd +(?P<folder>{_WORD}) *(?:&&|;|\n)[ \t\n]*+)?"
-    rf"(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*+(?:exec +)?+"
+    rf"(?>(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*(?:exec +)?)"
     r"(?P<name>[\w./][\w./+-]*+|'[\w./][^'=]*')(?![^ \t\n;&|])(?![\s\\]*\()"
 )
 """Nothing before it can have defined a function of that name, and `env` reads it as a name."""
