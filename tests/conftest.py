@@ -3,6 +3,7 @@
 Holds no fixture of any one part.
 """
 
+import fcntl
 import gc
 import os
 import random
@@ -73,6 +74,16 @@ def pytest_collection():
         gc.enable()
         gc.collect()
         gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """The workers collect in step.  In a fresh clone, each would compile every module."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_modifyitems(config, items):

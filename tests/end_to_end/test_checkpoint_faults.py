@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.clouds.vast_kit import PROGRAM, Project
-from tests.kits.ssh.hosts import Lab, free_port
+from tests.kits.ssh.hosts import QUICK, Lab, free_port
 from tests.kits.ssh.slow_line import SlowLine
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
@@ -67,7 +67,7 @@ class Training(Project):
 @pytest.fixture
 def new(tmp_path):
     with ExitStack() as stack:
-        lab = stack.enter_context(Lab(tmp_path / "lab"))
+        lab = stack.enter_context(Lab(tmp_path / "lab", QUICK))
 
         def make(name="one"):
             made = Training(tmp_path / name, lab)

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from tests.kits.cli.process_kit import MODULE, Command, until, up
-from tests.kits.ssh.hosts import Lab, lacks
+from tests.kits.ssh.hosts import QUICK, Lab, lacks
 
 __all__ = ["up"]
 
@@ -109,7 +109,7 @@ def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up)
 
 @pytest.mark.slow
 def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
-    with Lab(tmp_path / "lab") as lab:
+    with Lab(tmp_path / "lab", QUICK) as lab:
         # Given hosts with addresses of their own, and the example without its # signs
         hosts = [lab.isolated_host() for _ in range(3)]
         text = re.sub(r"(?m)^# (?=\[providers|kind =|hosts =|provider =)", "", example)

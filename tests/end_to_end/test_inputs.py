@@ -9,7 +9,7 @@ from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from cluster_reconciler.executors.providers.docker.containers import OWN_FOLDER
 from tests.kits.cli.process_kit import until
 from tests.kits.docker.engines import IMAGE, own_engine
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def provider(request, user, monkeypatch):
         if request.param == "ssh":
             monkeypatch.setenv("HOME", str(user.folder))
             monkeypatch.setenv("SSH_AUTH_SOCK", "")
-            stack.enter_context(Lab(user.folder / "lab")).host()
+            stack.enter_context(Lab(user.folder / "lab", QUICK)).host()
             settings = 'hosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
         elif request.param == "docker":
             monkeypatch.setenv("DOCKER_CONFIG", str(user.folder))

@@ -13,7 +13,7 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from tests.kits.cli.process_kit import until
 from tests.kits.exec_kit import PROGRAM, User
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -45,7 +45,7 @@ class Night(User):
         self.kind, self.seen, self._stack, self.provider = kind, folder / "seen", stack, ""
         self.seen.mkdir()
         if kind == "ssh":
-            lab = stack.enter_context(Lab(folder / "lab"))
+            lab = stack.enter_context(Lab(folder / "lab", QUICK))
             self.hosts = [lab.host()]
             self.lab = lab
         elif kind == "docker":

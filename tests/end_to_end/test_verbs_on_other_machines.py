@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from tests.kits.cli.process_kit import until
 from tests.kits.docker.engines import IMAGE, own_engine
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 
 pytestmark = pytest.mark.proof
 
@@ -42,7 +42,7 @@ def test_on_an_ssh_host(user, monkeypatch):
     settings = (
         'kind = "ssh"\nhosts = ["h0"]\nslots = 2\nssh_config = "lab/config"\nstate_dir = "~/n"'
     )
-    with Lab(user.folder / "lab") as lab:
+    with Lab(user.folder / "lab", QUICK) as lab:
         host = lab.host()
         lose_and_find(user, settings, lambda: host.processes("sleep"))
 
@@ -54,7 +54,7 @@ def test_down_reads_the_last_lines_from_an_ssh_host(user, monkeypatch):
     settings = 'kind = "ssh"\nhosts = ["h0"]\nssh_config = "lab/config"\nstate_dir = "~/n"'
     command = "trap 'echo last; exit' TERM; echo up; while true; do sleep 1 & wait; done"
     user.write(count=1, command=command, more=f'provider = "far"\n[providers.far]\n{settings}')
-    with Lab(user.folder / "lab") as lab:
+    with Lab(user.folder / "lab", QUICK) as lab:
         lab.host()
         user("up -d")
         user.kill()

@@ -3,9 +3,9 @@
     python -m tests.proofs.real_jobs training [--local] [--quick] [--torch FOLDER]
     python -m tests.proofs.real_jobs sweep [--ssh] [--tasks 100] [--kills 100] [--seed 0]
 
-`training` runs examples/train twice on three SSH hosts, which as root have their own networks.  In
-the second run a rank is killed, then the reconciler, and then rank 0 loses its machine with its
-checkpoint.  Both runs must give the same weights.
+`training` runs examples/train on three SSH hosts, which as root have their own networks.  A rank is
+killed, then the reconciler, and then rank 0 loses its machine with its checkpoint.  The weights must
+be those of an undisturbed training without a reconciler.
 
 `sweep` kills the reconciler at random moments.  Each task adds a line to a witness file when it
 starts and when it is done.  It waits at a gate in between, so that work is left at every kill.
@@ -29,12 +29,12 @@ from pathlib import Path
 from cluster_reconciler import list_runs
 from cluster_reconciler.executors.node.machine import read, stat
 from tests.kits.process.process_kit import wait_until
-from tests.kits.ssh.hosts import IP, Lab
+from tests.kits.ssh.hosts import IP, Lab, free_port
 from tests.proofs.command_line import parser_of
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "train"
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
-PATIENCE = 300
+PATIENCE = 600
 
 
 class Project:
@@ -184,21 +184,47 @@ def weights_of(project):
     return [hashlib.sha256(model.read_bytes()).hexdigest()[:16] for model in models]
 
 
+FORKED_RANKS = """
+import multiprocessing, os, runpy, sys
+import torch._dynamo  # Most of a rank's time is this import, so they share it.
+
+def rank(number):
+    os.environ["RANK"] = str(number)
+    runpy.run_path(sys.argv.pop(1), run_name="__main__")
+
+ranks = [multiprocessing.get_context("fork").Process(target=rank, args=[n]) for n in range(3)]
+for one in ranks:
+    one.start()
+for one in ranks:
+    one.join()
+sys.exit(any(one.exitcode for one in ranks))
+"""
+
+
+def undisturbed_weights(folder, torch, steps):
+    folder.mkdir()
+    gang = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    subprocess.run(
+        [sys.executable, "-c", FORKED_RANKS, EXAMPLE / "train.py", f"--steps={steps}"], cwd=folder,
+        env={**gang, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": torch, "TMPDIR": folder},
+        stdout=subprocess.DEVNULL, check=True, timeout=PATIENCE,
+    )  # fmt: skip
+    return [hashlib.sha256((folder / "model.pt").read_bytes()).hexdigest()[:16]]
+
+
 def training(folder, lab, options):
     torch = (options.torch or folder / "torch").resolve()
     if options.torch is None:
         pip = [sys.executable, "-m", "pip", "install", "-q", "--target", torch]
         subprocess.run([*pip, "-r", EXAMPLE / "requirements.txt"], check=True)
     steps, disturbance, restarts = (400, disturb_once, 1) if options.quick else (1500, disturb, 2)
-    weights, left = {}, []
-    for name in ("undisturbed", "disturbed"):
-        with project_in(folder / name, lab) as project:
-            start_training(project, torch, steps)
-            if name == "disturbed":
-                disturbance(project)
-            project.finish()
-            weights[name], said = weights_of(project), project.log.read_text()
-            left += project.left()
+    weights = {"undisturbed": undisturbed_weights(folder / "undisturbed", torch, steps)}
+    with project_in(folder / "disturbed", lab) as project:
+        start_training(project, torch, steps)
+        disturbance(project)
+        project.finish()
+        weights["disturbed"], said = weights_of(project), project.log.read_text()
+        left = project.left()
     resumed = list(dict.fromkeys(re.findall(r"resuming after step.*", said)))
     print(*resumed, sep="\n")
     for name, hashes in weights.items():

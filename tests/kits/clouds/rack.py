@@ -20,7 +20,7 @@ from collections import deque
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from tests.kits.ssh.hosts import IP, SSHD, lacks, make_bridge, new_key, run
+from tests.kits.ssh.hosts import IP, QUICK, SSHD, lacks, make_bridge, new_key, run
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 POWERED_OFF = 42
@@ -48,6 +48,7 @@ PidFile none
 PasswordAuthentication no
 KbdInteractiveAuthentication no
 MaxStartups 100:30:200
+{QUICK}
 SetEnv PATH={PATH}
 """
 

@@ -21,6 +21,8 @@ import pytest
 
 IMAGE = "localhost/busybox:test"
 
+GOGC = "800"
+"""Go collects garbage so much later.  That saves a third of a short program, such as kubectl."""
 PODMAN_BRIDGE = Path("/sys/class/net/cni-podman0")
 
 _APART = """
@@ -175,7 +177,7 @@ def own_engine(program="dockerd", *, own_network=False):
         }
         process = subprocess.Popen(
             [*unshare, "sh", "-ec", _APART, "sh", *_command(program, folder, own_network)],
-            env={"PATH": os.environ["PATH"], "HOME": name, **files},
+            env={"PATH": os.environ["PATH"], "HOME": name, "GOGC": GOGC, **files},
             cwd=folder,
             stdin=subprocess.DEVNULL,
             stdout=log,

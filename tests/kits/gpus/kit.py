@@ -18,7 +18,7 @@ from cluster_reconciler import SshProvider
 from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads, read
 from cluster_reconciler.messages.codes import FOR_GPUS
 from tests.kits.docker.engines import IMAGE, own_engine, root_files, until
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 
 A100 = "NVIDIA A100-SXM4-80GB"
 PYTHON = os.path.realpath(sys.executable)
@@ -100,7 +100,7 @@ class Bench(ExitStack):
 
     @cached_property
     def lab(self):
-        lab = self.enter_context(Lab(self.folder / "lab"))
+        lab = self.enter_context(Lab(self.folder / "lab", QUICK))
         self.add_host(lab, self.machine)
         return lab
 

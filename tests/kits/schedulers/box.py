@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.docker.engines import children, lacking, need
+from tests.kits.docker.engines import GOGC, children, lacking, need
 
 NETWORK, ADDRESS, USER, UID = "198.18.0.0/24", "198.18.0.1", "alice", 1500
 HOME = f"/home/{USER}"
@@ -104,7 +104,8 @@ class Box(ExitStack):
             subprocess.Popen(
                 ["sh", "-c", f'{enter}exec {unshare} "$@"', "sh", _SET_UP, self.folder, *shown],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                env={"PATH": PATH, "CGROUPS": " ".join(groups)}, cwd="/", start_new_session=True,
+                env={"PATH": PATH, "CGROUPS": " ".join(groups), "GOGC": GOGC}, cwd="/",
+                start_new_session=True,
             )
         )  # fmt: skip
         if (said := self._outer.stdout.readline().strip()) != "ready":
@@ -152,6 +153,7 @@ class Box(ExitStack):
         who = ["-S", str(UID), "-G", str(UID)] * user
         own = [
             f"PATH={PATH}",
+            f"GOGC={GOGC}",
             f"HOME={HOME if user else '/root'}",
             f"USER={USER}" * user or "USER=root",
         ]
@@ -170,7 +172,7 @@ class Box(ExitStack):
     def add_client(self, name, words):
         """A program in `clients` that enters the box with these words.  It keeps its pid."""
         enter = shlex.join([shutil.which("nsenter"), "-t", str(self.pid)])
-        self.write(f"clients/{name}", f'#!/bin/sh\nexec {enter} {words} "$@"\n', 0o755)
+        self.write(f"clients/{name}", f'#!/bin/sh\nGOGC={GOGC} exec {enter} {words} "$@"\n', 0o755)
 
     def until(self, condition, seconds=90):
         """Fails with the end of each server's log."""

@@ -22,7 +22,7 @@ from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS
 from cluster_reconciler.messages import Step
 from tests.kits.cli.process_kit import until
 from tests.kits.docker.engines import IMAGE, own_engine
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 DOCUMENTED = 256 * 1024
@@ -47,7 +47,7 @@ def place(request, tmp_path_factory):
     """The end of a shape file that puts its group on this kind of provider."""
     head = f'provider = "p"\n[providers.p]\nkind = "{request.param}"\n'
     if request.param == "ssh":
-        with Lab(tmp_path_factory.mktemp("lab")) as lab:
+        with Lab(tmp_path_factory.mktemp("lab"), QUICK) as lab:
             yield f'{head}hosts = ["{lab.host().name}"]\nslots = 9\nssh_config = "{lab.config}"'
     elif request.param == "docker":
         with own_engine("dockerd") as engine:

@@ -13,7 +13,7 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.trees.stream import Receiver
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 
 TRAIN = 'echo "$WHO" >> ckpt; test -e "$WHO_DIR/$WHO.fixed"'
 
@@ -215,7 +215,7 @@ def test_a_resumed_job_on_a_host_sends_only_its_new_outputs(user, monkeypatch):
         receive(receiver, blocks)
 
     monkeypatch.setattr(Receiver, "receive", receiving)
-    with Lab(user.folder / "lab") as lab:
+    with Lab(user.folder / "lab", QUICK) as lab:
         host = lab.host()
         monkeypatch.setenv("HOME", str(user.folder))
         Path(".ssh").mkdir()
@@ -290,7 +290,7 @@ def test_a_restart_with_new_code_leaves_the_other_successes_marked(user):
 
 @pytest.mark.slow
 def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(user, monkeypatch):
-    with Lab(user.folder / "lab") as lab:
+    with Lab(user.folder / "lab", QUICK) as lab:
         host = lab.host()
         monkeypatch.setenv("HOME", str(user.folder))
         Path(".ssh").mkdir()

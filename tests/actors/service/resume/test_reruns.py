@@ -9,7 +9,7 @@ import pytest
 
 from tests.kits.control.jobs import starts, write_jobs
 from tests.kits.process.process_kit import wait_until
-from tests.kits.ssh.hosts import Lab
+from tests.kits.ssh.hosts import QUICK, Lab
 
 NEVER = 'restart = "never"\n'
 BEST = """
@@ -63,7 +63,7 @@ def test_a_repeated_command_names_the_way_back_to_the_checkpoint_of_its_failure(
 
 @pytest.mark.slow
 def test_a_command_on_ssh_hosts_continues_from_its_outputs(user, monkeypatch):
-    with Lab(user.folder / "lab") as lab:
+    with Lab(user.folder / "lab", QUICK) as lab:
         # given two hosts in the user's SSH configuration, and a job that fails on them
         hosts = ",".join(lab.host().name for _ in range(2))
         monkeypatch.setenv("HOME", str(user.folder))
