@@ -209,6 +209,7 @@ def _apply_to_life(
             life.number + 1,
             resumes=life.resumes,
             set_up="" if is_repeated else life.set_up,
+            code=life.code if is_pool(action.desired) else "",  # What its setup has seen.
             has_run=life.has_run,
             origin=life.origin,
             saved_to=life.saved_to,

@@ -29,15 +29,20 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     code is not the latest, except jobs that have succeeded.  "move" restarts services on another
     machine, also those that would keep theirs.  "evict" takes the machines of these nodes: see
     `EVICTED`.  "resume" takes names of hosts, and forgets the failures there.
+    "anew" forgets the jobs that have ended, so that they run as in a new cluster.
     """
 
-    verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict", "resume"]
+    verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict", "resume", "anew"]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
     """New entries for `ClusterShape.code`."""
     unfit: tuple[LogicalNodeId, ...] = ()
     """Nodes whose machine has an older image, or cannot start.  Those of them that restart get a
     new one."""
+    shape: ClusterShape | None = None
+    """It is accepted first, and no node takes a step in between."""
+    stale: tuple[LogicalNodeId, ...] = ()
+    """With `shape`: the nodes of pools that repeat their setup."""
 
 
 @final

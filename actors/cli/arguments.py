@@ -54,6 +54,7 @@ class Options(argparse.Namespace):
     checkpoint_every: timedelta | None
     summary_file: str | None
     reuse: bool
+    idle_timeout: timedelta | None
     outputs_to: str | None
     name: str | None
     controller: str | None
@@ -388,6 +389,8 @@ def _add_run(parser: Parser) -> None:
     add("--copy", metavar="FOLDER", help="run each node in its own copy of this folder")
     add("--setup", metavar="LINE", help="run this shell command first, once on each machine")
     add("--reuse", action="store_true", help="with --hosts: tasks take turns, and share a setup")
+    warm = "with --reuse, --name: keep the setup for the next run"
+    add("--idle-timeout", type=duration, metavar="TIME", help=warm)
     add("--setup-time", type=duration, metavar="TIME", help="the limit of --setup; default: 1h")
     many("--inputs", metavar="[NAME=]PATH", help="give each node this data; may be repeated")
     many("--outputs", metavar="PATH", help="fetch this to outputs/NODE/; may be repeated")

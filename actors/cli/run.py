@@ -58,6 +58,8 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
         raise RequestRefused("the current directory was removed; change to another one")
     if options.failed and not options.name:
         raise RequestRefused("--failed needs the --name of the earlier run")
+    if options.idle_timeout and not options.name:
+        raise RequestRefused("--idle-timeout needs a --name, by which the next `run` finds the run")
     name = options.name or f"run-{os.urandom(4).hex()}"
     content = json.dumps(_shape(options, name, here), ensure_ascii=False)
     with command_file(name, here, content) as file:
@@ -106,6 +108,7 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
         "together": options.together or None,
         "parallel": options.parallel,
         "reuse": options.reuse or None,
+        "idle_timeout": _exactly(options.idle_timeout) if options.idle_timeout else None,
         "time_limit": None if limit is None else _exactly(limit),
         "gpu": options.gpu,
         "ignore_gpu_use": options.ignore_gpu_use or None,

@@ -27,7 +27,7 @@ from cluster_reconciler.actors.driver.gangs import Gangs
 from cluster_reconciler.actors.driver.guard import InvariantGuard
 from cluster_reconciler.actors.driver.hosts import Hosts
 from cluster_reconciler.actors.driver.interfaces import Asked, BeforeDrain, StatusQuery, UpdateRetry
-from cluster_reconciler.actors.driver.orders import ordered
+from cluster_reconciler.actors.driver.orders import begun_anew, ordered
 from cluster_reconciler.actors.driver.outputs import (
     Answered,
     Defect,
@@ -303,6 +303,13 @@ class Driver:
                 for node in self.hosts.resumed(hosts, self.state):
                     self._put(node.record.logical_node_id, node)
                 self.request_pass()
+            case OrderNodes(shape=ClusterShape() as shape):
+                self._offer(shape)
+                told = len(self._outputs)
+                for node_id, renewed in begun_anew(question, self.state):
+                    self._put(node_id, renewed)
+                del self._outputs[told:]  # The events would read as if jobs were taken out.
+                self._accept(*ordered(question, self.state, self.desired, self._now))
             case OrderNodes():
                 self._accept(*ordered(question, self.state, self.desired, self._now))
             case UpdateRetry():

@@ -18,7 +18,7 @@ from cluster_reconciler.decider import (
 )
 from cluster_reconciler.decider.changes import is_unavailable
 from cluster_reconciler.decider.lives.groups import Condition, Groups
-from cluster_reconciler.decider.state import is_asked_to_move, is_live
+from cluster_reconciler.decider.state import DESTROYED, is_asked_to_move, is_live
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
@@ -44,6 +44,19 @@ def ordered(
     if order.verb in {"restart", "start"} and after.lives:
         _refuse_skipped(order, Groups.of(state, after, now), desired, after)
     return after, text
+
+
+def begun_anew(
+    order: OrderNodes, state: ClusterState
+) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
+    """The nodes that an order with a shape changes.  None: it is forgotten."""
+    found: list[tuple[LogicalNodeId, ManagedNode | None]] = []
+    for name, node in state.nodes.items():
+        if node.life and name in order.stale and is_live(node):
+            found.append((name, replace(node, life=replace(node.life, set_up=""))))
+        elif order.verb == "anew" and node.life and node.record.stage is DESTROYED:
+            found.append((name, None))
+    return found
 
 
 def _refuse_skipped(
@@ -112,7 +125,8 @@ def _with_order(
         else:
             lives.pop(node_id, None)
     shape = replace(shape, stopped=tuple(stopped), restarts=restarts, restart_lives=lives)
-    return expand_shape(shape, desired), f"asked to {order.verb} {listed(order.names)}"
+    verb = "run anew:" if order.verb == "anew" else order.verb
+    return expand_shape(shape, desired), f"asked to {verb} {listed(order.names)}"
 
 
 def _failed_machines(

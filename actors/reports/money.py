@@ -6,7 +6,7 @@ from cluster_reconciler.actors.reports.event_kinds import EventKind, News
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.account import MICRO, Account, micros
 from cluster_reconciler.decider.budget import budget_step
-from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.decider.state import is_live, lifecycle_of, place_of
 from cluster_reconciler.messages import (
     ClusterShape,
     NodeObservation,
@@ -23,7 +23,9 @@ NO_MONEY = OutputsAbandoned("budget.total was reached first; set a longer budget
 def spend_of(state: ClusterState, shape: ClusterShape, now: datetime) -> Spend | None:
     """None if the run has no budget and has rented nothing."""
     account = state.account
-    leases = (node.record.lease for node in state.nodes.values() if node.bill is None)
+    leases = (
+        node.record.lease for node in state.nodes.values() if not (node.bill or place_of(node))
+    )
     told = (lease.metadata for lease in leases if lease is not None)
     unpriced = sum(one.is_rented and one.price is None for one in told)
     if not (shape.budget or account.groups or account.closed or unpriced):

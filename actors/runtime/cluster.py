@@ -129,7 +129,7 @@ class Cluster:
         self.before_drain: Callable[[], None] = lambda: None
         self.after_close: Callable[[], None] = lambda: None
         """Both are set by the service of a served cluster."""
-        self.internals = ClusterInternals(assembly, providers, self._edits)
+        self.internals = ClusterInternals(assembly, providers, self._edits, self._run_again)
         self._scaling = threading.Lock()
         self._calls = DriverCalls(assembly, self.possibly_left)
         self._drain = Draining(
@@ -378,6 +378,24 @@ class Cluster:
             code = self._snapshots.take(shape, groups)
             with self._images.renewed(groups, lambda: self.status().nodes) as unfit:
                 self._calls.ask(replace(order, code=code, unfit=order.unfit + unfit))
+            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+
+    def _run_again(
+        self,
+        shape: ClusterShape,
+        *,
+        stale: Callable[[ClusterShape], Iterable[LogicalNodeId]],
+        only_failed: bool,
+    ) -> None:
+        checked = shape.canonical()
+        refuse_unable_providers(checked, self._providers)
+        jobs = [g.group_id for g in checked.groups if g.boot.lifecycle and g.boot.lifecycle.is_job]
+        with self._snapshots.lock, self._images.renewed(jobs, list):
+            latest = self._snapshots.completed(checked, {})
+            order = OrderNodes("rerun" if only_failed else "anew", (*jobs,), latest.code)
+            if shape.generation != self.internals.generation:  # A new group needs its code at once.
+                shape = replace(shape, code=latest.code)
+            self._calls.ask(replace(order, shape=shape, stale=(*stale(latest),)))
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:

@@ -23,6 +23,7 @@ class ClusterInternals:
         assembly: Assembly,
         providers: Sequence[Provider],
         edits: Callable[[], dict[NodeGroupId, Edit]],
+        run_again: Callable[..., None],
     ) -> None:
         self.assembly = assembly
         """Only for the metrics, which count in all parts."""
@@ -33,6 +34,9 @@ class ClusterInternals:
         self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
         self.edits = edits
         """`Cluster.edited_code`, with what was edited.  It needs a running cluster."""
+        self.run_again = run_again
+        """`Cluster.update_desired`, which also takes the latest code and runs the ended jobs again.
+        `stale` gets the shape with that code, and names the nodes that repeat their setup."""
         self.updated_retry: RetryPolicy | None = None
         """What `Cluster.update_retry` has set last."""
         self.keeps_run_id = False

@@ -24,7 +24,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, qu
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import Reader, is_about_output
 from cluster_reconciler.actors.service import hosts
-from cluster_reconciler.actors.service.changes import file_edits
+from cluster_reconciler.actors.service.changes import file_edits, warm
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.exec import ExecRouter
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
@@ -280,11 +280,7 @@ class ControlHandler:
 
     def _handle(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         if isinstance(request, protocol.Down):
-            if request.replaces and self._is_detached and self._is_stuck():
-                self._give_way()
-            self._abandons |= request.abandon_outputs
-            self._end()
-            return protocol.Done()
+            return self._if_warm(request) if request.only_idle else self._take_down(request)
         if isinstance(request, protocol.HandOver):
             handed_over.take(request.secrets)
             return protocol.Done()
@@ -308,6 +304,8 @@ class ControlHandler:
             assert loading.loaded is not None, "a file with faults has no plan"
             shape = desired.shape_for(loading.loaded, keeps_scales=False)
             return replace(plan, quote=desired.quote(shape))
+        if isinstance(request, protocol.Again):
+            return self._if_warm(request)
         if isinstance(request, protocol.Apply):
             self._apply(request, desired)
         else:
@@ -315,6 +313,29 @@ class ControlHandler:
         self._has_news = True
         self._store_status()
         return protocol.Done()
+
+    def _take_down(self, request: protocol.Down) -> protocol.Done:
+        if request.replaces and self._is_detached and self._is_stuck():
+            self._give_way()
+        self._abandons |= request.abandon_outputs
+        self._end()
+        return protocol.Done()
+
+    def _if_warm(self, request: protocol.Again | protocol.Down) -> protocol.Done:
+        """Two starts may come at once, and the second must not disturb the jobs of the first."""
+        if (desired := self._desired) is None:
+            raise RequestRefused("the reconciler is starting or ending; try again")
+        with desired.lock:
+            if not (self._phase.is_ending or self._status(details=False).is_warm):
+                raise RequestRefused("the jobs of the run have just been started again")
+            if isinstance(request, protocol.Down):
+                return self._take_down(request)
+            if (loaded := self._load(request.file, desired).loaded) is None:
+                raise RequestRefused(f"{request.file} has faults")
+            lines = warm.run_again(desired, loaded, request)
+        self._has_news = True
+        self._store_status()
+        return protocol.Done(lines)
 
     def _fresh_status(self, *, details: bool) -> RunStatus:
         if (desired := self._desired) is not None:

@@ -273,6 +273,7 @@ class RunService:
         settings, record = self._settings, self._run and self._run.record
         is_kept = settings.keep or bool(record and record.keep)
         desired.ends_with_jobs = not (settings.in_program or is_kept)
+        desired.stays_warm = desired.ends_with_jobs and settings.background
         # A service manager would answer an end with a new start, which rents again.
         is_managed = settings.in_program or (settings.background and not settings.is_detached)
         desired.provisioning.goes_on = is_managed or bool(desired.cluster.found) or self._has_worked

@@ -43,7 +43,7 @@ def view_of_run(
     stalls = *map(str, status.stalled), desired.provisioning.why_stalled(status)
     file = file if desired.file.file else shape
     nodes = tuple(map(_view, status.nodes))
-    running = Counter(node.group for node in nodes if node.state == "running")
+    running = Counter(node.group for node in nodes if node.state == "running" and not node.is_pool)
     stopped = Counter(map(group_of, shape.stopped))
     written = counts_of(file)
     groups = tuple(
@@ -73,6 +73,8 @@ def view_of_run(
     is_heard = not any(node.unreachable for node in status.nodes)
     is_current = run.state == "running" and status.observed_generation >= status.generation
     has_jobs = any(node.is_job for node in nodes)
+    may_stay = desired.stays_warm and desired.ends_with_jobs and has_jobs
+    may_stay = may_stay and any(group.idle_timeout for group in shape.groups)
     return RunStatus(
         with_counts(replace(run, wanted=status.counts.wanted, running=running.total()), nodes),
         status.at,
@@ -90,6 +92,7 @@ def view_of_run(
         failure=status.failure,
         ends_with_jobs=desired.ends_with_jobs,
         refusal=desired.provisioning.refusal,
+        is_warm=may_stay and all(node.state == node.result for node in nodes if node.is_job),
     )
 
 

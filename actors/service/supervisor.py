@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.costs import billing_text, unattended
-from cluster_reconciler.actors.control.api.jobs import NOTHING_TO_RUN
+from cluster_reconciler.actors.control.api.jobs import NOTHING_TO_RUN, warm_machines
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
 from cluster_reconciler.actors.control.client.repeated_failures import Failures
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError, RequestRefused
@@ -32,6 +32,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.phase import Phase
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
+from cluster_reconciler.actors.service.resume import idle_run
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings
@@ -47,6 +48,7 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import ClusterShape, WaitKind
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.ids import POOL
 
 POLL_S = 0.25
 """Python may notice a signal only after a wait."""
@@ -285,6 +287,8 @@ class Supervisor:
         settings = self._settings
         if settings.only_failed and not has_jobs(loaded.shape):
             raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
+        if not settings.background and (idle := idle_run.idle_run(loaded, settings.takes_over)):
+            idle_run.end(idle, "this start has a reconciler of its own", self._listener.warn)
         self.results = complete_ending(
             loaded, settings.takes_over, self._listener.warn, reruns=settings.only_failed
         )
@@ -362,6 +366,8 @@ class Supervisor:
                 self._tasks.put(partial(self._end_if_finished, is_news=True))
             case EventKind.DROPPED if not is_about_output(event):
                 self._tasks.put(partial(self._end_if_finished, is_news=False))
+            case EventKind.DESTROYED if str(event.node).rpartition("-")[0].endswith(POOL):
+                self._tasks.put(partial(self._end_if_finished, is_news=False))
             case EventKind.GENERATION if has_nothing_to_run(cluster.shape):
                 self._tasks.put(self._await_convergence)
             case EventKind.CONVERGED if not has_jobs(cluster.shape):
@@ -417,7 +423,8 @@ class Supervisor:
         with desired.lock:  # A restart may have come since the event.
             if not has_jobs(cluster.shape) or not cluster.status(details=False).finished:
                 return None
-            if desired.ends_with_jobs:
+            is_warm = desired.stays_warm and warm_machines(self.service.status(desired))
+            if desired.ends_with_jobs and not is_warm:
                 self._phase.advance(Phase.ENDING)
                 return RunEnd.COMPLETED
         self._limit.lift()

@@ -112,6 +112,7 @@ PROOFS = {
     "ssh": Proof("many SSH hosts, a partition and a power cut", "tests.proofs.ssh_hosts"),
     "ssh-logins": Proof("our verdict on a login is that of ssh", "tests.proofs.ssh_configurations"),
     "ssh-start": Proof("100 nodes on 10 hosts, in turns with a release", "tests.proofs.ssh_start"),
+    "warm-start": Proof("from an edit to output on a warm machine", "tests.proofs.warm_start"),
     "exec-speed": Proof("exec NODE -- true, in turns with ssh", "tests.proofs.exec_speed"),
     "controller-speed": Proof("status through a controller", "tests.proofs.controller_speed"),
     "cp-speed": Proof("cp over SSH, in turns with rsync", "tests.proofs.cp_speed"),

@@ -48,9 +48,14 @@ def reported(verb: Verb, *, only: int | None = None) -> Verb:
     return run
 
 
+def code_of(error: Exception) -> int:
+    """The exit code for a ControlError."""
+    return _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
+
+
 def tell_error(error: Exception, options: Options, output: Output, only: int | None) -> int:
     """See `reported`."""
-    code = only or _CODES.get(type(error), exit_codes.LEFT_OR_DIED)
+    code = only or code_of(error)
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
         _tell_results(error.status, output)
@@ -71,11 +76,12 @@ def tell_error(error: Exception, options: Options, output: Output, only: int | N
 def _tell_results(status: RunStatus, output: Output) -> None:
     table = [results.result_text(status)] if status.run.jobs else []
     output.data("\n".join([*table, *tables.cost_lines(status.run)]))
+    output.tell(*tables.warm_lines(status))
 
 
 def _tell_rerun(status: RunStatus, output: Output) -> None:
     run, folder = status.run, RunFolder(Path(status.run.folder))
-    if run.state != "ended":
+    if run.state != "ended" and not status.is_warm:
         output.tell(results.rerun_hint(hint(folder, "restart --failed")))
     elif run.file and not is_superseded(folder):
         output.tell(results.rerun_hint(rerun_of(folder, run.file, background=run.background)))

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -26,6 +27,8 @@ from cluster_reconciler.actors.control.api.reports import (
     UsageView,
 )
 from cluster_reconciler.actors.control.client.run import LAST_LINES
+from cluster_reconciler.actors.control.client.selection import hint
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted, listed, printable, size_text
 from cluster_reconciler.executors.durations import FINISH, format_duration
 from cluster_reconciler.executors.text import shortened, some
@@ -103,6 +106,12 @@ def cost_lines(run: RunInfo) -> list[str]:
     return [costs.cost_line(run.spend)] if run.spend and costs.is_priced(run.spend) else []
 
 
+def warm_lines(status: RunStatus) -> list[str]:
+    """Empty unless idle machines keep the run up."""
+    down = hint(RunFolder(Path(status.run.folder)), "down") if status.is_warm else ""
+    return [printable(text)] if (text := costs.warm_text(status, down)) else []
+
+
 def _nodes_of(run: RunInfo) -> str:
     if run.left and run.pid is not None:
         return f"{run.left} left, retrying"
@@ -110,7 +119,8 @@ def _nodes_of(run: RunInfo) -> str:
         return f"{_known(run.running)}/{_known(run.wanted)}"
     failed = f", {run.failed} failed" if run.failed else ""
     running = "" if run.ended_at else f"{_known(run.running)} running, "
-    return f"{running}{run.succeeded}/{run.jobs} succeeded{failed}"
+    spare = f", {counted(run.spare, 'idle machine')}" if run.spare else ""
+    return f"{running}{run.succeeded}/{run.jobs} succeeded{failed}{spare}"
 
 
 def headline(status: RunStatus) -> str:
@@ -138,6 +148,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     run = status.run
     yield headline(status)
     yield from cost_lines(run)
+    yield from warm_lines(status)
     if run.state != "running":
         retries = run.left and run.pid and _keeps_trying(run)
         causes = status.refusal, costs.why_out_of_budget(status), retries
@@ -178,7 +189,7 @@ def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
     optional = [
         _usage_cells(n)
         | {"TIME LEFT": n.details.get("time_left"), "CHECKPOINT": _saved(n, now)}
-        | {"VALUES": row_text(n.values) or None}
+        | {"RUNS ON": n.runs_on, "VALUES": row_text(n.values) or None}
         for n in nodes
     ]
     titles = [key for key in (optional[0] if nodes else ()) if any(row[key] for row in optional)]
@@ -220,6 +231,7 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
         "provider": node.provider,
+        "runs on": node.runs_on,
         "host": node.host,
         "price": None if node.price is None else f"{dollars(node.price)} per hour",
         "address": node.address,

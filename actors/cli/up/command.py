@@ -4,7 +4,7 @@ import os
 import signal
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -16,10 +16,9 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import told_of_signals
 from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, serve_metrics
-from cluster_reconciler.actors.cli.up.screen import UpScreen
-from cluster_reconciler.actors.control.api.costs import way_on, why_out_of_budget
-from cluster_reconciler.actors.control.api.jobs import jobs_of, rerun_command, why_unsuccessful
-from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
+from cluster_reconciler.actors.cli.up.screen import UpScreen, tell_results
+from cluster_reconciler.actors.control.api.jobs import rerun_command
+from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.client.launch import STARTED, StartReport, take_secrets
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -28,6 +27,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.resume.earlier_run import mark_told
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
+from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import printable
 
 _CODES = {
@@ -45,12 +45,31 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     that is not `up --failed`."""
     if options.handed_over:
         take_secrets()
+    rerun = rerun or rerun_command(options.file)
+    if (loading := _with_idle_timeout(options)) and loading.loaded:
+        from cluster_reconciler.actors.cli.up import attached  # noqa: PLC0415 - rarely needed
+
+        return attached.AttachedSession(options, output, rerun).run(loading, loading.loaded)
     session = UpSession(options, output, rerun)
     with told_of_signals(session.signal_came):
         try:
             return session.run()
         finally:
             log.restore_log()
+
+
+def _with_idle_timeout(options: Options) -> Loading | None:
+    """The file, if its machines are to outlast this process."""
+    is_once = options.once and options.verb == "up"  # `run` only prints in that way.
+    if options.service or is_once or options.watch or options.keep or options.finish:
+        return None
+    with suppress(OSError, ValueError, RequestRefused):  # The session reports these.
+        _check_options(options)
+        if os.path.isfile(options.file) and b"idle_timeout" in Path(options.file).read_bytes():
+            loaded = (loading := load(options.file, starts=True)).loaded
+            groups = loaded.shape.groups if loaded else ()
+            return loading if any(group.idle_timeout and group.count for group in groups) else None
+    return None
 
 
 def _settings(options: Options) -> RunSettings:
@@ -112,7 +131,7 @@ class UpSession:
         else:
             code = self._code_of(self._supervisor.run(self))
         if (status := self._supervisor.results) is not None:
-            self._tell_results(status)
+            tell_results(status, self._reporter, self._screen, self._rerun)
             code = code or results.exit_code_of(status)
         self._start_report.send(self._reporter.report.error or "")
         is_read = self._print_report(code)
@@ -129,24 +148,6 @@ class UpSession:
         if self._signal is not None and (ending is RunEnd.INTERRUPTED or is_hangup):
             return exit_codes.after_signal(self._signal)
         return _CODES[ending]
-
-    def _tell_results(self, status: RunStatus) -> None:
-        """Print how the jobs have ended, and which outputs are lost."""
-        reporter, screen, jobs = self._reporter, self._screen, tuple(jobs_of(status))
-        reporter.note(finished=status.finished, failure=status.failure, results=jobs)
-        reporter.note(unfetched=status.unfetched, spend=status.run.spend)
-        if jobs and status.refusal is None:
-            screen.results(status)
-        for text in status.unfetched:
-            reporter.failed(printable(text))
-        if status.refusal is not None:
-            return  # It was told before the drain.
-        if why := why_out_of_budget(status):
-            reporter.failed(printable(why))
-            screen.warn(printable(way_on(self._rerun if jobs else None)))
-        elif why := why_unsuccessful(status):
-            reporter.failed(printable(why))
-            screen.warn(printable(results.rerun_hint(self._rerun)))
 
     def _print_report(self, code: int) -> bool:
         """Returns whether it was read."""

@@ -12,14 +12,14 @@ from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running import reporting
 from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, tell_address
-from cluster_reconciler.actors.control.api.reports import Quote, RunInfo
+from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.client.waiting import successful
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.detached import DetachedStart, launch_in
-from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service.resume import idle_run, run_identity
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_told
 from cluster_reconciler.actors.service.resume.night import cost_of_a_night, queue_at_night
 from cluster_reconciler.actors.shapes.faults import told
@@ -41,11 +41,9 @@ def up(options: Options, output: Output) -> int:
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(told(loading.faults, sources=sys.stderr.isatty())))
     began, timeout = monotonic(), options.timeout
-    ended = complete_ending(loaded, options.run, output.say, reruns=options.failed, timeout=timeout)
-    if ended:
-        output.last_step = partial(mark_told, ended)
-        return reporting.tell_end(successful(ended), options, output)
     caller = _Caller(loaded, options, output)
+    if ended := caller.settle_last_run(caller.agree):
+        return reporting.tell_end(successful(ended), options, output)
     start = DetachedStart(
         loaded, caller, takes_over=options.run, only_failed=options.failed, timeout=timeout
     )
@@ -73,6 +71,31 @@ def up(options: Options, output: Output) -> int:
     elif status.run.state != "ended" and not options.quiet:
         output.say(_next_steps(folder))
     return code
+
+
+def launch(
+    loaded: LoadedShape,
+    options: Options,
+    output: Output,
+    ask: Callable[[Quote], None],
+    is_over: Callable[[], bool],
+) -> Connection | RunStatus:
+    """Start the jobs, and do not wait.  A status is that of an earlier run, whose end was only
+    completed.  Raises ControlError, also if jobs of the run are at work."""
+    caller = _Caller(loaded, options, output)
+    if ended := caller.settle_last_run(ask):
+        return ended
+    folder = DetachedStart(
+        loaded, caller, takes_over=options.run, only_failed=options.failed, timeout=options.timeout
+    ).folder
+    if not caller.has_repeated:
+        if is_over():
+            raise RequestRefused("interrupted, so nothing was started")
+        if folder.pid() is not None or not launch_in(folder, _arguments(options), ask):
+            ways = f"{hint(folder, 'wait')} gives its results, {hint(folder, 'down')} ends it"
+            raise RequestRefused(f"the run is up already, and nothing was changed; {ways}")
+        caller.launched(folder)
+    return Connection(folder, None)
 
 
 def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
@@ -120,6 +143,27 @@ class _Caller:
         self._loaded, self._options, self._output = loaded, options, output
         self.say: Callable[[str], None] = output.say
         self.progress = reporting.progress(options, output)
+        self.has_repeated = False
+        """Whether the jobs of an idle run have been started again."""
+
+    def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
+        """Use or end a run that is idle.  Returns what `complete_ending` does."""
+        loaded, options, failed = self._loaded, self._options, self._options.failed
+        if idle := idle_run.idle_run(loaded, options.run):
+            say = (lambda _: None) if options.quiet else self.say
+            given = options.watch, options.keep, options.trace, options.unattended
+            why = "the options need a new reconciler" if any(given) else None
+            if why := why or idle_run.repeat(idle, loaded, say, ask, only_failed=failed):
+                idle_run.end(idle, why, self.say)
+            else:
+                self.has_repeated = True
+                return None
+        ended = complete_ending(
+            loaded, options.run, self.say, reruns=failed, timeout=options.timeout
+        )
+        if ended:
+            self._output.last_step = partial(mark_told, ended)
+        return ended
 
     def agree(self, quote: Quote) -> None:
         agree(quote, self._options, self._output)
@@ -132,6 +176,8 @@ class _Caller:
             self.say(printable(text))
 
     def found(self, folder: RunFolder, run: RunInfo) -> None:
+        if self.has_repeated:
+            return
         options, record = self._options, folder.record()
         where = "" if run.background else ", in a terminal"
         where = ", a Python program" if record and record.program else where

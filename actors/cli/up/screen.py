@@ -20,8 +20,13 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, node_lines
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless
 from cluster_reconciler.actors.cli.results import rerun_hint, result_text
-from cluster_reconciler.actors.control.api.costs import cost_line, is_priced
-from cluster_reconciler.actors.control.api.jobs import FetchProgress, why_unsuccessful
+from cluster_reconciler.actors.control.api.costs import (
+    cost_line,
+    is_priced,
+    way_on,
+    why_out_of_budget,
+)
+from cluster_reconciler.actors.control.api.jobs import FetchProgress, jobs_of, why_unsuccessful
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
@@ -29,7 +34,7 @@ from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.runtime.event_log import Echoes
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
-from cluster_reconciler.actors.service.report import RunListener, UpReport
+from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, told
 from cluster_reconciler.actors.shapes.shape_file import Loading
@@ -135,6 +140,10 @@ class UpScreen(RunListener):
         from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415 - slow
 
         self._view = LiveView(output, partial(status, details=False))
+
+    def shows(self, kind: EventKind) -> bool:
+        """Whether such events are printed."""
+        return kind in self._told
 
     def event(self, event: ClusterEvent) -> None:
         """Print an event if its kind is to be shown, and advice at the first of some troubles."""
@@ -275,6 +284,25 @@ class UpScreen(RunListener):
             output.look_for_reader()
         if output.failure is not None:
             raise output.failure
+
+
+def tell_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun: str) -> None:
+    """Print how the jobs have ended, and which outputs are lost.  `rerun`: see `up`."""
+    jobs = tuple(jobs_of(status))
+    reporter.note(finished=status.finished, failure=status.failure, results=jobs)
+    reporter.note(unfetched=status.unfetched, spend=status.run.spend)
+    if jobs and status.refusal is None:
+        screen.results(status)
+    for text in status.unfetched:
+        reporter.failed(printable(text))
+    if status.refusal is not None:
+        return  # It was told before the drain.
+    if why := why_out_of_budget(status):
+        reporter.failed(printable(why))
+        screen.warn(printable(way_on(rerun if jobs else None)))
+    elif why := why_unsuccessful(status):
+        reporter.failed(printable(why))
+        screen.warn(printable(rerun_hint(rerun)))
 
 
 def _missing_event(lines: int) -> str:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of
+from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, warm_machines
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration
@@ -91,6 +91,19 @@ def cost_line(spend: SpendView) -> str:
     if spend.keep_disks:
         parts.append(disks_text(spend.keep_disks, spend.disks_per_day))
     return "cost: " + "; ".join(parts)
+
+
+def warm_text(status: RunStatus, down: str) -> str:
+    """How long the idle machines stay, and at what price.  `down`: the command that ends them."""
+    if not (machines := warm_machines(status)):
+        return ""
+    seconds = max((node.until - status.at).total_seconds() for node in machines if node.until)
+    stay, them = ("stays", "it") if len(machines) == 1 else ("stay", "them")
+    text = f"{counted(len(machines), 'machine')} {stay} for {about(seconds)} for the next `up`"
+    if (spend := status.run.spend) and spend.per_hour:
+        most = dollars(spend.per_hour * seconds / 3600)
+        text += f", at {dollars(spend.per_hour)} per hour ({most} in all)"
+    return f"{text}; {down} ends {them}"
 
 
 def disks_text(machines: int, per_day: float) -> str:

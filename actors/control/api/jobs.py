@@ -26,6 +26,16 @@ def jobs_of(status: RunStatus) -> list[NodeView]:
     return [node for node in status.nodes if node.is_job]
 
 
+def warm_machines(status: RunStatus) -> list[NodeView]:
+    """The nodes of pools that keep a run up whose jobs have ended."""
+    is_kept = status.is_warm and status.finished and status.run.state == "running"
+    return [node for node in status.nodes if is_kept and _is_spare(node)]
+
+
+def _is_spare(node: NodeView) -> bool:
+    return node.is_pool and node.wait_kind == WaitKind.POOL and node.until is not None
+
+
 def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
     """The shape, in which the tasks of the status keep their names."""
     known: dict[NodeGroupId, dict[int, Row]] = {}
@@ -64,8 +74,9 @@ def is_cut_short(status: RunStatus) -> bool:
     return is_spent(status) or status.refusal is not None
 
 
-def with_counts(run: RunInfo, nodes: Iterable[NodeView]) -> RunInfo:
+def with_counts(run: RunInfo, nodes: Sequence[NodeView]) -> RunInfo:
     """The run with the numbers of its jobs."""
+    run = replace(run, spare=sum(map(_is_spare, nodes)))
     states = Counter(node.state for node in nodes if node.is_job)
     return replace(run, jobs=states.total(), succeeded=states["succeeded"], failed=states["failed"])
 
@@ -85,6 +96,8 @@ def why_unsuccessful(status: RunStatus) -> str | None:
     if failed := [node for node in jobs if node.state == "failed"]:
         cause = status.failure or f"{failed[0].node}: {failed[0].error}"
         return f"{len(failed)} of {counted(len(jobs), 'job')} failed: {cause}"
+    if status.failure and (skipped := sum(node.state == "skipped" for node in jobs)):
+        return f"{skipped} of {counted(len(jobs), 'job')} could not run: {status.failure}"
     if left := sum(node.state != "succeeded" for node in jobs):
         return f"the run was ended before {left} of its {len(jobs)} jobs had finished"
     return None

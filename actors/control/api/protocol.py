@@ -87,6 +87,15 @@ class Rerun(_Message, frozen=True):
     names: tuple[str, ...] = ()
 
 
+class Again(_Message, frozen=True):
+    """Use this file and the edited code, and run the jobs of a run that `is_warm` again."""
+
+    file: str
+    only_failed: bool
+    variables: str
+    """A digest of those that the file refers to, as the caller has them."""
+
+
 class Stop(_Message, frozen=True):
     """Take these nodes or groups out."""
 
@@ -105,6 +114,8 @@ class Down(_Message, frozen=True):
     abandon_outputs: bool = False
     replaces: bool = False
     """A reconciler whose drain is stuck may end without an answer.  The caller starts the next."""
+    only_idle: bool = False
+    """It is refused unless the run `is_warm`."""
 
 
 class Resolve(_Message, frozen=True):
@@ -146,7 +157,9 @@ class Members(_Message, frozen=True):
 
 
 class Done(_Message, frozen=True):
-    """The request is accepted."""
+    """The request is accepted.  `lines` are for the user."""
+
+    lines: tuple[str, ...] = ()
 
 
 class Failed(_Message, frozen=True):
@@ -157,7 +170,8 @@ class Failed(_Message, frozen=True):
 
 
 _Look = Status | Plan | Price | Resolve | Open | Hosts
-Request = _Look | Apply | Scale | Restart | Rerun | Stop | Start | Down | MarkHosts | HandOver
+_Change = Apply | Again | Scale | Restart | Rerun | Stop | Start
+Request = _Look | _Change | Down | MarkHosts | HandOver
 Answer = RunStatus | RunPlan | Quote | Members | HostList | Done | Failed
 
 

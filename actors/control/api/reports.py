@@ -98,6 +98,8 @@ class RunInfo(Struct, frozen=True):
     """Only `ps --all` sets this and the next."""
     outputs: tuple[str, ...] = ()
     """Of each group, the first folder of fetched outputs, where it is now."""
+    spare: int = 0
+    """So many machines of its pools have no task, and wait for their `idle_timeout`."""
 
 
 class GroupView(Struct, frozen=True):
@@ -299,6 +301,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     removed: tuple[NodeView, ...] = ()
     """Of a run that is ending or has ended: the tasks that were taken out of a `matrix` after they
     had begun.  `up --failed` goes on from them if their rows come back."""
+    is_warm: bool = False
+    """Its jobs have ended, and it lasts only for an `idle_timeout`.  An `up` runs them again."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):

@@ -211,6 +211,11 @@ class Connection:
             return damaged(self.folder)
         if self.folder.is_ending():
             return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
+        if self.folder.last_status().is_warm:
+            return (
+                f"no reconciler keeps run {run.name}, whose jobs have ended; "
+                f"{self.hint('down')} ends its idle machines"
+            )
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
         if run.finishes_jobs and run.file:

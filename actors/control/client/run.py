@@ -187,7 +187,14 @@ class Run:
             )
             return _last(shown, tail)
 
-        chosen = {node: reader.starts(node)[::-1][previous:][:1] for node in nodes()}
+        # A job that waits to run anew has printed nothing yet.
+        waiting = {n.node for n in status.nodes if n.is_job and n.attempt is None}
+
+        def starts(node: str) -> list[tuple[int, int]]:
+            found = reader.starts(node)[::-1]
+            return [(found[0][0] + 1, 0), *found] if found and node in waiting else found
+
+        chosen = {node: starts(node)[previous:][:1] for node in nodes()}
         if previous and not any(chosen.values()):
             raise RequestRefused("there was no restart, so there is no previous output")
         lines = by_time(

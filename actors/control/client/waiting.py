@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.api.jobs import (
     is_cut_short,
     is_under_way,
     stopped_jobs,
+    warm_machines,
     why_unsuccessful,
 )
 from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, RunStatus
@@ -99,9 +100,8 @@ def _wait_for_jobs(
             status = run.status()
         except NoAnswer:
             results = run.folder.results()
-            if run.folder.pid() is not None or not (
-                results and (results.run.jobs or is_cut_short(results))
-            ):
+            is_over = results and (results.run.jobs or is_cut_short(results))
+            if run.folder.pid() is not None or not (is_over or run.folder.last_status().is_warm):
                 raise
             return complete_teardown(run)
         if not status.run.jobs and status.run.state != "starting" and not is_cut_short(status):
@@ -113,7 +113,7 @@ def _wait_for_jobs(
         pause = max(POLL_S, 5 * (time.monotonic() - began))
         run.tell(news)
         goes_on = status.run.state == "running" and not status.ends_with_jobs
-        if status.run.state == "ended" or (status.finished and goes_on):
+        if status.run.state == "ended" or (status.finished and goes_on) or warm_machines(status):
             return status
         held = _why_held(run, status)
         if (left := deadline - time.monotonic()) <= 0:

@@ -432,6 +432,7 @@ class RunFolder:
             groups=tuple(replace(group, running=0) for group in last.groups),
             nodes=nodes,
             differences=last.differences,
+            is_warm=last.is_warm and all(node.result for node in nodes if node.is_job),
         )
 
     # -- for the reconciler -----------------------------------------------------------------------

@@ -94,6 +94,8 @@ class DesiredShape:
         """Called after another file was used."""
         self.ends_with_jobs = False
         """Whether the run ends when its jobs have."""
+        self.stays_warm = False
+        """Whether it then waits for the `idle_timeout` of its pools."""
         self.provisioning = ProvisioningErrors()
 
     @property
@@ -162,18 +164,25 @@ class DesiredShape:
         shape = with_scales(new.shape, self.file.shape, running) if keeps_scales else new.shape
         return successor(running, shape)
 
-    def use(self, new: LoadedShape, *, keeps_scales: bool) -> bool:
-        """Returns whether the shape has changed.  Raises what the cluster raises."""
+    def use(
+        self,
+        new: LoadedShape,
+        *,
+        keeps_scales: bool,
+        update: Callable[[ClusterShape], None] | None = None,
+    ) -> bool:
+        """Returns whether the shape has changed.  `update` gives it to the cluster, also if not.
+        Raises what the cluster raises."""
         with self.lock, self.cluster.internals.hosts.changing():
             self.refuse_if_ending()
             shape = self.shape_for(new, keeps_scales=keeps_scales)
             started = live_settings.following(self.started, new)
             # New nodes need the new hosts.  But the shape may be refused, and then nothing changes.
             live_settings.tell_providers(self.cluster, self.started, started)
-            if is_new := shape != self.cluster.shape:
+            if (is_new := shape != self.cluster.shape) or update:
                 corrected = self._corrected(shape)
                 try:
-                    self.cluster.update_desired(shape)
+                    (update or self.cluster.update_desired)(shape)
                 except BaseException:
                     live_settings.tell_providers(self.cluster, started, self.started)
                     raise

@@ -252,6 +252,15 @@ def _needs_of(
                 kept.append(one.price)
             else:
                 waiting.append(spec.logical_node_id)
+        if pool := group.pool:  # Its nodes have the machines, and each takes a task.
+            has = ((by_node.get(spec.logical_node_id), spec) for spec in shape.specs_of(pool))
+            prices = [
+                one.price
+                for one, spec in has
+                if one and not one.is_done
+                if change_between(one.spec, spec) is not SpecChange.NEW_MACHINE
+            ]
+            kept, waiting = prices, waiting[max(0, len(prices) - len(kept)) :]
         yield Need(group, tuple(kept), tuple(waiting))
 
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from msgspec import Struct, field
 
 from cluster_reconciler.actors.control.api import costs
-from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, tally
+from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, tally, warm_machines
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus, SpendView
 from cluster_reconciler.actors.reports.changes import Stall
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
@@ -133,7 +133,7 @@ class Alerts:
 
     def of_kept(self, status: RunStatus) -> Iterator[Alert]:
         """The end of the jobs of a run that goes on.  Any other run tells it after its drain."""
-        if status.finished and not status.ends_with_jobs:
+        if (status.finished and not status.ends_with_jobs) or warm_machines(status):
             yield self._outcome(status, None)
 
     def of_end(self, results: RunStatus | None, error: str | None) -> Iterator[Alert]:
@@ -150,6 +150,7 @@ class Alerts:
     def _outcome(self, status: RunStatus, error: str | None) -> Alert:
         jobs = jobs_of(status)
         failed = [job for job in jobs if job.result == "failed"]
+        failed = failed or [job for job in jobs if job.result == "skipped"]  # For a failed setup.
         event: Event = "failed" if failed or status.unfetched else "succeeded"
         head = _tally(status)
         if not jobs or not all(job.result for job in jobs):

@@ -25,6 +25,7 @@ export function groups(status) {
 }
 
 function about(group) {
+  if (group.nodes.some((node) => node.is_pool)) return `${counted(group.nodes.length, "reused machine")} · ${group.nodes[0].provider}`;
   if (!group.provider) return "being removed";
   const size = counted(group.count, group.is_job && !group.together ? "job" : "node");
   const differs = group.count === group.count_in_file ? "" : ` (${group.count_in_file} in the file)`;

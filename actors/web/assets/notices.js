@@ -28,7 +28,7 @@ export function notices(status) {
 
 /** The warnings say what to do, and what the machines cost meanwhile. */
 function silence({ run, warnings, nodes: all }) {
-  const hasOthers = !run.finishes_jobs || all.some((node) => !node.is_job);
+  const hasOthers = !run.finishes_jobs || all.some((node) => !node.is_job && !node.is_pool);
   const [jobs, nodes] = run.finishes_jobs ? [" Jobs that have started run to their end.", "Services"] : ["", "Its nodes"];
   const left = jobs + (run.unattended_left && hasOthers ? ` ${nodes} go on for at most ${span(run.unattended_left)}.` : "");
   const text = `This is the last stored state, and nothing restarts a node that fails.${left}`;

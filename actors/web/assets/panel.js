@@ -73,6 +73,7 @@ function facts(status, node) {
     ["Price", known(node.price, (price) => `${dollars(price)} per hour`)],
     ["Cost", known(node.cost, dollars)],
     ["Provider", node.provider],
+    ["Runs on", node.runs_on],
     ["Host", node.host],
     ["Address", node.address !== node.host && node.address],
     ["Ports", node.ports.join(", ")],

@@ -1,0 +1,151 @@
+"""`up` in the foreground with `idle_timeout`.  The machines outlast this process, so a reconciler
+in the background keeps the run, and this process shows that run as if it were its own."""
+
+import signal
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from msgspec import convert
+from msgspec.structs import asdict, replace
+
+from cluster_reconciler.actors.cli import exit_codes, results
+from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.cli.running.reporting import code_of
+from cluster_reconciler.actors.cli.signals import told_of_signals
+from cluster_reconciler.actors.cli.up import detached
+from cluster_reconciler.actors.cli.up.consent import agree
+from cluster_reconciler.actors.cli.up.screen import UpScreen, tell_results
+from cluster_reconciler.actors.control.api import protocol
+from cluster_reconciler.actors.control.api.costs import warm_text
+from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
+from cluster_reconciler.actors.control.client import waiting
+from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.errors import ControlError, NotReady, RequestRefused
+from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader
+from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.service.report import Reporter
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
+from cluster_reconciler.actors.system.text import printable
+
+POLL_S = 0.05
+
+
+class AttachedSession:
+    """One call of `up`."""
+
+    def __init__(self, options: Options, output: Output, rerun: str) -> None:
+        self._options, self._output, self._rerun = options, output, rerun
+        self._lost: Future[OSError] = Future()
+        self._screen = UpScreen(options, output, self._lost.set_result)
+        self._reporter = Reporter(options.file, self._screen)
+        self._signals: list[signal.Signals] = []
+        self._nodes: set[str] = set()
+        """Those that have had an event since the start."""
+        self._began, self._code = datetime.now(UTC), exit_codes.DONE
+
+    def run(self, loading: Loading, loaded: LoadedShape) -> int:
+        """Returns the exit code."""
+        screen, reporter = self._screen, self._reporter
+        screen.loaded(loading)
+        screen.flush()
+        reporter.note(run_id=loaded.shape.run_id, generation=loaded.shape.generation)
+        try:
+            # Before the start, so that no signal leaves a run that the user takes for stopped.
+            with told_of_signals(self._signal_came):
+                run = detached.launch(
+                    loaded, self._options, self._output, self._agree, self._is_over
+                )
+                status = run if isinstance(run, RunStatus) else self._follow(run)
+        except KeyboardInterrupt:
+            reporter.failed("ends at once, without waiting for the machines; `ps` shows the run")
+            code = exit_codes.LEFT_OR_DIED
+        except ControlError as error:
+            reporter.failed(str(error))
+            is_declined = self._signals and isinstance(error, RequestRefused)
+            code = exit_codes.after_signal(self._signals[0]) if is_declined else code_of(error)
+        else:
+            tell_results(status, reporter, screen, self._rerun)
+            for text in waiting.remains_of(status):
+                screen.warn(printable(text))
+            reporter.note(drained=status.run.state == "ended")
+            if isinstance(run, Connection) and (text := warm_text(status, run.hint("down"))):
+                screen.warn(printable(text))
+            code = self._code or results.exit_code_of(status)
+        is_read = screen.end(replace(reporter.report, exit_code=code))
+        return code if is_read or code else exit_codes.READER_GONE
+
+    def _signal_came(self, number: signal.Signals, count: int) -> None:
+        self._signals.append(number)
+        if count == 2:
+            raise KeyboardInterrupt
+
+    def _is_over(self) -> bool:
+        return bool(self._signals)
+
+    def _agree(self, quote: Quote) -> None:
+        self._reporter.note(quote=quote)
+        self._screen.line(quote)
+        agree(quote, self._options, self._output, self._is_over)
+
+    def _follow(self, run: Connection) -> RunStatus:
+        """Until its jobs have ended.  Raises ControlError."""
+        ended: Future[RunStatus] = Future()
+
+        def await_end() -> None:
+            try:
+                ended.set_result(waiting.wait(run, None))
+            except NotReady as unsuccessful:
+                ended.set_result(unsuccessful.status)
+            except Exception as error:  # noqa: BLE001 - the main thread raises it
+                ended.set_exception(error)
+
+        threading.Thread(target=await_end, name="wait", daemon=True).start()
+        events, lines = EventReader(run.folder.path), OutputReader(run.folder.path)
+        while True:
+            is_last = bool(wait([ended], POLL_S).done)
+            for event in sorted(self._news(run, events, lines), key=lambda one: one.at):
+                self._screen.event(event)
+            if is_last:
+                return ended.result()
+            if not self._code:
+                self._stop_if_due(run)
+
+    def _stop_if_due(self, run: Connection) -> None:
+        """For the reasons for which a reconciler in the foreground would."""
+        limit = self._options.timeout
+        if self._signals:
+            first = self._signals[0]
+            self._code, why = exit_codes.after_signal(first), first.name.replace("SIGINT", "Ctrl-C")
+            self._reporter.note(signal=first.name)
+        elif self._lost.done():
+            self._code, why = exit_codes.READER_GONE, "the reader of stdout is gone"
+        elif limit is not None and datetime.now(UTC) > self._began + limit:
+            self._code, why = exit_codes.NOT_CONVERGED, "not all jobs have ended in time"
+        else:
+            return
+        is_unasked = why != "Ctrl-C" and self._code != exit_codes.NOT_CONVERGED
+        if is_unasked and run.folder.info().finishes_jobs:
+            raise ControlError(f"{why}; the jobs go on, and {run.hint('wait')} gives their results")
+        self._screen.warn(f"{why}: stopping, and fetching the outputs")
+        with suppress(ControlError):  # The wait tells that, and the mark outlasts the reconciler.
+            run.folder.mark_ending()
+            run.ask(protocol.Down(), protocol.Done)
+
+    def _news(
+        self, run: Connection, events: EventReader, lines: OutputReader
+    ) -> Iterator[ClusterEvent]:
+        folder = run.readable()
+        events.folder = lines.folder = folder.path
+        for one in events.read():
+            if one.at >= self._began:
+                self._nodes |= {one.node} if one.node else set()
+                yield convert({**asdict(one), "text": one.text + one.details}, ClusterEvent)
+        for node in self._nodes if self._screen.shows(EventKind.OUTPUT) else ():
+            for line in (each for each in lines.stream(node) if each.at >= self._began):
+                own = {"kind": EventKind.OUTPUT, "line": line.text, "line_number": line.number}
+                text = f"{line.stream}[{line.number}] {line.text}"
+                yield convert({**asdict(line), **own, "text": text}, ClusterEvent)

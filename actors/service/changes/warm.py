@@ -1,0 +1,115 @@
+"""An `up` while `idle_timeout` keeps machines: what it must repeat, and what they rule out."""
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from hashlib import sha256
+from itertools import chain
+from pathlib import Path
+
+from cluster_reconciler.actors.control.api.protocol import Again
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.executors import code, fingerprints
+from cluster_reconciler.executors.redaction import handed_over
+from cluster_reconciler.messages import ClusterShape, LogicalNodeId
+from cluster_reconciler.messages.pools import is_pool, served_by
+from cluster_reconciler.messages.spec_changes import COPY
+
+_PLAIN = re.compile(
+    r"(?!(setup|pyproject|environment|package|Cargo)\b).*\.(py|sh|ya?ml|json|toml|md)"
+)
+"""The names of scripts and configuration, without those that package managers read."""
+_ONLY_FETCHES = re.compile(
+    r"(\w+=\S* |sudo |uv |\S*python[\d.]* -m |\S*/)*(pip3? install|(conda|mamba) install|apt(-get)?"
+    r"|venv|curl|wget|hf|huggingface-cli|mkdir|echo|sleep|true|(\.|source) \S*/activate)( |$)"
+)
+"""A command that reads no file of the project unless it names it."""
+
+
+def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:
+    """Why the setup may have another result after these files of `copy` were edited."""
+    if others := [path for path in edited if not _PLAIN.fullmatch(os.path.basename(path))]:
+        return f"it may depend on {listed(others)}"
+    for step in filter(None, map(str.strip, re.split(r"(?<!>)&|[;|\n]", setup))):
+        words = re.findall(r"[\w./~-]+", step)
+        for file in [one for one in words if one.endswith(".txt")]:  # A requirement may be a path.
+            with suppress(OSError, UnicodeError):
+                words += re.findall(r"(?m)^(?:-e +)?([\w./-]+)", Path(folder, file).read_text())
+        named = {os.path.normpath(word) for word in words}
+        reads = any(named & {path, *map(str, Path(path).parents)} for path in edited)
+        is_clear = _ONLY_FETCHES.match(step) and not re.search(r"\$\(|`|\$\{?PWD|\*", step)
+        if edited and (reads or not is_clear):
+            return f"`{step}` may use {listed(edited)}"
+    return None
+
+
+def variables_of(loaded: LoadedShape) -> str:
+    """A digest of the variables of this process that the file or an `env_file` may refer to."""
+    texts = re.findall(r"env:(\w+)", repr(loaded.shape.groups))
+    for file in {file for group in loaded.shape.groups for file in group.boot.env_file}:
+        with suppress(OSError):
+            texts += re.findall(r"\w+", Path(file).read_text(errors="replace"))
+    values = handed_over.environment()
+    return sha256(ascii([(n, values.get(n)) for n in sorted({*texts})]).encode()).hexdigest()
+
+
+def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[str, ...]:
+    """Use the file and the code, and run the ended jobs again.  Returns what becomes of each setup.
+    Hold `desired.lock`.  Raises RequestRefused if only a new run would be right."""
+    cluster, lines = desired.cluster, dict[str, None]()
+    pools = {
+        n: one for n, one in cluster.internals.state().nodes.items() if is_pool(one.record.desired)
+    }
+    if cluster.shape.stopped:
+        raise RequestRefused(f"it has stopped nodes: {listed(cluster.shape.stopped)}")
+    if request.variables != variables_of(new):
+        raise RequestRefused("a variable that the file refers to has another value now")
+    for node in filter(is_live, pools.values()):
+        if path := next(_newer(lifecycle_of(node).inputs.values(), node.started_at), None):
+            raise RequestRefused(f"{path} has changed, and a machine gets its inputs only once")
+
+    def stale(shape: ClusterShape) -> Iterator[LogicalNodeId]:
+        groups = {pool.group_id: pool for group in shape.groups if (pool := group.pool)}
+        for name, node in pools.items():
+            old, group = node.record.desired.boot, groups.get(node.record.group_id)
+            if not (group and is_live(node) and node.life and (job := group.boot.lifecycle)):
+                continue
+            now = group.boot
+            files = node.life.code, shape.code.get(served_by(group.group_id), "")
+            before, after = map(code.fingerprint_in, files)
+            edited = fingerprints.changed_between(before, after)
+            why = why_set_up(job.setup, group.shape.options.get(COPY, ""), edited)
+            if before != after and not edited:
+                why = "it is not known which files were edited"
+            had, has = (node.life.set_up, old.env, old.env_file), (job.setup, now.env, now.env_file)
+            if had != has or any(_newer(now.env_file, node.started_at)):
+                why = "its text or its variables have changed"
+            if why:
+                yield name
+            if job.setup != "true":
+                kept = f"it does not use {listed(edited)}" if edited else "no file was edited"
+                what = f"is repeated: {why}" if why else f"is not repeated: {kept}"
+                lines[f"the setup of {served_by(group.group_id)} {what}"] = None
+
+    update = partial(cluster.internals.run_again, stale=stale, only_failed=request.only_failed)
+    desired.use(new, keeps_scales=False, update=update)
+    if not all(group.boot.lifecycle for group in new.shape.groups):
+        cluster.update_code()
+    return (*lines,)
+
+
+def _newer(paths: Iterable[str], since: datetime | None) -> Iterator[str]:
+    """Those among these files and folders, or in them, that have changed since then."""
+    for top in paths:
+        inner = (os.path.join(at, n) for at, dirs, files in os.walk(top) for n in (*dirs, *files))
+        for path in chain([top], inner):
+            with suppress(OSError):
+                if since is None or os.stat(path).st_ctime > since.timestamp():
+                    yield path

@@ -1,0 +1,74 @@
+"""What a start does with a run whose jobs have ended, and that lasts for its `idle_timeout`."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+
+from cluster_reconciler.actors.control.api import protocol
+from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
+from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.client.teardown import complete_teardown
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.service.changes.warm import variables_of
+from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service.resume.earlier_run import mark_told
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.provider import ProviderError
+
+
+def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
+    """That of this file, also while it ends.  `named`: see `refuse_other_run`."""
+    with suppress(ProviderError):
+        folder = run_identity.folder_of(loaded)
+        before = run_identity.stored_file(record) if (record := folder.record()) else None
+        if before and any(group.idle_timeout for group in before.shape.groups):
+            run_identity.refuse_other_run(loaded, folder, named)
+            run = Connection(folder, None)
+            with suppress(RequestRefused):  # It has just ended.
+                status = run.status() if folder.pid() else folder.last_status()
+                return run if status.is_warm else None
+    return None
+
+
+def repeat(
+    run: Connection,
+    loaded: LoadedShape,
+    say: Callable[[str], None],
+    agree: Callable[[Quote], None],
+    *,
+    only_failed: bool,
+) -> str | None:
+    """Run its jobs again.  Returns why that takes a new run, if so.  Raises ControlError."""
+    if run.folder.pid() is None:
+        return "it has no reconciler"
+    try:
+        plan = run.ask(protocol.Plan(os.path.abspath(loaded.file)), RunPlan)
+    except RequestRefused as refused:
+        return str(refused)
+    if plan.needs_restart:
+        return f"a setting needs a new reconciler: {plan.needs_restart[0]}"
+    if only_failed and plan.repeated:
+        return "the edited file would repeat the jobs that have succeeded"
+    if plan.quote:
+        agree(plan.quote)
+    try:
+        request = protocol.Again(plan.file, only_failed, variables_of(loaded))
+        lines = run.ask(request, protocol.Done).lines
+    except RequestRefused as refused:
+        return str(refused)
+    for line in f"run {run.name} is still up, and its jobs run again", *lines:
+        say(printable(line))
+    return None
+
+
+def end(run: Connection, why: str, say: Callable[[str], None]) -> None:
+    """Make way for a new run.  Raises ControlError, also if its jobs run again meanwhile."""
+    if run.folder.pid() is not None:
+        try:
+            run.ask(protocol.Down(only_idle=True), protocol.Done)
+        except RequestRefused:
+            if not run.has_ended():
+                raise
+    say(printable(f"the last run ends first, with its idle machines: {why}"))
+    mark_told(complete_teardown(run) if not run.has_ended() else run.readable().last_status())

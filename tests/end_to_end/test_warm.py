@@ -1,0 +1,68 @@
+"""Edit, `up`, edit, `up` on a machine that `idle_timeout` keeps, at the stand-in of Vast.ai."""
+
+import json
+import signal
+
+import pytest
+
+from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.process.process_kit import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+GROUP = """
+image = 'pytorch/pytorch'
+reuse = true
+copy = '.'
+setup = 'echo set up'
+command = 'sh train.sh'
+restart = 'never'
+outputs = ['model']
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
+        project.write(f"{GROUP}idle_timeout = '10m'")
+        yield project
+        project.run("down")
+
+
+def test_each_up_runs_the_edited_code_anew_on_the_same_machine_until_that_is_given_back(project):
+    script, outputs = project.folder / "train.sh", project.folder / "outputs"
+    script.write_text("echo first >model; exit 3")
+    code, said = project.run("up")
+    assert (code, "1 machine stays for" in said) == (5, True), said
+
+    script.write_text("echo second | tee -a model")
+    code, said = project.run("up", "--logs")
+
+    assert (code, "| second" in said, "| set up" in said) == (0, True, False), said
+    assert (outputs / "worker-0/model").read_text() == "second\n"
+    assert [one.read_text() for one in outputs.glob("earlier/*/model")] == ["first\n"]
+
+    (project.folder / "requirements.txt").write_text("numpy")
+    project.write(f"{GROUP.replace('sh train.sh', 'echo third >model')}idle_timeout = '1s'")
+    code, said = project.run("up", "--logs", "--json")
+
+    lines = [json.loads(line) for line in said.splitlines() if line.startswith("{")]
+    assert "set up" in [line["event"]["line"] for line in lines if "event" in line], said
+    assert (code, lines[-1]["results"][0]["state"]) == (0, "succeeded"), said
+    assert (outputs / "worker-0/model").read_text() == "third\n"
+    wait_until(lambda: not project.fake.existing(), "the machine is given back")
+    assert (project.run("wait")[0], len(project.fake.rentals)) == (0, 1)
+
+
+@pytest.mark.proof
+def test_a_second_up_leaves_a_running_job_alone_and_ctrl_c_stops_it(project):
+    (project.folder / "train.sh").write_text("echo began | tee model; sleep 1000")
+    project.up()
+    project.until(lambda: "| began" in project.said(), "the job runs")
+
+    code, said = project.run("up")
+    project.process.send_signal(signal.SIGINT)
+
+    assert (code, "is up already" in said) == (2, True), said
+    assert (project.process.wait(60), project.fake.existing()) == (-signal.SIGINT, [])
+    assert project.said().count("| began") == 1
+    assert (project.folder / "outputs/worker-0/model").exists()
