@@ -56,12 +56,12 @@ class Document(Struct, dict=True):
 
         `than`: the keys that were compared.  If one has a fault itself, this is none.
         """
-        at = self._place(path)[0]
+        at = self._position(path) or 0
         odd = re.compile(ODD_SPACE).search(self.text, at, at + 200)
         if odd and quoted(odd[0])[1:-1] in found:
             self.places[path] = odd.start()
             more["hint"] = f"there is a {name_of(odd[0])} in it"
-        _, where, line, column = self._place(path)
+        where, (line, column) = format_path(path), self._place(path)
         # A file with a thousand faults is probably no shape file.
         if len(self.faults) >= 1000 or line in self.unread:
             return
@@ -122,9 +122,9 @@ class Document(Struct, dict=True):
 
     def caution(self, path: Path, text: str, kind: type[Caution] = Caution) -> None:
         """Add a warning at this path."""
-        _, where, line, column = self._place(path)
+        line, column = self._place(path)
         if line not in self.unread:
-            self.cautions.append(kind(self.file, text, where, line, column))
+            self.cautions.append(kind(self.file, text, format_path(path), line, column))
 
     def notice(self, path: Path, text: str) -> None:
         """Add a warning at this path that does not fail `--strict`."""
@@ -135,7 +135,7 @@ class Document(Struct, dict=True):
         if number.bit_length() > 200:
             return False
         key_and_digits = re.compile(r"[^:=\n]*[:=]\s*(-?\d+)(?![\w.])")
-        written = key_and_digits.match(self.text, self._place(path)[0])
+        written = key_and_digits.match(self.text, self._position(path) or 0)
         return not self.text or bool(written and written[1] == str(number))
 
     def spelling(self, path: Path, number: float) -> str | None:
@@ -144,7 +144,7 @@ class Document(Struct, dict=True):
             return repr(number)
         key = "" if isinstance(path[-1], int) else r"[^:=\n]*[:=]"
         value = re.compile(rf"{key}\s*(?:- +)?([-+]?[\d.][-+\deE._]{{0,400}})(?![\w:])")
-        written = value.match(self.text, self._place(path)[0])
+        written = value.match(self.text, self._position(path) or 0)
         with suppress(ValueError):
             if written and type(number)(written[1]) == number:
                 return written[1].replace("_", "")
@@ -157,16 +157,18 @@ class Document(Struct, dict=True):
 
     def line_of(self, path: Path) -> int | None:
         """Return the line of the path, or of its nearest parent with a known position."""
-        return self._place(path)[2]
+        return self._place(path)[0]
 
-    def _place(self, path: Path) -> tuple[int, str, int | None, int | None]:
-        """Return the position, the path as text, and the line and column, which start at 1."""
-        around = next((path[:n] for n in range(len(path), -1, -1) if path[:n] in self.places), None)
-        if around is None:
-            return 0, format_path(path), None, None
-        at = self.places[around]
+    def _position(self, path: Path) -> int | None:
+        around = (path[:n] for n in range(len(path), -1, -1))
+        return next((self.places[one] for one in around if one in self.places), None)
+
+    def _place(self, path: Path) -> tuple[int | None, int | None]:
+        """Return the line and column, which start at 1."""
+        if (at := self._position(path)) is None:
+            return None, None
         line = bisect_right(self.starts, at)
-        return at, format_path(path), line, at - self.starts[line - 1] + 1
+        return line, at - self.starts[line - 1] + 1
 
     @cached_property
     def starts(self) -> list[int]:
