@@ -177,7 +177,8 @@ class Reader:
 
     def __init__(self, lanes: tuple[_Lane, _Lane]) -> None:
         self._lanes = lanes
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._closed = False
         self._wanted = 1
         """So many events in one lane wake the reader."""
@@ -185,7 +186,7 @@ class Reader:
 
     def put(self, lane: int, numbered: tuple[int, ClusterEvent]) -> None:
         """Add an event."""
-        with self._changed:
+        with self._lock:
             self._lanes[lane].put(numbered)
             if self._lanes[lane].unread >= self._wanted:
                 self._changed.notify()

@@ -93,9 +93,10 @@ class RunRecord:
             self.version += 1
         for slot in touched:
             node, restarts = driver.state.nodes.get(slot), driver.restarts.get(slot, 0)
+            seen, seen_restarts = self._seen.get(slot, (None, 0))
             if node is None:
                 self._seen.pop(slot, None)
-            elif (seen := self._seen.get(slot)) and seen[0] is node and seen[1] == restarts:
+            elif seen is node and seen_restarts == restarts:
                 continue
             else:
                 self._seen[slot] = node, restarts
@@ -104,7 +105,7 @@ class RunRecord:
             # A trial passes to the next attempt: a kill must not let a broken change go on.
             is_over = is_gone and not rests and node is not None and not node.trial_time
             kept = self._resting if rests else self._attempts
-            entry = None if node is None or is_over else self._entry(slot, node)
+            entry = None if node is None or is_over else self._entry(slot, node, seen)
             # The next process inserts a destroyed node, which it does not count as a restart.
             restarts += is_over
             before = (
@@ -179,12 +180,15 @@ class RunRecord:
             return None
         return lifecycle_of(node).fetch_timeout if entry.life.has_succeeded else None
 
-    def _entry(self, slot: LogicalNodeId, node: ManagedNode) -> StoredAttempt:
+    def _entry(
+        self, slot: LogicalNodeId, node: ManagedNode, seen: ManagedNode | None
+    ) -> StoredAttempt:
         record, before = node.record, self._attempts.get(slot)
         life = node.life
         if life is not None and life.runs and life.peers:
             self._peers[record.group_id] = life.peers
-        if before is not None and before.attempt == node.attempt and life is None:
+        has_same_spec = life is None or (seen is not None and seen.record.desired is record.desired)
+        if before is not None and before.attempt == node.attempt and has_same_spec:
             node_id, key = before.node, before.spec
         else:
             node_id = identity_in(record.run_id, slot, node.attempt).node

@@ -58,6 +58,29 @@ class _Envelope(Struct, frozen=True):
     told_at: float
 
 
+class _Latch:
+    """A `threading.Event` that is set once, by one thread at a time, for a tenth of the cost."""
+
+    __slots__ = ("_gate", "_is_set")
+
+    def __init__(self) -> None:
+        self._is_set, self._gate = False, threading.Lock()
+        self._gate.acquire()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        if not self._is_set:
+            self._is_set = True
+            self._gate.release()
+
+    def wait(self, seconds: float) -> bool:
+        if not self._is_set and self._gate.acquire(timeout=seconds):
+            self._gate.release()
+        return self._is_set
+
+
 class ActorStartFailed(Exception):
     """An actor could not be started.  The text says which one and why."""
 
@@ -158,7 +181,11 @@ class ContainedActor(pykka.ThreadingActor):
     use_daemon_thread = True
 
     def __init__(self, system: ActorSystem, name: str) -> None:
-        super().__init__()
+        # Each operation has an actor.  pykka's own constructor would draw a UUID from the kernel
+        # and make a reference, which nothing here uses, and which cost more than all the rest.
+        self.actor_urn = f"{system.name}/{name}"
+        self.actor_inbox = self._create_actor_inbox()
+        self.actor_stopped = cast("threading.Event", _Latch())
         self.name = name
         self.system = system
         self._inbox = cast("queue.SimpleQueue[_Envelope]", self.actor_inbox)
@@ -171,11 +198,11 @@ class ContainedActor(pykka.ThreadingActor):
         self._lock = threading.Lock()
         self.death: str | None = None
         """Why it ended, if not by `stop`; set before `ended`."""
-        self.ended = threading.Event()
+        self.ended = _Latch()
         """Set when it will handle no more messages."""
         self._has_thread = False
         self._looping_in: int | None = None
-        self._has_left = threading.Event()
+        self._has_left = _Latch()
         """Set when its loop has returned."""
         self._thread: threading.Thread | None = None
         """None also if the thread is not its own."""

@@ -6,6 +6,7 @@ answer of the right type, or a `CallFailed` that says whether anything may have 
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from types import NoneType, UnionType
 from typing import TypeVar, cast
 
@@ -226,7 +227,7 @@ def checked(value: object, expected: type | UnionType) -> object:
         raise WrongType(f"{named(expected)}: found {kind_of(value)}")
     try:
         # Encoded and decoded: that checks each field, and that it can be written to the trace.
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=expected)
+        return _decoder(expected).decode(msgspec.msgpack.encode(value))
     except Exception as error:  # noqa: BLE001  encoding runs foreign code
         text = f"{named(expected)}: {said(error)}"
     with suppress(Exception):  # A foreign class may raise wherever it is used.
@@ -235,6 +236,10 @@ def checked(value: object, expected: type | UnionType) -> object:
         elif fault := field_fault(value):
             text = f"{type(value).__name__}: {fault}"
     raise WrongType(text) from None
+
+
+_decoder = cache(msgspec.msgpack.Decoder)
+"""To make one for a union takes much longer than to use it."""
 
 
 def _lease_in(answer: object) -> str:

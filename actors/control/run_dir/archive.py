@@ -39,8 +39,9 @@ def archive(folder: RunFolder) -> None:
     """Move the folder of a run that has ended.  If that fails, it is removed."""
     root = folder.path.parent.with_name(ENDED_RUNS)
     # The slow part comes first, because clients take the move for the reconciler's end.
-    size = _size_of(folder.path)
-    for number, path in enumerate(_unexpired(root), 1):
+    earlier = _unexpired(root)
+    size = _size_of(folder.path) if earlier else 0
+    for number, path in enumerate(earlier, 1):
         size += _size_of(path)
         if number >= RUNS_MAX or size > BYTES_MAX:
             shutil.rmtree(path, ignore_errors=True)
@@ -111,8 +112,12 @@ def _unexpired(root: Path) -> list[Path]:
     return found
 
 
-def _size_of(path: Path) -> int:
+def _size_of(path: Path | str) -> int:
     try:
-        return sum(file.lstat().st_size for file in path.rglob("*"))
+        return sum(
+            entry.stat(follow_symlinks=False).st_size
+            + (_size_of(entry.path) if entry.is_dir(follow_symlinks=False) else 0)
+            for entry in list(os.scandir(path))
+        )
     except OSError:  # Another process is removing it.
         return 0

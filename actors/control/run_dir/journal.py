@@ -324,8 +324,11 @@ class Journal:
         return known[attempt]
 
     def _stored_positions(self, node: str) -> dict[int, _Position]:
-        size_of, found = self._limit(node).size_of, dict[int, _Position]()
-        for part, _, kept in _latest_attempts(output_folder(self._folder, node)).pieces():
+        found: dict[int, _Position] = {}
+        if not os.path.exists(folder := output_folder(self._folder, node)):
+            return found
+        size_of = self._limit(node).size_of
+        for part, _, kept in _latest_attempts(folder).pieces():
             last, before = kept[-1], found.get(kept[-1].attempt)
             filled = sum(map(size_of, kept), before.filled if before and before.part == part else 0)
             found[last.attempt] = _Position(last.numbers, last.numbers, part, filled)
