@@ -12,7 +12,8 @@ can be made to the socket `sock` in the node's folder:
                       {"t": "warning", "text": ...};
                       {"t": "backlog"}: a job has ended, and its end follows the rest of its output;
                       or {"t": "refused", "reason": ...}, and the connection ends;
-                      or {"t": "ended", "end": ...}, the `End` of a life that it must not begin
+                      or {"t": "ended", "end": ...}, the `End` of a life that it must not begin;
+                      {"t": "spare"}, last of all; see `Spec.may_stay`
 
 On another machine the agent stands between the reconciler and all keepers:
 
@@ -129,6 +130,8 @@ class _SpecOptions(TypedDict, total=False):
     fetch_timeout: float
     """It has outputs, which its machine keeps for so long; see `keeper/presence.py`."""
     give_back: GiveBack
+    may_stay: bool
+    """After a brief life the keeper may offer to take another spec; see `keeper/spare.py`."""
 
 
 class Spec(_SpecOptions):
@@ -174,7 +177,7 @@ class Hello(TypedDict):
 
 class _StateOptions(TypedDict, total=False):
     end: End
-    """Of a life, from the stage "stopping" on."""
+    """Of a life, from the stage "stopping" on.  That stage is left out if nothing is left to do."""
 
 
 class State(_StateOptions):

@@ -58,13 +58,13 @@ class Record:
 def end_commands(*folders: str, is_removed: bool) -> None:
     """These nodes are stopped; return when the processes have ended.  They outlast the stop that
     follows a crash on a machine that stays, because that is when people want to look."""
-    stopped = [
-        one for one in folders if is_removed or not _ends_by_itself(read_record(one, _STATE_FILE))
-    ]
     locks = {}
     with ExitStack() as held:
-        for records in (os.path.join(folder, _RECORDS) for folder in stopped):
-            for key in names_in(records):
+        for folder in folders:
+            keys = names_in(records := os.path.join(folder, _RECORDS))
+            if keys and not is_removed and _ends_by_itself(read_record(folder, _STATE_FILE)):
+                continue
+            for key in keys:
                 with suppress(OSError):
                     locks[key] = held.enter_context(open(os.path.join(records, key), "r+b"))
                     os.unlink(os.path.join(records, key))

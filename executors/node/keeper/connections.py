@@ -251,6 +251,10 @@ class Attachment:
                 self._send_all(attached)
             attached.send(encoded(state))
 
+    def is_caught_up(self) -> bool:
+        """Whether all output so far has been sent."""
+        return self._output.next_piece(self._position) is None
+
     def warn(self, text: str) -> None:
         """Tell of a fault that does not end the node, unless the reader is far behind."""
         if self._attached is not None and len(self._attached.unsent) < LINE_BYTES_MAX:

@@ -19,8 +19,8 @@ import sys
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.connections import wake_on_input
-from cluster_reconciler.executors.node.keeper.main import main as keeper_main
 from cluster_reconciler.executors.node.keeper.main import warm_up
+from cluster_reconciler.executors.node.keeper.spare import keep_in_turn
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, opened, read
 
 TYPE_CHECKING = False
@@ -122,9 +122,11 @@ class _Forks:
         finally:
             os._exit(1)
 
+    def _mark(self, folder: bytes) -> None:
+        self._shown[:] = (self._before_folder + folder).ljust(len(self._shown), b"\0")
+
     def _become_keeper(self, folder: bytes, connection: int, log: int) -> NoReturn:
-        shown = self._before_folder + folder
-        self._shown[: len(shown)] = shown
+        self._mark(folder)
         try:
             for number, descriptor in enumerate((connection, connection, log)):
                 os.dup2(descriptor, number)
@@ -134,7 +136,7 @@ class _Forks:
             os.write(connection, ANSWER.pack(-(error.errno or errno.EINVAL)))
             os._exit(1)
         os.write(connection, ANSWER.pack(0))
-        keeper_main()
+        keep_in_turn(self._mark)
 
     def _furnish_namespaces(self) -> None:
         """As `unshare --map-current-user --mount-proc --propagation slave` does."""

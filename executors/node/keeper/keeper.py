@@ -60,6 +60,12 @@ if TYPE_CHECKING:
 
 STATE_FILE = "state.json"
 SAVE_AGAIN_S = 5.0
+SAVE_SOON_S = 2.0
+"""For the stage "running" of a service, which is mostly ready before."""
+BRIEF_S = 0.1
+"""Files that only onlookers need are written when a job has run for so long.  They would be a good
+part of the cost of a task that is over by then."""
+SHORT_LIFE_S = 1.0
 HOLD_AGAIN_S = 1.0
 SYNC_S = 3.0
 """From the KILL of a command to the end of its machine at the budget's limit."""
@@ -91,6 +97,8 @@ class Keeper:
         self._logs = Logs(folder, mask, self._warn, is_job=is_job)
         if self._life is not None:
             self._logs.continue_numbers()
+        if not is_job:
+            self._logs.make_files()
         loop.ticks.append(self._tick)
         self._wall_time = WallTime(folder)
         if spec.get("may_expire"):
@@ -128,6 +136,11 @@ class Keeper:
             if over.cause == "exit" and self._may_end and not self._spec.get("is_setup"):
                 self._await_rest()
             self._stop(over)
+
+    def was_brief(self) -> bool:
+        """Whether its life has exited so soon that the start of a keeper matters beside it."""
+        end = self._end
+        return end is not None and end["cause"] == "exit" and (end["ran"] or 0.0) < SHORT_LIFE_S
 
     # -- the stages -------------------------------------------------------------------------------
 
@@ -182,7 +195,9 @@ class Keeper:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
         self._overdue_at = time.monotonic() + self._spec.get("time_limit", NEVER)
         self._hold_at = 0.0  # A timer gets that time at once.
-        self._enter("running")
+        self._stage = "running"
+        self._save_at = time.monotonic() + (BRIEF_S if self._may_end else SAVE_SOON_S)
+        self.attachment.send_state()
 
     def _await_readiness(self) -> None:
         if self._readiness is None:
@@ -228,7 +243,8 @@ class Keeper:
         self._reason = over.reason and self._shell.mask.text(over.reason)
         if self._life is not None:
             self._end_life(self._life["number"], over)
-        self._enter("stopping")
+        if self._life is None or not (processes.have_ended() and self.attachment.is_caught_up()):
+            self._enter("stopping")  # Otherwise "ended" follows at once.
         if self._swarm is not None:
             self._swarm.leave(self._reason or "the node was asked to end")
         if self._life is None:
@@ -247,7 +263,7 @@ class Keeper:
         self._clean = processes.kill()
         for output in self._outputs:
             output.drain()
-        if self._reason is not None:
+        if self._reason is not None and self._reason != how_it_ended(0):
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
         if self._end is not None:
             finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
@@ -409,6 +425,8 @@ class Keeper:
         self.attachment.send_state()
 
     def _save(self, now: float) -> None:
+        if self._stage in ("running", "ready"):
+            self._logs.make_files()
         is_saved = replace_file(STATE_FILE, encoded(self._state()))
         self._save_at = NEVER if is_saved else now + SAVE_AGAIN_S
 

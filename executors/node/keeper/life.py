@@ -111,7 +111,7 @@ def _last_pieces(folder: str) -> Iterator[Piece]:
 def fence(folder: str, number: int) -> None:
     """Let no life up to this number begin.  Raises OSError, unless the folder is gone."""
     record = read_life(folder)
-    if number <= max(record["number"] if record else 0, fenced_up_to(folder)):
+    if number <= (record["number"] if record else 0) or number <= fenced_up_to(folder):
         return
     # A link needs no block of the disk.
     path = os.path.join(folder, FENCE_FILE)

@@ -14,7 +14,7 @@ from functools import partial
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, Piece, RecentOutput
 from cluster_reconciler.executors.node.keeper.spool import Spool
 from cluster_reconciler.executors.node.keeper.streams import Lines, Mask
-from cluster_reconciler.executors.node.machine import opened
+from cluster_reconciler.executors.node.machine import opened, read_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,17 +57,28 @@ class Logs:
         self._spool = Spool(folder) if is_job else None
         self._mask = mask
         self._counts: int | None = None
+        self._has_files = self._continues = False
         self._files = {name: LogFile(os.path.join(folder, f"{name}.log"), warn) for name in STREAMS}
 
     def continue_numbers(self) -> None:
         """Number the lines on from those of earlier lives: a reader drops numbers that it knows."""
-        with suppress(OSError, ValueError):
-            flags = os.O_RDWR | os.O_CREAT | os.O_NONBLOCK | os.O_NOFOLLOW
-            self._counts = os.open(COUNTS_FILE, flags, 0o600)
-            self.recent.counts.update(zip(STREAMS, map(int, os.read(self._counts, 64).split())))
-        self._save_counts()
+        self._continues = True
+        with suppress(ValueError):
+            self.recent.counts.update(zip(STREAMS, map(int, read_file(COUNTS_FILE, 64).split())))
+
+    def make_files(self) -> None:
+        """Before there is any output: for `tail -f`, and while the disk has room."""
+        if not self._has_files:
+            self._has_files = True
+            for file in self._files.values():
+                file.write(b"")
+            with suppress(OSError):
+                flags = os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | os.O_NOFOLLOW
+                self._counts = os.open(COUNTS_FILE, flags, 0o600) if self._continues else None
+            self._save_counts()
 
     def _add(self, stream: str, source: Lines, text: str) -> None:
+        self.make_files()
         piece = self.recent.add(stream, text + REDRAWN if source.is_redrawn else text)
         self._save_counts()
         if self._spool is not None:
@@ -103,7 +114,6 @@ class LogFile:
         self._path, self._warn = path, warn
         self._missing = 0
         """Bytes that could not be written since the last ones that could."""
-        self.write(b"")
 
     def write(self, data: bytes) -> None:
         """Append the data.  Warns once if that fails, and later marks the gap in the file."""

@@ -42,7 +42,13 @@ _IGNORED = [
 
 def main() -> NoReturn:
     """Keep the node whose spec comes on standard input."""
-    spec, rest = _read_spec()
+    keep(*read_spec())
+    os._exit(0)
+
+
+def keep(spec: Spec, rest: bytes) -> int | None:
+    """Keep this node until it has ended.  Returns the descriptor of the first connection if this
+    process could go on to another node."""
     close_inherited(spec["owner_pidfd"])
     for number in _IGNORED:
         signal.signal(number, lambda _number, _frame: None)
@@ -63,13 +69,13 @@ def main() -> NoReturn:
         parent = _fork_and_guard(processes)
         processes = Processes(spec["folder"])
     try:
-        _keep(spec, rest, processes, parent)
+        connection = _keep(spec, rest, processes, parent)
     except BaseException:
         processes.kill()
         raise
     if os.getppid() == first:
         os.kill(first, signal.SIGCONT)  # It has to end too, even if somebody has paused it.
-    os._exit(0)
+    return connection
 
 
 def warm_up() -> None:
@@ -101,11 +107,13 @@ def fork(work: Callable[[], object]) -> tuple[int, int]:
             os._exit(0)
 
 
-def _read_spec() -> tuple[Spec, bytes]:
+def read_spec() -> tuple[Spec, bytes]:
     """The spec, and what has come behind it: the hello at least."""
     data = b""
     while data.count(b"\n") < 2:
         data += os.read(0, 65536) or sys.exit("the input ended before the spec and the hello")
+        while data.startswith(b'{"t":') and b"\n" in data:  # It was meant for the node before.
+            data = data.partition(b"\n")[2]
     line, _, rest = data.partition(b"\n")
     return json.loads(line), rest
 
@@ -124,17 +132,17 @@ def _claim(folder: str) -> None:
     fcntl.flock(os.open("lock", os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> None:
+def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> int | None:
     loop = Loop()
     OF_KEEPER.keeper_runs(loop)
     is_first = not os.path.exists(LIFE_FILE)
     if "life" in spec and (end := begin(spec["folder"], spec["life"])):
         os.write(1, b"\n" + encoded({"t": "ended", "end": end}))
-        return
+        return None
     keeper = Keeper(spec, loop, processes, is_first=is_first)
     keeper.attachment.listen()
     wake_on_input(0)
-    first = keeper.attachment.connect(os.dup(0), os.dup(1))
+    first = keeper.attachment.connect(connection := os.dup(0), os.dup(1))
     _release_stdio()
     first.send(b"\n")  # A login script may have left its line unfinished.
     first.feed(rest)
@@ -145,6 +153,8 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
     if parent is not None:
         loop.watch(parent, sys.exit)
     keeper.live()
+    is_idle = first.is_open and not first.unsent and loop.stop_signal is None
+    return connection if is_idle and keeper.was_brief() else None
 
 
 def _release_stdio() -> None:

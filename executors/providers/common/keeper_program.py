@@ -126,7 +126,7 @@ def keeper_program(*, compiled: bool) -> bytes:
 @cache
 def fork_server_program(*, compiled: bool) -> bytes:
     """The same for the process whose forks are the keepers of this machine."""
-    return _packed((*MODULES, "keeper.fork_server"), compiled=compiled)
+    return _packed((*MODULES, "keeper.spare", "keeper.fork_server"), compiled=compiled)
 
 
 @cache

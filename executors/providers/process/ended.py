@@ -42,18 +42,22 @@ class EndedLogs:
         self.folder.mkdir(exist_ok=True, mode=0o700)
         return self.folder / f"{name}-{_ended_at()}"
 
-    def keep(self, lease: Path) -> None:
-        """Move the lease's logs here, and remove older ones.  Raises OSError."""
-        name = f"{lease.parent.name}-{lease.name}"
-        kept = self.path_for(name)
+    def keep(self, lease: Path, names: set[str]) -> None:
+        """Move the lease's logs here, and remove older ones.  They are taken out of `names`, the
+        listing of its folder.  Raises OSError."""
         if time.monotonic() >= self._next_look_at_ages:
             self._next_look_at_ages = time.monotonic() + AGES_EVERY_S
-            self._remove_old()
-        for log in KEPT:
             with suppress(FileNotFoundError):
-                if stat.S_ISREG((found := os.lstat(f"{lease}/{log}")).st_mode) and found.st_size:
-                    kept.mkdir(exist_ok=True, mode=0o700)
-                    os.replace(f"{lease}/{log}", f"{kept}/{log}")
+                self._remove_old()
+        logs = [log for log in KEPT if log in names and _has_text(f"{lease}/{log}")]
+        if not logs:
+            return
+        name = f"{lease.parent.name}-{lease.name}"
+        kept = self.path_for(name)
+        kept.mkdir(exist_ok=True, mode=0o700)
+        for log in logs:
+            os.replace(f"{lease}/{log}", f"{kept}/{log}")
+            names.remove(log)
         with suppress(OSError):
             self._limit(name.rpartition("-")[0], kept)
 
@@ -88,6 +92,12 @@ class EndedLogs:
             with suppress(OSError):  # Go on with the others.
                 if path.lstat().st_mtime < oldest:
                     remove_tree(path)
+
+
+def _has_text(path: str) -> bool:
+    with suppress(FileNotFoundError):
+        return stat.S_ISREG((found := os.lstat(path)).st_mode) and found.st_size > 0
+    return False
 
 
 def _ended_at() -> str:

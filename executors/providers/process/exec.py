@@ -49,7 +49,7 @@ class ExecSessions:
             "work": WorkingFolder(path, ProcessOptions.of(record.options)).path,
             "env": {name: os.environ[name] for name in INHERITED if name in os.environ},
             "open_files": OPEN_FILES.callers_limit,
-            "keeper": session.namespace if session and not session.ended.is_set() else None,
+            "keeper": session.visit() if session else None,
         }
         try:
             data = first_bytes(request, setting, where, compiled=self._launcher.is_own_python)

@@ -7,10 +7,11 @@ import os
 import shutil
 import stat
 import subprocess
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.executors.node.machine import opened
+from cluster_reconciler.executors.node.machine import opened, read_file
 
 MOUNTS = Path("/proc/self/mountinfo")
 REMOVE_SECONDS = 60.0
@@ -67,14 +68,13 @@ def remove_tree(path: Path) -> bool:
     return not os.path.lexists(path)
 
 
-def remove_flat(path: Path) -> bool:
-    """Remove a folder of files and empty folders, with far fewer system calls than `remove_tree`.
+def remove_flat(path: Path, names: Iterable[str]) -> bool:
+    """Remove a folder that has only these files, with far fewer system calls than `remove_tree`.
     False: something is left for that.  Call `refuse_mounts` first."""
     try:
         with opened(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as folder:
-            for entry in list(os.scandir(folder)):
-                remove = os.rmdir if entry.is_dir(follow_symlinks=False) else os.unlink
-                remove(entry.name, dir_fd=folder)
+            for name in names:
+                os.unlink(name, dir_fd=folder)
         os.rmdir(path)
     except OSError:
         return False
@@ -104,12 +104,7 @@ def refuse_mounts(path: Path) -> None:
 def mounts_at(path: Path) -> list[str]:
     """Where other file systems are mounted, on the folder or below it.  Empty if that cannot be
     read."""
-    try:
-        with MOUNTS.open("rb", buffering=0) as file:
-            table = file.read()
-    except OSError:
-        return []
-    own = os.fsencode(path)
+    table, own = read_file(str(MOUNTS)), os.fsencode(path)
     if own not in table and b"\\" not in table:
         return []
     points = (_unescaped(line.split(b" ")[4]) for line in table.splitlines())

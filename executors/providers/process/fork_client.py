@@ -99,9 +99,9 @@ def await_fork(connection: socket.socket) -> "Fork":
 class Fork:
     """A child of this process that `subprocess` has not started.  Safe for threads."""
 
-    def __init__(self, pid: int) -> None:
-        self.pid = pid
-        self._code: int | None = None
+    def __init__(self, pid: int, code: int | None = None) -> None:
+        """With a `code` it counts as collected."""
+        self.pid, self._code = pid, code
         self._lock = threading.RLock()
         """Once it is collected, its pid may be that of another process."""
 

@@ -84,15 +84,16 @@ class Start(Struct, frozen=True):
 
 def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
     """Raises OSError.  No sync is needed, because no keeper outlives a crash of the machine."""
-    if (process := identify(keeper.process.pid)) is None:
+    keeper.identity = process = keeper.identity or identify(keeper.process.pid)
+    if process is None:
         raise OSError("its keeper has ended at once")
     start = Start(VERSION, process, keeper.has_namespace, order)
-    write_file(str(folder / START_FILE), msgspec.json.encode(start), os.O_TRUNC)
+    write_file(f"{folder}/{START_FILE}", msgspec.json.encode(start), os.O_TRUNC)
 
 
 def read_start(folder: Path) -> Start | None:
     """None if it is missing or damaged.  Raises OSError if no file can be read now."""
-    return _read(folder / START_FILE, Start)
+    return _read(f"{folder}/{START_FILE}", Start)
 
 
 def read_state(folder: Path) -> State | None:
@@ -102,7 +103,7 @@ def read_state(folder: Path) -> State | None:
 
 def forget_start(folder: Path) -> None:
     """Its keeper has ended, and the next one must not be taken for it.  Raises OSError."""
-    if os.path.lexists(folder / START_FILE):
+    if os.path.lexists(f"{folder}/{START_FILE}"):
         for name in (SOCKET, STATE_FILE, START_FILE):
             remove_tree(folder / name)
 
@@ -187,7 +188,7 @@ def _connect(folder: Path) -> socket.socket | None:
         return None
 
 
-def _read(path: Path, kind: type[T]) -> T | None:
+def _read(path: Path | str, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(read_regular_file(path), type=kind)
     except OSError as error:

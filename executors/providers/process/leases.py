@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.containment import KILL_S
-from cluster_reconciler.executors.node.files import is_worth_keeping
+from cluster_reconciler.executors.node.files import is_worth_keeping, left_behind
 from cluster_reconciler.executors.node.machine import boot_id, own_pid
 from cluster_reconciler.executors.providers.process.ended import EndedLogs
 from cluster_reconciler.executors.providers.process.files import (
@@ -95,10 +95,8 @@ class LeaseDirectories:
         return _path_of(self.state_dir, identity)
 
     def create(self, identity: AttemptIdentity, options: dict[str, str], digest: str) -> Path:
-        """Make the lease's directory, unless it exists."""
+        """Make the lease's directory, where `read` finds none."""
         path = self.path(identity)
-        if self.read(path) is not None:
-            return path
         try:
             self._make(path, identity, options, digest)
         except OSError:
@@ -116,7 +114,8 @@ class LeaseDirectories:
             # One by one, because `parents=True` would ignore the mode.
             for directory in (path.parent, path):
                 directory.mkdir(exist_ok=True, mode=0o700)
-        (path / "work").mkdir(exist_ok=True, mode=0o700)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(f"{path}/work", 0o700)
         (owner, machine, parts), now = self._made_by(), datetime.now(UTC)
         record = LeaseRecord(identity, owner, now, options, self._instance, machine, digest, parts)
         temporary = f"{path}/identity.json.{os.getpid()}"
@@ -133,6 +132,8 @@ class LeaseDirectories:
 
     def has(self, path: Path) -> bool:
         """Whether anything exists at this path, even if the node has changed a folder's mode."""
+        if os.path.lexists(path):
+            return True
         for directory in (self.state_dir, path.parent):
             regain(directory)
         return os.path.lexists(path)
@@ -166,37 +167,41 @@ class LeaseDirectories:
         found = ((path, self.read(path)) for path in entries)
         return [(path, record) for path, record in found if record is not None]
 
-    def remove(self, path: Path) -> None:
-        """Move the lease's logs to `ended`, and remove the rest.
+    def remove(self, path: Path) -> list[str]:
+        """Move the lease's logs to `ended`, and remove the rest.  Returns some of the command's
+        files that are lost with it.
 
         Raises OSError if the lease still exists.  If the logs cannot be moved, they are removed.
         """
         for directory in (path.parent, path):
             regain(directory)
         refuse_mounts(path)
+        lost, names = list[str](), set[str]()
         if is_folder(path):
-            self._spare_outputs(path)
             try:
-                self.ended.keep(path)
+                os.rmdir(f"{path}/work")  # An empty one needs no search for results.
+            except OSError:
+                if not self._spare_outputs(path):
+                    lost = left_behind(str(path), f"{path}/work")
+            try:
+                self.ended.keep(path, names := set(os.listdir(path)))
             except OSError as error:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
             # The identity first: after an interruption, the rest does not count as a lease.
             remove_tree(path / "identity.json")
-        if not (remove_flat(path) or remove_tree(path)):
+        if not (remove_flat(path, names - {"identity.json"}) or remove_tree(path)):
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)
         with contextlib.suppress(OSError):
             path.parent.rmdir()  # The run's directory, if this was its last lease.
+        return lost
 
-    def keeps_work(self, path: Path) -> bool:
-        """Whether `remove` keeps the working folder of this lease."""
-        return is_worth_keeping(str(path), str(path / "work"), str(self.state_dir / UNFETCHED))
-
-    def _spare_outputs(self, path: Path) -> None:
-        """Move the working folder away if its outputs were not fetched.  Raises OSError."""
-        work = path / "work"
+    def _spare_outputs(self, path: Path) -> bool:
+        """Move the working folder away if its outputs were not fetched, and say so.  Raises
+        OSError."""
+        work, folder = path / "work", self.state_dir / UNFETCHED
         regain(work)
-        if not path.is_symlink() and self.keeps_work(path):
-            (folder := self.state_dir / UNFETCHED).mkdir(exist_ok=True, mode=0o700)
+        if keeps := not path.is_symlink() and is_worth_keeping(str(path), str(work), str(folder)):
+            folder.mkdir(exist_ok=True, mode=0o700)
             aside = tempfile.mkdtemp(prefix=f"{path.parent.name}-{path.name}-", dir=folder)
             if work.is_symlink():
                 os.rmdir(aside)
@@ -207,6 +212,7 @@ class LeaseDirectories:
                 path.name.rsplit("-", 2)[0],
                 aside,
             )
+        return keeps
 
     def lock(self, run_id: RunId) -> RunLock:
         """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""

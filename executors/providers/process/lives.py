@@ -82,7 +82,9 @@ class Lives:
         finally:  # A folder that cannot be written is no reason to let the command run on.
             self._answered.pop(identity, None)
             self._halt(identity, path)
-        return self._end(identity, path)
+        heard = self._stopped[identity]
+        is_final = heard is not None and heard.life == number and heard.cause is EndCause.EXIT
+        return heard if is_final else self._end(identity, path)
 
     def is_stopped(self, identity: AttemptIdentity) -> bool:
         """Whether this provider has seen the end of all its processes, and started none since."""

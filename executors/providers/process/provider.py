@@ -21,10 +21,7 @@ from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.node.agent.usage import measure
 from cluster_reconciler.executors.node.exec.records import end_commands
-from cluster_reconciler.executors.node.files import (
-    left_behind,
-    note_fetched,
-)
+from cluster_reconciler.executors.node.files import note_fetched
 from cluster_reconciler.executors.node.gpus.ledger import uuids_in
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.machine import boot_id, own_pid
@@ -238,11 +235,12 @@ class ProcessProvider:
         with self._gpus.creating(identity, spec):
             options = ProcessOptions.of(spec.shape.options)
             join_after_of(options.join_after)
-            WorkingFolder(self._leases.path(identity), options).check()
-            self._local_record(identity, Disposition.ATTEMPT_ENDING)
+            WorkingFolder(path := self._leases.path(identity), options).check()
+            record = self._local_record(identity, Disposition.ATTEMPT_ENDING)
             try:
                 OPEN_FILES.reserve(self._instance, identity)
-                path = self._leases.create(identity, spec.shape.options, digest_of(spec))
+                if record is None:
+                    self._leases.create(identity, spec.shape.options, digest_of(spec))
             except (OSError, UnicodeError) as error:
                 OPEN_FILES.release(self._instance, identity)
                 raise ProviderError(
@@ -287,10 +285,7 @@ class ProcessProvider:
                 if is_inherited and not self._sessions.end_leftover(identity, path):
                     return False
                 self._lives.pass_on_unread(identity, path)
-                lost = left_behind(str(path), str(path / "work"))
-                lost = [] if lost and self._leases.keeps_work(path) else lost
-                self._leases.remove(path)
-                self._lost_files.warn(identity, lost)
+                self._lost_files.warn(identity, self._leases.remove(path))
             except (OSError, RuntimeError) as error:
                 raise ProviderError(f"the node's folder cannot be removed: {error}") from error
         self._sessions.forget(identity)
@@ -372,7 +367,7 @@ class ProcessProvider:
         if fingerprint := fingerprint_in(delivered(str(path))):
             found["code"] = fingerprint
         boot = boot_id()
-        for name, (pid, started) in self._leases.processes(path).items():
+        for name, (pid, started) in self._processes(identity).items():
             found[name] = f"boot {boot}, pid {pid}, started {started}"
         return found
 
@@ -383,13 +378,18 @@ class ProcessProvider:
         by_folder, keepers = {}, dict[str, int | None]()
         for identity in identities:
             path = self._leases.path(identity)
-            parts = self._leases.processes(path)
+            parts = self._processes(identity)
             keeper = parts.get("keeper") or parts.get("agent")  # Its name in version 0.1.0.
             by_folder[str(path)], keepers[str(path)] = identity, keeper[0] if keeper else None
         answer = measure(keepers, self._gpu_timeout.seconds(THIS_MACHINE), is_alone=False)
         if answer.get("hangs"):
             self._gpu_timeout.note_hang(THIS_MACHINE)
         return {by_folder[folder]: reading for folder, reading in readings_in(answer).items()}
+
+    def _processes(self, identity: AttemptIdentity) -> dict[str, tuple[int, int]]:
+        if session := self._sessions.get(identity):
+            session.note_processes()
+        return self._leases.processes(self._leases.path(identity))
 
     def _created(self, path: Path) -> LeaseCreated:
         lease_id = ProviderLeaseId(f"{path.parent.name}/{path.name}")
@@ -415,8 +415,7 @@ class ProcessProvider:
         address, folder = self._address or LOOPBACK, WorkingFolder(path, options)
 
         def prepare() -> None:
-            has_files = options.copy or session.life is not None
-            with copying(context, self._notices) if has_files else nullcontext():
+            with copying(context, self._notices) if folder.gets_files(session) else nullcontext():
                 folder.prepare(session)
 
         try:

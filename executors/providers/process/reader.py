@@ -15,6 +15,7 @@ from time import monotonic, sleep
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.providers.process.processes import kill_leases
 from cluster_reconciler.executors.providers.process.session import BEAT_SECONDS, Session
+from cluster_reconciler.executors.providers.process.spares import Spares
 from cluster_reconciler.executors.providers.process.spawning import collect_left
 
 READ_BYTES = 64 * 1024
@@ -40,6 +41,7 @@ class Reader:
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._selector.register(self._wake_read, selectors.EVENT_READ, self._take_fresh)
+        self.spares = Spares()
         self._fresh: deque[Session] = deque()
         self._heard: set[Session] = set()
         self._polled: set[Session] = set()
@@ -85,7 +87,7 @@ class Reader:
 
     def _run(self) -> None:
         while not self._closing:
-            until_count = self._count_at - monotonic() if self._beating else None
+            until_count = self._count_at - monotonic() if self._beating or self.spares else None
             timeout = POLL_SECONDS if self._polled else until_count
             if len(self._beating) >= MANY and not self._has_news:
                 sleep(GATHER_SECONDS)
@@ -103,10 +105,13 @@ class Reader:
     def _count_beats(self) -> None:
         """Find keepers that hang.  A pause of this process counts as one beat, however long."""
         self._count_at = monotonic() + BEAT_SECONDS
+        self.spares.end()
         silent = sum(one.missed_beats >= MISSED_BEATS_MAX / 2 for one in self._beating)
         most_are_silent = silent > max(1, len(self._beating) // 2)
         for session in self._beating:
             session.missed_beats += 1
+            if monotonic() - session.began >= BEAT_SECONDS:
+                session.note_processes()
             is_busy = most_are_silent or not session.has_joined
             limit = MISSED_BEATS_MAX_IF_BUSY if is_busy else MISSED_BEATS_MAX
             if session.missed_beats > limit:
@@ -127,7 +132,7 @@ class Reader:
             if session.is_kept:
                 self._beating.add(session)
             keeper = session.keeper
-            read = partial(self._read, session)
+            read = partial(self._hear, session)
             self._selector.register(keeper.connection, selectors.EVENT_READ, read)
             if keeper.exited is None:
                 self._polled.add(session)
@@ -152,9 +157,20 @@ class Reader:
         self._selector.unregister(session.keeper.connection)  # Its end is noticed separately.
         return False
 
+    def _hear(self, session: Session) -> None:
+        """If its keeper becomes a spare, the session ends as if the keeper had."""
+        if not (self._read(session) and session.has_left_node):
+            return
+        if session.may_hand_on() and self.spares.has_room():
+            self._unwatch(session)
+            self.spares.add(session.keeper.hand_on(), session.kind, session.directory)
+            self._ended.append(session)
+        else:
+            session.keeper.end()
+
     def _collect(self) -> None:
         """For each ended keeper: read its last reports, kill what it left, report the end."""
-        ended = tuple(self._ended)
+        ended = dict.fromkeys(self._ended)
         self._ended.clear()
         if ended:
             collect_left()
@@ -179,10 +195,13 @@ class Reader:
         self._heard.discard(session)
         self._polled.discard(session)
         self._beating -= {session}
+        self._unwatch(session)
+        session.keeper.release()
+
+    def _unwatch(self, session: Session) -> None:
         for watched in (session.keeper.connection.fileno(), session.keeper.exited):
             if watched is not None and self._is_watched(watched):
                 self._selector.unregister(watched)
-        session.keeper.release()
 
     def _is_watched(self, descriptor: int) -> bool:
         """By number: for a socket that it lacks, the selector asks the kernel for its addresses."""
@@ -191,6 +210,7 @@ class Reader:
     def _let_go(self) -> None:
         for session in (*self._fresh, *self._heard):
             self._forget(session)
+        self.spares.end(ends_all=True)
         self._selector.close()
         with self._lock:  # The thread can see `_closing` before `close` has written to the pipe.
             os.close(self._wake_read)

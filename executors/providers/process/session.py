@@ -6,8 +6,10 @@ The reader's thread calls it, so nothing here may block.
 import os
 import signal
 import threading
+from collections.abc import Hashable
 from contextlib import suppress
 from pathlib import Path
+from time import monotonic
 
 import msgspec
 
@@ -56,6 +58,7 @@ class Session(KeeperReports):
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
         self.missed_beats = 0
+        self.began = monotonic()
         self.keeper = keeper
         self.directory = directory
         self.order = order
@@ -64,12 +67,18 @@ class Session(KeeperReports):
         self.is_left = False
         self.clean = False
         """Whether it is known that no process of the node is left."""
-        self.namespace: int | None = None
-        """The pid of its keeper, once that is known to run in namespaces of its own."""
         self.verifies = True
         """False: it has no `verify`, so its first stage is over at once."""
+        self.kind: Hashable = None
+        """Its keeper may go on to a node of the same kind."""
+        self.has_left_node = False
+        """Its keeper has said that it is spare."""
         self._buffer = b""
+        self._is_visited = False
+        self._namespace: int | None = None
         self._pids: dict[str, int] = {}
+        self._noted_pids = self._pids
+        self._noting = threading.Lock()
 
     def ask_to_end(self) -> None:
         """TERM to its processes, and KILL after the stop time.  Its end is not reported."""
@@ -102,21 +111,44 @@ class Session(KeeperReports):
         self._buffer = self._buffer[-LINE_BYTES_MAX:]
         for line in filter(None, lines):
             try:
-                self.take(msgspec.json.decode(line))
+                self.take(report := msgspec.json.decode(line))
+                self.has_left_node = report["t"] == "spare"
             except (msgspec.MsgspecError, KeyError, TypeError, ValueError) as error:
                 logger.debug("{}: a broken report: {}", self.context.identity, error)
 
     def take_state(self, state: State) -> None:
-        """Also write down its processes."""
+        """Also write down its processes, unless it is a life that may be over in a moment."""
         self.clean = state["clean"]
-        lasts = state["stage"] in STAGES and (self.verifies or state["stage"] != "verifying")
-        if lasts and state["pids"] != self._pids:
-            self._pids, keeper = state["pids"], self.keeper
-            parts = parts_of(keeper.process.pid, self._pids, has_namespace=keeper.has_namespace)
-            if keeper.has_namespace and "keeper" in parts:
-                self.namespace = parts["keeper"][0]
-            replace_file(os.path.join(self.directory, PROCESSES_FILE), encoded(parts))
+        is_over_at_once = state["stage"] == "verifying" and not self.verifies
+        if is_over_at_once and self.life is not None:
+            return
+        if state["stage"] in STAGES and not is_over_at_once:
+            self._pids = state["pids"]
+            if self.life is None or state["stage"] == "ready":
+                self.note_processes()
         super().take_state(state)
+
+    def note_processes(self) -> None:
+        """Bring `processes.json` up to date.  For any thread."""
+        with self._noting:
+            pids, keeper = self._pids, self.keeper
+            if pids != self._noted_pids and not self.ended.is_set():
+                self._noted_pids = pids
+                parts = parts_of(keeper.process.pid, pids, has_namespace=keeper.has_namespace)
+                if keeper.has_namespace and "keeper" in parts:
+                    self._namespace = parts["keeper"][0]
+                replace_file(os.path.join(self.directory, PROCESSES_FILE), encoded(parts))
+
+    def visit(self) -> int | None:
+        """The pid of its keeper, if that is known to run in namespaces of its own."""
+        self.note_processes()
+        self._is_visited = True
+        return None if self.has_left_node or self.ended.is_set() else self._namespace
+
+    def may_hand_on(self) -> bool:
+        """Whether its keeper is spare, and no exec session can be on its way into that one's
+        namespace.  Each side sets its flag before it reads the other's."""
+        return self.has_left_node and self.clean and not self._is_visited
 
     def read_last_state(self) -> None:
         """The keeper has ended.  If its last reports did not fit into the connection, because this
@@ -141,7 +173,8 @@ class Session(KeeperReports):
         """The keeper has ended.  `clean`: no process of the node is left."""
         self.clean = clean
         self._take_recorded_end()
-        self.ended.set()
+        with self._noting:  # Its folder may be removed from now on.
+            self.ended.set()
         if self.end is None and not self.asked_to_end:
             words = self._last_words()
             if KILLED_BELOW_UNSHARE in words:

@@ -3,7 +3,7 @@
 import os
 import re
 import threading
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -19,6 +19,7 @@ from cluster_reconciler.executors.providers.common.stop_limits import (
     warn_killed,
 )
 from cluster_reconciler.executors.providers.process import kept
+from cluster_reconciler.executors.providers.process.fork_client import inheritance
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import KILL_SECONDS, kill_lease
 from cluster_reconciler.executors.providers.process.reader import Reader
@@ -30,6 +31,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
     parts_to_hide,
 )
 from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionId
+from cluster_reconciler.messages.addresses import group_of
 
 END_SECONDS = 0.5
 """For a node that has to end at once.  After that it is killed."""
@@ -115,14 +117,15 @@ class Sessions:
     def start(self, path: Path, context: BootstrapContext, spec: Spec, order: kept.Order) -> None:
         """Start a keeper and send it the spec."""
         kept.forget_start(path)
-        keeper = self._launcher.start(str(path))
-        spec = {**spec, "owner_pidfd": keeper.owner_pidfd}
+        kind = _kind_of(context.identity, spec) if context.identity in self.jobs else None
+        keeper = self._reader.spares.take(kind) or self._launcher.start(str(path))
+        spec = {**spec, "owner_pidfd": keeper.owner_pidfd, "may_stay": kind is not None}
         try:
             if is_kept := bool(self._unattended) or "life" in spec:
                 kept.write_start(path, keeper, order)
                 spec = {**spec, "orphan_after": self._unattended, "swarm": None}
             session = Session(keeper, context, str(path), order, is_kept=is_kept)
-            session.verifies = bool(spec["verify"])
+            session.verifies, session.kind = bool(spec["verify"]), kind
             self._add(session, spec)
         except BaseException:
             keeper.discard()
@@ -220,6 +223,11 @@ class Sessions:
                 self._latest[identity] = session
             hello = kept_hello(self._terms(identity)) if session.is_kept else encoded(HELLO)
             session.keeper.write(hello if spec is None else encoded(spec) + hello)
+
+
+def _kind_of(identity: AttemptIdentity, spec: Spec) -> Hashable:
+    """What the tasks of one keeper have in common.  Its memory may still have an earlier spec."""
+    return group_of(identity.node), tuple(spec["secrets"]), spec["open_files"], inheritance()
 
 
 def _unheard(identity: AttemptIdentity) -> BootstrapContext:

@@ -9,6 +9,7 @@ PR_SET_PDEATHSIG would not do, because it is tied to the thread that has started
 test with it, 87 of 100 killed parents left processes behind.
 """
 
+import copy
 import errno
 import os
 import shutil
@@ -38,6 +39,7 @@ from cluster_reconciler.executors.providers.process.fork_client import (
     await_fork,
     inheritance,
 )
+from cluster_reconciler.executors.providers.process.processes import ProcessIdentity
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 
 PROBE_SECONDS = 10
@@ -130,6 +132,8 @@ class KeeperProcess:
         self.owner_pidfd = owner_pidfd
         """The number under which the keeper has a pidfd of this process."""
         self.has_namespace = has_namespace
+        self.identity: ProcessIdentity | None = None
+        """Of `process`, once somebody has looked it up."""
         self.exited: int | None = None
         """A pidfd, readable once the process has ended; None if there is none."""
         with suppress(OSError):
@@ -157,6 +161,17 @@ class KeeperProcess:
         with self._writing:
             self.connection.close()
         self.close_pidfd()
+
+    def hand_on(self) -> "KeeperProcess":
+        """The same keeper for another node.  For this one it has ended."""
+        with self._writing:
+            later, old = copy.copy(self), self.connection
+            later.connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM, 0, old.detach())
+            later.connection.settimeout(WRITE_SECONDS)
+            later._writing = threading.Lock()
+            _connections.add(later.connection)
+            self.process, self.exited = Fork(self.process.pid, code=0), None
+        return later
 
     def leave(self) -> None:
         """Nobody waits for its end any more."""

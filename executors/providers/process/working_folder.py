@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors import code
 from cluster_reconciler.executors.named_inputs import link_in, no_code
 from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, deliver, delivered
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 from cluster_reconciler.executors.origins import BESIDE
@@ -53,7 +54,7 @@ class WorkingFolder:
         self._lease, self._copy = str(lease), options.copy
         self.workdir = os.path.expanduser(options.workdir)
         """The user's own folder, or empty."""
-        self.path = self.workdir or str(lease / "work")
+        self.path = self.workdir or f"{lease}/work"
 
     def check(self) -> None:
         """Refuse options that cannot work."""
@@ -64,13 +65,19 @@ class WorkingFolder:
         if self.workdir and not os.path.isdir(self.workdir):
             raise ProviderError(f"workdir {self.workdir} is no folder; create it")
 
+    def gets_files(self, session: BootstrapSessionSpec) -> bool:
+        """Whether `prepare` may have anything to copy."""
+        life = session.life
+        of_life = life and (life.code or life.copy or life.has_inputs or life.number > 1)
+        return bool(self._copy or of_life)
+
     def prepare(self, session: BootstrapSessionSpec) -> None:
         """Bring the files of the session's command.  Nothing of the node may run."""
         life, lifecycle = session.life, session.boot.lifecycle or Lifecycle()
         if life is None:
             self._copy_as_it_is(self._copy, no_code(session.boot))
             with suppress(OSError):  # It serves only a warning.
-                files.note_start(self._lease, ())
+                write_file(f"{self._lease}/{files.BEGUN}", b"", os.O_EXCL)
             return
         self.check()
         self._unshare()
@@ -146,8 +153,8 @@ class WorkingFolder:
 
     def _unshare(self) -> None:
         """A life after a fetch, as after the loss of the state file, must not change its result."""
-        noted, new = Path(self._lease, LINKED_FILE), os.path.join(self._lease, "unshared.new")
-        if noted.exists():
+        if os.path.exists(f"{self._lease}/{LINKED_FILE}"):
+            noted, new = Path(self._lease, LINKED_FILE), os.path.join(self._lease, "unshared.new")
             for name in os.fsdecode(noted.read_bytes()).split("\0")[:-1]:
                 path = os.path.join(self.path, name)
                 if os.path.isfile(path) and os.lstat(path).st_nlink > 1:

@@ -240,7 +240,7 @@ def test_of_a_flood_a_job_leaves_the_start_and_the_end_in_bounded_memory_and_dis
 def test_a_job_ends_only_when_its_writer_in_the_background_has(host):
     node = host.start("(while [ -e /proc/$$ ]; do sleep 0.01; done; echo whole >file) &", life=JOB)
 
-    end = node.until(stage="stopping")["end"]
+    end = node.until(stage="ended")["end"]
 
     assert (end["code"], (host.folder / "work" / "file").read_text()) == (0, "whole\n")
     assert "warning" not in {report["t"] for report in node.reports}
@@ -276,7 +276,7 @@ def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_gr
     linger = "while [ -e /proc/$$ ]; do sleep 0.01; done; sleep 1; echo tick >&2"
     node = host.start(f"({linger}) & echo crash >&2; exit 3", life=JOB)
 
-    end = node.until(stage="stopping")["end"]
+    end = node.until(stage="ended")["end"]
 
     # then a gang can tell which member has failed first, and why
     assert (end["reason"].partition(DETAILS)[0][-5:], end["ago"] > 0.1) == ("crash", True)
@@ -297,7 +297,7 @@ def test_a_failure_has_the_time_and_the_last_words_of_the_exit_and_not_of_the_gr
 def test_a_rule_or_a_progress_bar_is_no_cause(host, script, cause):
     node = host.start(f"{script}; exit 1", life=JOB)
 
-    assert node.until(stage="stopping")["end"]["reason"].partition(DETAILS)[0].endswith(cause)
+    assert node.until(stage="ended")["end"]["reason"].partition(DETAILS)[0].endswith(cause)
 
 
 @pytest.mark.parametrize("spec", [{}, {"life": JOB, "is_setup": True}])

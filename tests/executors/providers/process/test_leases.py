@@ -338,12 +338,13 @@ def test_a_pipe_in_the_place_of_the_keepers_log_is_an_error(ground):
 
 def test_the_quick_removal_follows_no_link(tmp_path):
     theirs, lease, link = tmp_path / "theirs", tmp_path / "lease", tmp_path / "link"
-    for folder in (theirs, lease, lease / "work"):
+    for folder in (theirs, lease):
         folder.mkdir()
     (theirs / "precious").touch()
     for place in (link, lease / "link"):
         place.symlink_to(theirs)
 
-    assert [process_files.remove_flat(link), process_files.remove_flat(lease)] == [False, True]
+    assert not process_files.remove_flat(link, ["precious"])
+    assert process_files.remove_flat(lease, ["link"])
     assert (theirs / "precious").exists()
     assert not lease.exists()

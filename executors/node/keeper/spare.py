@@ -1,0 +1,74 @@
+"""A keeper that has kept a brief task stays as a *spare* for the next one.
+
+A fork of Python, with its namespaces and the pages that it copies, costs several times as much as
+a trivial task.  Only process 1 of a namespace stays, because only it knows that no process of the
+earlier task is left.  `providers/process/spares.py` decides which task it gets, or ends it.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import select
+import signal
+import sys
+
+from cluster_reconciler.executors.node.keeper.logs import encoded
+from cluster_reconciler.executors.node.keeper.main import keep, read_spec
+from cluster_reconciler.executors.node.loop import STOP_SIGNALS
+from cluster_reconciler.executors.node.machine import close_inherited, read_file
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Callable, NoReturn
+
+
+def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
+    """Keep the nodes whose specs come on standard input.  `mark` shows a folder as this process's
+    mark."""
+    spec, rest = read_spec()
+    traits = _traits() if spec.get("may_stay") and os.getpid() == 1 else None
+    while (connection := keep(spec, rest)) is not None and traits:
+        if not _is_alone() or _traits() != traits:
+            break
+        _leave_node(connection, owner := spec["owner_pidfd"])
+        mark(b"")
+        os.write(1, encoded({"t": "spare"}))
+        news = select.poll()
+        for descriptor in (0,) if owner is None else (0, owner):
+            news.register(descriptor, select.POLLIN)
+        if owner in dict(news.poll()):
+            break
+        spec, rest = read_spec()
+        mark(os.fsencode(spec["folder"]))
+    sys.exit()
+
+
+def _traits() -> list[object]:
+    """What a command could change from outside, and the next command would inherit."""
+    names = "mountinfo", "cgroup", "limits", "oom_score_adj"
+    scheduling = os.getpriority(os.PRIO_PROCESS, 0), os.sched_getaffinity(0)
+    return [*scheduling, *(read_file(f"/proc/self/{name}") for name in names)]
+
+
+def _is_alone() -> bool:
+    """A process that has entered the namespace from outside is no child."""
+    try:
+        os.kill(-1, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
+def _leave_node(connection: int, owner: int | None) -> None:
+    """Hold nothing of its folder, with the connection on standard input and output again."""
+    signal.set_wakeup_fd(-1)
+    for number in (signal.SIGCHLD, *STOP_SIGNALS):
+        signal.signal(number, signal.SIG_DFL)
+    gc.collect()  # A socket that is collected later would close a descriptor of the next node.
+    os.dup2(0, 2)  # It is /dev/null by now.
+    os.dup2(connection, 0)
+    os.dup2(connection, 1)
+    os.set_blocking(0, True)
+    close_inherited(owner)
+    os.chdir("/")

@@ -1,0 +1,67 @@
+"""Keepers that wait for another task; see `executors/node/keeper/spare.py`."""
+
+import os
+import resource
+import threading
+from collections.abc import Hashable
+from time import monotonic
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.providers.process.kept import START_FILE
+from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
+
+WAIT_SECONDS = 1.0
+SPARES_MAX, FILES_FOR_ONE = 64, 128
+"""Nobody counts their descriptors, so there is one spare for so many of the limit."""
+
+
+class _Spare(Struct, frozen=True, eq=False):
+    keeper: KeeperProcess
+    kind: Hashable
+    directory: str
+    since: float
+
+
+class Spares:
+    """Safe for threads."""
+
+    def __init__(self) -> None:
+        self._waiting: list[_Spare] = []
+        self._lock = threading.Lock()
+
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
+    def has_room(self) -> bool:
+        """Whether one more may wait."""
+        files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        return len(self._waiting) < min(SPARES_MAX, files // FILES_FOR_ONE)
+
+    def add(self, keeper: KeeperProcess, kind: Hashable, directory: str) -> None:
+        """It has kept a node of this kind in this directory."""
+        with self._lock:
+            self._waiting.append(_Spare(keeper, kind, directory, monotonic()))
+
+    def take(self, kind: Hashable) -> KeeperProcess | None:
+        """One that no folder names any more.  Otherwise the next reconciler would take it for the
+        keeper of that folder, and might end it for that."""
+        for spare in tuple(self._waiting):
+            is_free = spare.kind == kind and not os.path.lexists(f"{spare.directory}/{START_FILE}")
+            if is_free and self._remove(spare):
+                if spare.keeper.process.poll() is None:
+                    return spare.keeper
+                spare.keeper.discard()
+        return None
+
+    def end(self, *, ends_all: bool = False) -> None:
+        """End those that have waited long enough."""
+        for spare in tuple(self._waiting):
+            if (ends_all or monotonic() - spare.since >= WAIT_SECONDS) and self._remove(spare):
+                spare.keeper.discard()
+
+    def _remove(self, spare: _Spare) -> bool:
+        with self._lock:
+            if is_there := spare in self._waiting:
+                self._waiting.remove(spare)
+            return is_there

@@ -1,0 +1,142 @@
+"""A keeper that has kept a brief task goes on to the next one, which gets nothing of the first."""
+
+import os
+import signal
+import subprocess
+import sys
+from subprocess import PIPE
+
+import pytest
+
+from cluster_reconciler.executors.node.machine import read
+from cluster_reconciler.executors.providers.process import Containment, kept, spares
+from cluster_reconciler.executors.providers.process.processes import identify
+from cluster_reconciler.messages import EndCause
+from tests.kits.process.lives import live, stop
+from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground, wait_until
+
+pytestmark = pytest.mark.parametrize("containment", [Containment.NAMESPACE], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    """On a busy machine a test may take longer than a spare waits."""
+    monkeypatch.setattr(spares, "WAIT_SECONDS", 1000)
+
+
+def keeper_of(node):
+    return kept.read_start(node.directory).process
+
+
+def ran(ground, name, command="true", **boot):
+    """The keeper of a task that has ended, and whose folder is gone."""
+    node = live(ground, 1, command, name=name, **boot)
+    node.wait_end()
+    stop(ground, node, 1)
+    keeper = keeper_of(node)
+    assert ground.destroy(node)
+    return keeper
+
+
+def test_the_next_task_has_the_keeper_but_its_own_folder_variables_and_output(ground):
+    first = ran(ground, "n-0", "echo one; exit 3", env={"ONLY_FIRST": "1"})
+    files = {os.readlink(one.path) for one in os.scandir(f"/proc/{first.pid}/fd")}
+    assert not any(str(ground.state_dir) in name for name in files)
+    assert str(ground.state_dir).encode() not in read(first.pid, "environ")
+
+    node = live(ground, 1, f'echo "$PWD$ONLY_FIRST"; {STUBBORN}{SLEEP}', name="n-1")
+
+    node.wait_said("stubborn")
+    assert keeper_of(node) == first and first.pid in node.processes()
+    assert node.lines[0][1:] == (1, str(node.directory / "work"))
+    assert stop(ground, node, 1).cause is EndCause.STOPPED
+    assert not node.processes() and identify(first.pid) is None
+
+
+def test_a_keeper_that_a_folder_still_names_takes_no_other_task(ground):
+    first = live(ground, 1, "true")
+    first.wait_end()
+    assert stop(ground, first, 1).is_success and not first.processes()
+
+    assert ran(ground, "n-1") != keeper_of(first)
+
+
+def test_another_group_or_secret_gets_another_keeper(ground):
+    secret = {"env": {"KEY": "env:KEY"}, "resolved": {"KEY": "hunter2-hunter2"}}
+
+    keepers = [ran(ground, "n-0"), ran(ground, "m-0"), ran(ground, "n-1", **secret)]
+
+    assert len(set(keepers)) == 3 and ran(ground, "n-2") == keepers[0]
+
+
+@pytest.mark.parametrize(
+    "change", ["renice -n 19 -p 1", "prlimit -p 1 --cpu=999", "mount -t tmpfs none $EMPTY"]
+)
+def test_what_a_task_does_to_its_keeper_does_not_reach_the_next(ground, tmp_path, change):
+    if "mount" in change and os.geteuid():
+        pytest.skip("only root's commands can mount")
+    (empty := tmp_path / "empty").mkdir()
+
+    first = ran(ground, "n-0", change, env={"EMPTY": str(empty)})
+
+    assert identify(first.pid) is None
+
+
+def test_a_task_that_was_entered_leaves_no_spare(ground):
+    node = live(ground, 1, "until [ -e go ]; do sleep 0.01; done")
+    node.wait_joined()
+    ground.provider._sessions.get(node.identity).visit()
+
+    node.touch("go")
+
+    assert node.wait_end().is_success and stop(ground, node, 1).is_success
+    assert identify(keeper_of(node).pid) is None
+
+
+def test_a_spare_that_was_killed_costs_no_task(ground):
+    first = ran(ground, "n-0")
+    os.kill(first.pid, signal.SIGKILL)
+    os.waitid(os.P_PID, first.pid, os.WEXITED | os.WNOWAIT)
+
+    assert live(ground, 1, "true", name="n-1").wait_end().is_success
+    assert not os.path.exists(f"/proc/{first.pid}")
+
+
+@pytest.mark.parametrize("by", ["waiting", "a close"])
+def test_a_spare_is_ended_and_collected(ground, monkeypatch, by):
+    first = ran(ground, "n-0")
+
+    monkeypatch.setattr(spares, "WAIT_SECONDS", 0) if by == "waiting" else ground.provider.close()
+
+    wait_until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
+
+
+def test_a_spare_ends_with_its_reconciler_even_if_nodes_may_go_on(containment, tmp_path):
+    program = (
+        f"import os, pathlib, {__name__} as here\n"
+        f"ground = here.Ground(pathlib.Path({str(tmp_path)!r}), None, 1000)\n"
+        "print(here.ran(ground, 'n-0').pid, flush=True)\n"
+        "os.kill(os.getpid(), 9)"
+    )
+
+    pid = int(subprocess.run([sys.executable, "-c", program], stdout=PIPE, check=False).stdout)
+
+    wait_until(lambda: identify(pid) is None, "the end of the spare")
+
+
+def test_the_next_reconciler_takes_over_a_task_of_a_keeper_that_was_spare(containment, tmp_path):
+    grounds = [Ground(tmp_path, containment, 1000) for _ in range(2)]
+    command = "echo ran >> witness; echo up; until [ -e go ]; do sleep 0.01; done"
+    try:
+        first = ran(grounds[0], "n-0")
+        live(grounds[0], 1, command, name="n-1").wait_said("up")
+        grounds[0].provider.close()
+
+        node = live(grounds[1], 1, command, name="n-1")
+        node.touch("go")
+
+        assert node.wait_end().is_success and keeper_of(node) == first
+        assert (node.directory / "work" / "witness").read_text() == "ran\n"
+    finally:
+        for ground in grounds:
+            ground.close()
