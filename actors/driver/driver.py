@@ -111,14 +111,12 @@ class Driver:
         check_machines: bool = True,
         orders_stops: bool = True,
         limits_gangs: bool = True,
-        repeats_steps: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
         """`check_plans`: compare each plan with the full plan; `check_invariants` does this too.
-        `check_machines`, `orders_stops`, `limits_gangs`, `repeats_steps`: False only to replay an
-        older trace.
+        `check_machines`, `orders_stops`, `limits_gangs`: False only to replay an older trace.
         `providers`: the kinds that a shape may ask for; None: any.  Raises ShapeError."""
-        self._providers, self._repeats_steps = providers, repeats_steps
+        self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
         self.state = ClusterState(next_attempt_id=NodeAttemptId(first_attempt), nodes={})
         if not orders_stops:
@@ -242,7 +240,7 @@ class Driver:
     def _accept(self, desired: ExpandedShape, text: str) -> None:
         groups = (*self.desired.shape.groups, *desired.shape.groups)
         self._history.keep_totals_of({group.group_id for group in groups})
-        again = overtaken(self.state.nodes, self.desired, desired) if self._repeats_steps else ()
+        again = overtaken(self.state.nodes, self.desired, desired)
         self.desired = desired
         self.gangs.accept(self.state, desired)
         if desired.shape.groups:

@@ -159,6 +159,7 @@ def _leaving(
     """The machines of a pool on the hosts that its tasks avoid.  A task that has one keeps it."""
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)
+        host = host or life.host  # After a takeover, one that has a task asks for no endpoint.
         is_avoided = host in avoided and node.attempt < avoided[host].since
         if is_avoided and is_live(node) and not life.leaves:
             leaving = replace(life, leaves=True)

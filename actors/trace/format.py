@@ -80,8 +80,6 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     """Whether nodes stopped after those that name them; in earlier releases all stopped at once."""
     limits_gangs: bool = False
     """Whether `gather_timeout` applied; in earlier releases a gang held its machines for ever."""
-    repeats_steps: bool = False
-    """Whether a step ran again after the jobs before it; in earlier releases its result stayed."""
 
 
 class OpaqueMessage(Struct, frozen=True, tag=True):

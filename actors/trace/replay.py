@@ -111,7 +111,6 @@ class Replay:
             check_machines=header.check_machines,
             orders_stops=header.orders_stops,
             limits_gangs=header.limits_gangs,
-            repeats_steps=header.repeats_steps,
         )
         if header.inherited is not None:
             inherit(self._driver, header.inherited, header.started_at, header.policy)

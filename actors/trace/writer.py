@@ -164,7 +164,6 @@ class TraceWriter:
             check_machines=True,
             orders_stops=True,
             limits_gangs=True,
-            repeats_steps=True,
             inherited=inherited,
         )
         _encode_into(header, self._line)

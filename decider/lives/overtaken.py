@@ -1,8 +1,10 @@
-"""A step's result stands only for the tasks that it came after.
+"""A step's result stands only for the tasks of a `matrix` that it came after.
 
 A new shape may give the jobs before a step work to do, or other rows.  The step's nodes are then
 marked, which outdates them.  The mark is part of their lives, so it outlasts a stop and a kill.
 Only the difference between two shapes counts, so a takeover with the same shape marks nothing.
+
+Other jobs do not count: released versions promise that their `restart` leaves later steps alone.
 """
 
 from collections.abc import Mapping
@@ -22,7 +24,8 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[LogicalNodeId]:
     """The nodes that get `Life.is_overtaken` when `new` follows `old`.  A service is none."""
-    owing = {job: owed for job in new.followers if (owed := _owed(job, nodes, new))}
+    grids = (job for job in new.followers if new.lives[job].matrix)
+    owing = {job: owed for job in grids if (owed := _owed(job, nodes, new))}
     changed = set(map(group_of, old.removed ^ new.removed))
     changed |= {job for job in owing.keys() & old.lives if owing[job] - _owed(job, nodes, old)}
     steps = {name: group.after for name, group in new.lives.items() if group.after}

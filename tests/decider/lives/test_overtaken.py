@@ -25,7 +25,6 @@ def finish(world):
         (rows("a"), rows("ab"), "g-1", "01"),
         (rows("a"), rows("b"), "g-1", "1"),
         (rows("a"), rows("a", command="other"), "g-0", "0"),
-        (job(outputs=("score",)), job(count=2, outputs=("score",)), "g-1", "01"),
         (rows("a"), None, "g-0", "0"),
     ],
 )
@@ -98,21 +97,30 @@ def test_a_stopped_step_runs_again_once_it_is_started():
 
 
 def test_a_step_that_names_another_job_waits_for_that():
-    world = World(job(), job("late"), BEST)
+    world = World(rows("a"), job("early"), job("best", after=("early",), outputs=("all",)))
+    world.exit("early-0")
+
+    world.change(rows("a"), job("early"), job("best", after=("early", "g"), outputs=("all",)))
+
+    assert set(world.running) == {"g-0"}
+
+
+def test_after_a_job_without_a_matrix_a_step_goes_on_as_it_was_released():
+    world = World(job(), BEST)
     world.exit("g-0")
 
-    world.change(job(), job("late"), job("best", after=("g", "late"), outputs=("all",)))
+    world.order("restart", "g-0")
 
-    assert set(world.running) == {"late-0"}
+    assert set(world.running) == {"g-0", "best-0"} and len(world.commands("best-0")) == 1
 
 
 def test_a_change_that_runs_no_task_leaves_the_step_alone():
-    world = World(job(count=3), BEST)
+    world = World(rows("abc"), BEST)
     finish(world)
 
     world.order("stop", "g")
     world.order("start", "g")
-    world.change(job(count=2, parallel=1), BEST, job("other"))
+    world.change(rows("abc", parallel=1), BEST, job("other"))
     world.change(job("best", outputs=("all",)))
 
     assert world.states == {"best-0": "succeeded"} and len(world.commands("best-0")) == 1
