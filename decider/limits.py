@@ -29,6 +29,7 @@ from cluster_reconciler.messages import (
     is_adopt_only,
     kind_of,
 )
+from cluster_reconciler.messages.ids import pool_of
 from cluster_reconciler.messages.shape import NODES_MAX
 
 _ROUNDING = 1e-9
@@ -111,8 +112,8 @@ def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) ->
     if gate[1] == CHANGE:
         return next(g.max_unavailable or 1 for g in shape.groups if g.group_id == gate[0])
     if gate[1] == PARALLEL:
-        # A pool is not among the groups.  It has no more nodes than it may use.
-        return next((g.parallel for g in shape.groups if g.group_id == gate[0]), 0) or 2 * NODES_MAX
+        named = (g for g in shape.groups if gate[0] in {g.group_id, pool_of(g.group_id)})
+        return max(named, key=lambda g: g.group_id == gate[0]).parallel or 2 * NODES_MAX
     limit = shape.limits.get(ProviderKind(gate[0]))
     return limit.in_flight if limit else DEFAULT_IN_FLIGHT
 

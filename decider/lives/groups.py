@@ -31,7 +31,7 @@ from cluster_reconciler.decider.state import (
 from cluster_reconciler.decider.steps import due, holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.pools import is_pool, is_pooled
+from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, is_same_work
 
 
@@ -97,7 +97,7 @@ class Condition(Enum):
     GOES = auto()
     """Its machine takes no further task."""
     UNACCOUNTED = auto()
-    """Its machine was found without the stored state, so a task may run there."""
+    """Its machine has done more than the stored state knows, so a task may run there."""
 
 
 class GangStep(Enum):
@@ -151,6 +151,7 @@ def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
     """Whether the node gives up its machine at once, whatever its group does."""
     is_used_up = life.end is not None and life.end.is_last
     is_unwanted = life.is_misplaced or life.leaves or life.is_overtaken
+    is_unwanted = is_unwanted or (life.has_run and is_pool(node.record.desired))  # UNACCOUNTED
     return is_unwanted or is_used_up or is_evicted(node, desired.shape)
 
 
@@ -292,7 +293,9 @@ class Groups:
         ]
 
     def _is_dry(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
-        return 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
+        tasks = self._counts[served_by(pool)]
+        is_needed = bool(tasks[Condition.NEEDS_MACHINE] or tasks[Condition.POOLED])
+        return is_needed and 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
 
     def _left_out(self, job: NodeGroupId, desired: ExpandedShape) -> int:
         """How many failures later steps overlook.  Never all: they would have nothing to use."""
@@ -420,7 +423,7 @@ def _of_a_pool(
     is_prepared = spec is not None and is_warm and _is_prepared(node, life, spec, END_OF_TIME)
     return {
         Condition.NEEDS_MACHINE: False,
-        Condition.AT_WORK: not (is_gone or is_kept_idle),
+        Condition.AT_WORK: not (is_kept_idle or (node.pending is None and holds_nothing(node))),
         Condition.UNSETTLED: not (is_warm or (is_gone and (spec or is_kept(node, desired)))),
         Condition.WARM: is_warm,
         Condition.PREPARED: is_prepared and not outdated,

@@ -85,6 +85,18 @@ PROOFS = {
         tests.proofs.search job --faults 1
         tests.proofs.search service --kills 1 --faults 1""",
     ),
+    "pools": Proof(
+        "the same with tasks that take turns on reused machines",
+        """tests.proofs.simulation --pools --kills --seeds 5000 --first SEED --workers N
+        tests.proofs.simulation --pools --budget --kills --seeds 2000 --first SEED --workers N
+        tests.proofs.search pool --kills 1 --faults 0
+        tests.proofs.search spare --kills 1 --faults 0
+        tests.proofs.search pools --faults 0
+        tests.proofs.search pool --faults 1
+        tests.proofs.search spare --faults 1""",
+        """tests.proofs.simulation --pools --kills --seeds 24
+        tests.proofs.search spare --kills 1 --faults 0""",
+    ),
     "budget": Proof(
         "the same on rented machines: per_hour, total and the estimate hold",
         "tests.proofs.simulation --budget --kills --seeds 5000 --first SEED --workers N",

@@ -248,6 +248,26 @@ def test_the_tasks_are_skipped_if_the_setup_fails_everywhere_until_it_is_tried_a
     assert {*world.states.values()} == {"succeeded"}
 
 
+def test_a_failed_setup_is_no_failure_once_no_task_needs_it():
+    world = warm(sweep(1, retries=0))
+    world.exit("g-0")
+    world.change(sweep(2, retries=0))
+    world.exit(FIRST, code=1)
+
+    world.change(sweep(1, retries=0))
+
+    assert (world.status().finished, world.status().failure) == (True, None)
+
+
+def test_a_run_ends_if_its_tasks_name_a_service_that_is_skipped():
+    tasks = sweep(env={"DB": "address:db-0"})
+    world = World(job("data", restart="never"), service("db", after=("data",)), tasks)
+
+    world.exit("data-0", code=1)
+
+    assert (world.status().finished, world.live) == (True, frozenset())
+
+
 # -- changes and orders ---------------------------------------------------------------------------
 
 
@@ -451,6 +471,15 @@ def test_without_the_state_file_no_task_runs_before_the_old_machines_are_gone(th
     world.run(60)
     finish(world)
     assert not any(life.session.life.resumes for life in lives(world))
+
+
+def test_a_machine_that_is_ahead_of_the_state_file_is_replaced():
+    world = World(sweep(1))
+    world.provider.script.stop(FIRST).answer(msg.LifeEnd(7, msg.EndCause.EXIT, "", 0), effect=True)
+
+    finish(world)
+
+    assert (world.states, len(world.commands(FIRST))) == ({"g-0": "succeeded"}, 2)
 
 
 def test_a_trace_replays_to_the_same_state(tmp_path):

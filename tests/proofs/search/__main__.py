@@ -1,4 +1,4 @@
-"""Every state that one node or two nodes can reach.
+"""Every state that one node, two nodes or a small pool can reach.
 
     python -m tests.proofs.search one
     python -m tests.proofs.search job --faults 1 --kills 1
@@ -15,7 +15,14 @@ from loguru import logger
 from msgspec.structs import replace
 
 from tests.proofs.command_line import parser_of
-from tests.proofs.search.place import LIFECYCLES, one_node, one_with_lives, two_nodes
+from tests.proofs.search.place import (
+    LIFECYCLES,
+    POOLS,
+    one_node,
+    one_with_lives,
+    two_nodes,
+    with_a_pool,
+)
 from tests.proofs.search.search import Broken, Search
 from tests.proofs.search.ways import check_fairness, check_ways_home, from_ready, story
 
@@ -29,10 +36,10 @@ def main(words=None):
     faults = {"one": -1}.get(asked.what, 2) if asked.faults is None else asked.faults
     two, command = asked.what == "two", f"python -m tests.proofs.search {asked.what}"
     setting = two_nodes(faults, asked.in_flight) if two else one_node(faults)
-    if asked.what in LIFECYCLES:
+    if asked.what in LIFECYCLES | POOLS:
         if faults < 0:
             _parser().error(f"{asked.what} needs a bound: give --faults 0 or more")
-        setting = one_with_lives(asked.what, faults)
+        setting = (with_a_pool if asked.what in POOLS else one_with_lives)(asked.what, faults)
     if asked.kills:
         setting, command = replace(setting, kills=asked.kills), f"{command} --kills {asked.kills}"
     if asked.from_ready:
@@ -79,7 +86,7 @@ def report(found):
 def _parser():
     parser = parser_of(".search", __doc__)
     add = parser.add_argument
-    add("what", choices=("one", "two", *LIFECYCLES), help="how many nodes, or one with lives")
+    add("what", choices=("one", "two", *LIFECYCLES, *POOLS), help="nodes, one with lives, or reuse")
     add("--faults", type=int, help="the most faults, delays and changes of shape (2; one: any)")
     add("--in-flight", type=int, default=1, help="two: the provider's limit")
     add("--from-ready", action="store_true", help="begin with all nodes ready, and not with none")

@@ -23,7 +23,7 @@ from datetime import timedelta
 
 from cluster_reconciler import messages as msg
 from cluster_reconciler.decider import JobResult, ProgressWait, later
-from cluster_reconciler.decider.state import is_lost
+from cluster_reconciler.decider.state import is_lost, place_of
 from cluster_reconciler.executors.operations.ledger import OperationState
 from cluster_reconciler.executors.operations.session_context import SessionIds
 from tests.proofs.search.place import NOTHING, POLICY, SETTLE_TIME, Side, Thing
@@ -80,7 +80,7 @@ def deadlines(node):
         retry.next_effect_at,
         retry.restart_at,
         node.progress.deadline if node.progress else None,
-        node.cancel_deadline if _asks_session(node) else None,
+        node.cancel_deadline if _asks_session(node) or place_of(node) else None,
         later(node.ready_at, POLICY.stable_after) if unstable else None,
         node.life and node.life.next_at,
     )
@@ -179,13 +179,15 @@ def canonical(place, setting):
     things = {identity.attempt: thing for identity, thing in place.things}
     shape = setting.shapes[place.wanted]
     told += (max(place.faults_left + 1, 0), place.kills_left)
-    if setting.lifecycle is not None:
+    if setting.has_pool:
+        _add_pool(form, place)
+    elif setting.lifecycle is not None:
         told += (place.wanted, place.succeeded, place.forgot)
     if not place.nodes:
         told.append(bool(shape.nodes))
     for node_id, node in place.nodes:
         form.names = {}
-        told += (255, int(node_id[-1]), _wanted(place, shape.nodes.get(node_id), node))
+        told += (255, _name_of(node_id), _wanted(place, shape.nodes.get(node_id), node))
         form.life = node.life and node.life.number
         _add_node(form, node)
         if node.life is not None:
@@ -210,6 +212,27 @@ def canonical(place, setting):
         if attempt in sides:
             _add_side(form, sides[attempt], None)
     return bytes(told)
+
+
+def _name_of(node_id):
+    return int(node_id[-1]) + 2 * (".pool" in node_id)
+
+
+def _add_pool(form, place):
+    """Who is on which machine, in the state and in the world, and which task has waited longer."""
+    attempts = {name: node.attempt for name, node in place.nodes}
+
+    def attempt(one):
+        return one and 1 + 2 * _name_of(one.node) + (attempts.get(one.node) == one.attempt)
+
+    waiting = sorted((node.attempt, name) for name, node in place.nodes if ".pool" not in name)
+    form.told += (place.wanted, place.forgot, *(_name_of(name) for _, name in waiting), 253)
+    form.told += (*sorted(map(_name_of, place.succeeded or ())), 253)
+    for _, node in place.nodes:
+        held, leaves = place_of(node), bool(node.life and node.life.leaves)
+        form.told += (attempt(held) or 0, bool(held and held.spoiled) + 2 * leaves)
+    for identity, thing in place.things:
+        form.told += (attempt(identity), attempt(thing.on) or 0)
 
 
 def _wanted(place, spec, node):
@@ -409,4 +432,6 @@ def _add_result(form, result):
         said = said is not None
     elif field == "end":
         said = form.end(said)
+    elif field == "confirmed":
+        said += 2 * bool(result.outcome.spoiled)
     form.told += (251, number, said or 0)

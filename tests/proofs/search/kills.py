@@ -25,7 +25,7 @@ def restarts(rig, place):
             who, created(who, False).lease, digest=digest_of(nodes[who.node].record.desired)
         )
         for who, thing in things
-        if thing.machines
+        if thing.machines and thing.on is None
     )
     ways = [("with its file", stored, listed), ("with its file and an empty listing", stored, ())]
     if not any(thing.late for _, thing in things):

@@ -38,9 +38,9 @@ def judged(setting, place, to):
         forgot = Forgot.AND_A_FAULT
     for identity, thing in before.items():
         if thing.machines and not (identity in after and after[identity].machines):
-            succeeded = succeeded and not _takes_it_along(place, to, identity, thing)
+            succeeded = succeeded and not takes_it_along(place, to, identity, thing)
     if place.forgot is Forgot.NOTHING and forgot is not Forgot.NOTHING:
-        succeeded = succeeded and any(_has_succeeded(setting, t) for t in after.values())
+        succeeded = succeeded and any(has_succeeded(setting, t) for t in after.values())
     for identity, thing in after.items():
         record, earlier = thing.record, before[identity].record if identity in before else None
         if record is None or record.is_setup or record == earlier:
@@ -49,19 +49,19 @@ def judged(setting, place, to):
         repeats = is_new and succeeded and forgot is not Forgot.AND_A_FAULT
         assert not repeats, f"{identity.node} repeats a success"
         is_wanted = wanted is not None and wanted.boot.start_swactor_command == record.command
-        succeeded = succeeded or (is_wanted and _has_succeeded(setting, thing))
+        succeeded = succeeded or (is_wanted and has_succeeded(setting, thing))
     for _, node in to.nodes:
-        _check_node(setting, node, after)
+        check_node(setting, node, after)
     return replace(to, succeeded=succeeded, forgot=forgot)
 
 
-def _has_succeeded(setting, thing):
+def has_succeeded(setting, thing):
     record = thing.record
     is_over = record is not None and not record.is_setup and record.end is not None
     return is_over and record.end.is_success and setting.lifecycle.is_job
 
 
-def _takes_it_along(place, to, identity, thing):
+def takes_it_along(place, to, identity, thing):
     """Whether the machine goes with a success that nobody could read: it was removed, or its stop
     has failed for too long."""
     node = dict(place.nodes)[identity.node]
@@ -71,18 +71,25 @@ def _takes_it_along(place, to, identity, thing):
     return not destroys or node.cancel_failures > 0 or to.faults_left < place.faults_left
 
 
-def _check_node(setting, node, things):
+def check_node(setting, node, things):
     record, life = node.record, node.life
     thing = things.get(msg.AttemptIdentity(record.run_id, record.logical_node_id, node.attempt))
     if life is None or thing is None or not thing.machines:
         return  # Without a life it is a machine whose spec was lost with the file.
-    is_real = _has_succeeded(setting, thing) or not life.has_succeeded
+    is_real = has_succeeded(setting, thing) or not life.has_succeeded
     assert is_real, f"{record.logical_node_id} is said to have succeeded, and has not"
-    destroys = node.pending is not None and node.pending.kind is msg.OperationKind.DESTROY_LEASE
-    if destroys and thing.owes and lifecycle_of(node).outputs:
-        # A start that was given up may still come, if no stop has got through to forbid it.
-        is_named = type(life.fetch) is msg.NotFetched or node.cancel_failures > 0
-        assert is_named, f"{record.logical_node_id} goes with outputs that nobody has missed"
+    if is_destroying(node) and thing.owes and lifecycle_of(node).outputs:
+        assert is_missed(node), f"{record.logical_node_id} goes with outputs that nobody has missed"
+
+
+def is_destroying(node):
+    return node.pending is not None and node.pending.kind is msg.OperationKind.DESTROY_LEASE
+
+
+def is_missed(node):
+    """Whether its outputs are named as lost. Or a start that was given up may still come, because no
+    stop has got through to forbid it."""
+    return (node.life and type(node.life.fetch) is msg.NotFetched) or node.cancel_failures > 0
 
 
 def is_at_rest(setting, place):

@@ -11,7 +11,7 @@ from cluster_reconciler.decider import ClusterState, expire, is_converged, recon
 from cluster_reconciler.decider.state import is_live
 from cluster_reconciler.executors.operations.ledger import OperationState
 from cluster_reconciler.messages import BootstrapStage
-from tests.proofs.search import lives, records
+from tests.proofs.search import lives, pools, records
 from tests.proofs.search.canonical import moments, windows
 from tests.proofs.search.kills import restarts
 from tests.proofs.search.place import NOTHING, POLICY, Place
@@ -39,7 +39,8 @@ def moves(rig, place):
     """Raises AssertionError when an invariant is broken as real code runs."""
     if rig.setting.lifecycle is None:
         return _moves(rig, place)
-    return (replace(m, to=lives.judged(rig.setting, place, m.to)) for m in _moves(rig, place))
+    judged = pools.judged if rig.setting.has_pool else lives.judged
+    return (replace(m, to=judged(rig.setting, place, m.to)) for m in _moves(rig, place))
 
 
 def _moves(rig, place):
@@ -54,7 +55,7 @@ def _moves(rig, place):
                 to = replace(place, wanted=wanted)
                 rig.go_on(place, to)
                 yield Move(f"{name} is desired", _fault(to))
-    if place.faults_left and place.kills_left:
+    if place.kills_left and (place.faults_left or rig.setting.has_pool):
         for by, to in restarts(rig, place):
             _check_kept(rig, place, to)
             yield Move(by, to)
@@ -220,7 +221,7 @@ def _things(place, identity, thing):
             f"{identity.node}: the {thing.late} that was given up has its effect now",
             _with_thing(place, identity, after),
         )
-    if thing.machines and place.faults_left:
+    if thing.machines and place.faults_left and thing.on is None:
         to = _fault(_with_thing(place, identity, removed(thing)))
         yield Move(f"{identity.node}: somebody removes the machine", to)
 
@@ -299,11 +300,12 @@ def _time(rig, place, *, idle):
 
 def friendly_move(rig, place, hanging=None):
     """What happens next without faults. `hanging`: no call of this node returns."""
-    every = moves(rig, replace(place, faults_left=0 if hanging is None else 1))
+    every = moves(rig, replace(place, faults_left=0 if hanging is None else 1, kills_left=0))
     usual = (m for m in every if not hanging or (m.friendly, m.node) != (ANSWERED_WELL, hanging))
     best = min(usual, key=lambda move: move.friendly, default=None)
     assert best is not None and best.friendly != NEVER, "nothing friendly happens any more"
-    return replace(best, to=replace(best.to, faults_left=place.faults_left))
+    to = replace(best.to, faults_left=place.faults_left, kills_left=place.kills_left)
+    return replace(best, to=to)
 
 
 def is_home(rig, place):
@@ -311,6 +313,9 @@ def is_home(rig, place):
     state = ClusterState(0, place.next_attempt, dict(place.nodes))
     desired = rig.setting.shapes[place.wanted]
     busy = place.unread or any(side.running or side.waiting for side in place.sides)
+    if rig.setting.has_pool:
+        is_over = not busy and pools.is_home(rig.setting, place)
+        return is_over and not reconcile(state, desired, place.now).actions
     if busy or not is_converged(state, desired):
         return False
     if rig.setting.lifecycle is not None and not lives.is_at_rest(rig.setting, place):

@@ -98,6 +98,8 @@ class Thing(Struct, frozen=True, gc=False):
     owes: bool = False
     """It has outputs that are not fetched."""
     late_spec: BootstrapSessionSpec | None = None
+    on: AttemptIdentity | None = None
+    """It is no machine, but a task's place on this one."""
 
 
 NOTHING = Thing()
@@ -124,8 +126,8 @@ class Place(Struct, frozen=True, gc=False):
     faults_left: int = -1
     """How many faults may still happen; below 0: any number."""
     kills_left: int = 0
-    succeeded: bool = False
-    """The wanted job has succeeded, and must not run again."""
+    succeeded: bool | frozenset[str] = False
+    """The wanted job has succeeded, and must not run again. With a pool: which tasks have."""
     forgot: Forgot = Forgot.NOTHING
 
 
@@ -139,6 +141,11 @@ class Setting(Struct, frozen=True):
     kills: int = 0
     """How often the reconciler may be killed, as long as a fault may happen."""
     lifecycle: Lifecycle | None = None
+
+    @property
+    def has_pool(self):
+        """Then a kill may also come when no fault may."""
+        return self.lifecycle is not None and self.lifecycle.reuse
 
 
 LIFECYCLES = {
@@ -161,6 +168,16 @@ def one_node(faults=-1):
 def one_with_lives(name, faults):
     """Spec B is another command for the same machine. Lives are numbered, so faults need a bound."""
     return Setting(_shapes(1, 64, LIFECYCLES[name]), faults, lifecycle=LIFECYCLES[name])
+
+
+POOLS = {"pool": ("g.pool-1",), "spare": ("g-1",), "pools": ()}
+"""What is stopped of two tasks and two machines: two tasks for one machine, one for two, or all."""
+
+
+def with_a_pool(name, faults):
+    lifecycle = replace(LIFECYCLES["job"], reuse=True)
+    shapes = (replace(one.shape, stopped=POOLS[name]) for one in _shapes(2, 64, lifecycle))
+    return Setting(tuple(map(expand_shape, shapes)), faults, lifecycle=lifecycle)
 
 
 def two_nodes(faults, in_flight):

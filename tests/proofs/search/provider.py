@@ -8,7 +8,7 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.provider import MachineSpoiled, ProviderError
 from tests.kits.decider.decider_words import ENDPOINT
 from tests.proofs.search import records
 from tests.proofs.search.place import NOTHING, SETTLE_TIME, Thing
@@ -19,6 +19,7 @@ UNSEEN = "not visible yet"
 NOT_YET = "not yet"
 UNFINISHED = "unfinished"
 GIVEN_UP = "the outputs cannot be had"
+SPOILED = "the place is spoiled"
 WRONG = "a wrong value is answered"
 REFUSED = "refused"
 COME_LATER = "refused, come much later"
@@ -42,6 +43,7 @@ _ERRORS = {
     # Longer than `cancel_timeout`: a cancel must not wait for it.
     COME_LATER: lambda: ProviderError(REFUSED, retry_after=timedelta(seconds=6)),
     ENDS: lambda: ProviderError(ENDS, msg.Disposition.ATTEMPT_ENDING),
+    SPOILED: lambda: MachineSpoiled(SPOILED),
     LOST: lambda: TimeoutError(LOST),
     LATE: lambda: TimeoutError(LATE),
     DIES: lambda: ThreadKilled(DIES),
@@ -73,6 +75,9 @@ class SearchProvider:
         fate = self._call("create_lease", identity, acts=(GOOD, NO_ENDPOINT), late="create")
         return "a wrong value" if fate == WRONG else created(identity, fate == GOOD)
 
+    def lend(self, identity, place):
+        """The look-up makes the place, and the task's lease says where."""
+
     def find_lease(self, identity):
         fate = self._call("find_lease", identity)
         seen = self.thing(identity).machines > 0 and fate != UNSEEN
@@ -80,6 +85,8 @@ class SearchProvider:
 
     def lookup_endpoint(self, identity, lease):
         fate = self._call("lookup_endpoint", identity)
+        if (machine := _lender(identity, lease)) and self.thing(machine).machines:
+            self.things.setdefault(identity, Thing(machines=1, on=machine))
         if fate == UNSEEN or self.thing(identity).machines == 0:
             return msg.LeaseAbsent()
         return msg.EndpointLookup(None if fate == NOT_YET else ENDPOINT)
@@ -109,6 +116,10 @@ class SearchProvider:
 
     def fetch_outputs(self, identity, lease, paths, folder):
         fate = self._call("fetch_outputs", identity, (GOOD,))
+        if fate == GOOD:  # A machine and the place on it have one folder.
+            self.things |= {
+                n: replace(t, owes=False) for n, t in self.things.items() if t.on == identity
+            }
         return {UNFINISHED: msg.Fetching(), GIVEN_UP: msg.NotFetched(fate)}.get(
             fate, msg.Fetched(1)
         )
@@ -186,7 +197,8 @@ def fates_of(call, thing, *, acted, visible):
         case "fetch_outputs":
             return (GOOD, UNFINISHED, GIVEN_UP, REFUSED, DIES)
         case "destroy_lease":
-            return (GOOD, *(() if acted else (UNFINISHED,)), REFUSED, DIES)
+            undone = () if acted else (UNFINISHED, SPOILED) if thing.on else (UNFINISHED,)
+            return (GOOD, *undone, REFUSED, DIES)
         case "cancel_bootstrap":
             return (GOOD, REFUSED, COME_LATER, DIES)
         case "accept_convergence":
@@ -194,6 +206,13 @@ def fates_of(call, thing, *, acted, visible):
     unseen = (UNSEEN,) if there and not visible else ()
     partly = {"lookup_endpoint": (NOT_YET,), "find_lease": (NO_ENDPOINT,)}.get(call, ())
     return (GOOD, *unseen, *(partly if there else ()), REFUSED, ENDS, DIES)
+
+
+def _lender(task, lease):
+    """The attempt on whose machine the lease is a place; None: it is a machine."""
+    machine, is_place, _ = lease.lease_id.partition("#")
+    node, _, attempt = machine.partition("/")
+    return replace(task, node=node, attempt=int(attempt)) if is_place else None
 
 
 def created(identity, with_endpoint):

@@ -157,6 +157,8 @@ class Search:
     def _check(self, place):
         state = ClusterState(0, place.next_attempt, dict(place.nodes))
         live = {identity for identity, thing in place.things if thing.machines}
+        if place.forgot:  # Of a task's place only its machine can be found.
+            live -= {identity for identity, thing in place.things if thing.on}
         doubles = {identity for identity, thing in place.things if thing.doubled}
         check_world(state, self.setting.shapes[place.wanted], live, doubles)
         gone = NodeStage.DESTROYED

@@ -23,6 +23,7 @@ from tests.proofs.command_line import parser_of
 from tests.proofs.simulation.acts import ACTS
 from tests.proofs.simulation.budget import LAWS, Rented, draw_rented
 from tests.proofs.simulation.faults import every_kind
+from tests.proofs.simulation.jobs import pools
 from tests.proofs.simulation.jobs import world as jobs_world
 from tests.proofs.simulation.jobs.schedule import KINDS, Scenario, draw_jobs
 from tests.proofs.simulation.kills import KILL, with_kills
@@ -39,7 +40,9 @@ FAILURES_SHOWN = 5
 
 def main(arguments=None):
     asked = _parser().parse_args(arguments)
-    asked.jobs |= asked.budget or asked.nights
+    asked.jobs |= asked.budget or asked.nights or asked.pools
+    if asked.pools and asked.nights:
+        _parser().error("the machines of --nights take no turns; leave out --pools")
     logger.disable("cluster_reconciler")  # Thousands of scripted failures, each with a traceback.
     modes = [Mode(asked.mode)] if asked.mode else [Mode.LIVENESS] if asked.jobs else list(Mode)
     if asked.seed is not None:
@@ -79,6 +82,7 @@ def _parser():
     add("--jobs", action="store_true", help="groups with a lifecycle; by default in liveness mode")
     add("--budget", action="store_true", help="as --jobs, on rented machines under a budget")
     add("--nights", action="store_true", help="as --jobs, with long absences and checkpoints")
+    add("--pools", action="store_true", help="as --jobs or --budget, and tasks reuse machines")
     add("--workers", type=number, default=1, help="processes (1)")
     add("--mode", choices=list(Mode), help="one mode only")
     add("--digest", action="store_true", help="and print one fingerprint of all traces")
@@ -100,17 +104,15 @@ def _live(asked, keep, seed_and_mode):
     if not asked.jobs:
         life = draw(seed, asked.nodes)
     else:
-        life = (draw_rented if asked.budget else draw_night if asked.nights else draw_jobs)(seed)
+        drawn = draw_rented if asked.budget else draw_night if asked.nights else draw_jobs
+        life = pools.draw_pooled(seed, drawn) if asked.pools else drawn(seed)
         life = replace(life, traced=life.traced and not asked.digest)  # A cluster has one sink.
     return run(with_kills(life) if asked.kills else life, mode, digest=asked.digest, **options)
 
 
 def _report(asked, outcomes, keep=None):
-    totals, begun, interrupted = (
-        Totals(jobs=asked.jobs, laws=LAWS if asked.budget else SEEN if asked.nights else ()),
-        time.monotonic(),
-        False,
-    )
+    laws = LAWS * asked.budget + (*SEEN,) * asked.nights + pools.SEEN * asked.pools
+    totals, begun, interrupted = Totals(jobs=asked.jobs, laws=laws), time.monotonic(), False
     try:
         for outcome in outcomes:
             totals.add(outcome)
@@ -188,6 +190,7 @@ def replay_command(outcome, keep=None, nodes=None):
     size += {Scenario: " --jobs", Rented: " --budget", Night: " --nights"}.get(
         type(outcome.life), ""
     )
+    size += " --pools" * (isinstance(outcome.life, Scenario) and outcome.life.is_pooled)
     size += " --kills" * any(move.kind == KILL for move in outcome.life.moves)
     kept = f" --keep '{','.join(keep)}'" if keep is not None else ""
     return f"{COMMAND} --seed {outcome.life.seed}{size} --mode {outcome.mode}{kept}"

@@ -10,6 +10,7 @@ from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.decider.folding.observe import refusal
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.state import ATTEMPT_ID_MAX
+from cluster_reconciler.messages.pools import is_pool
 from tests.kits.driver.planning_counts import planning_of
 from tests.proofs.simulation.healthy import Healthy
 from tests.proofs.simulation.world import LAST_MOMENT
@@ -114,6 +115,8 @@ class Oracle:
         # Without its timer a driver waits for the safety tick; at the end of time it never rests.
         excused = world.wake_lost or now >= LAST_MOMENT
         shown = {node.node for node in cluster.status().nodes}
+        gone = (n for n, node in nodes.items() if node.record.stage is msg.NodeStage.DESTROYED)
+        shown |= {name for name in gone if is_pool(nodes[name].record.desired)}
         assert shown >= set(nodes), f"status shows only {sorted(shown)}"
         wanted = cluster.desired.groups
         assert not (world.drained and wanted), f"drained, and {wanted} are desired"

@@ -107,7 +107,7 @@ class StoredWorld(SimulatedWorld):
         leases = tuple(
             ListedLease(lease.identity, lease.facts, digest=digest_of(lease.spec))
             for lease in provider.world.leases
-            if how == "true" and provider._shows(lease)
+            if how == "true" and provider._shows(lease) and lease.machine is None
         )
         return first_state.Listing(None if how == "fails" else leases, UNATTENDED)
 

@@ -1,4 +1,4 @@
-"""The four laws of jobs, judged by what really happens on the machines.
+"""The laws of jobs and pools, judged by what really happens on the machines.
 
 They also read what the user has asked for and was told, and the state files that were written. Of
 the driver's plans they take only the moment at which a life or an attempt was decided: a change
@@ -50,6 +50,8 @@ class Laws:
         """Machines of which a lost or old state file hides the spec, the command or the end."""
         self._unnumbered = set()
         """Machines that were stopped before they could tell which life the lost file had."""
+        self.lost_places = set()
+        """Those that a lost or old file does not name.  Only their machines can be found."""
         self._places = {}
         """By attempt: the `parallel` under which it began."""
         self.wants(shape)
@@ -57,25 +59,40 @@ class Laws:
     # -- the user ---------------------------------------------------------------------------------
 
     def wants(self, shape):
-        specs, groups = shape.expand(), {group.group_id: group for group in shape.groups}
+        specs, groups = shape.expand(), {group.group_id: group for group in shape.with_pools()}
+        changed = {group_of(node) for node in specs.keys() - self._specs.keys()}
+        linked = {
+            n for n, old in self._groups.items() if n in groups and groups[n].after != old.after
+        }
         for node, old in self._specs.items():
             new = specs.get(node)
             stays = new is not None and change_between(old, new) in _GOES_ON
             if stays and _is_gang(new.boot):
                 stays = groups[new.group_id].count == self._groups[new.group_id].count
             self._wishes[node] += not stays
+            changed |= {new.group_id} if new is not None and not stays else set()
         self._specs, self._groups = specs, groups
+        self._overtake(changed, linked)
+
+    def _overtake(self, changed, linked=()):
+        """New work for these groups is a wish for the jobs after them too, and so is a new link."""
+        for name, group in self._groups.items():  # Each comes after those that it names.
+            if name in linked or changed & {*group.after}:
+                changed = changed | {name}
+                self._wishes.update(node for node in self._specs if group_of(node) == name)
 
     def ordered(self, order, done):
         """`done`: the nodes that are shown as succeeded. Only `restart` concerns them too."""
-        for name in order.names if order.verb in ("restart", "rerun", "update") else ():
+        for name in order.names if order.verb in ("restart", "rerun", "update", "start") else ():
             group = name if name in self._groups else group_of(name)
             members = {node for node, spec in self._specs.items() if spec.group_id == group}
             if name != group and not (members and _is_gang(self._groups[group].boot)):
                 members &= {name}
             elif members and _is_gang(self._groups[group].boot) and members - done:
                 done = set()
-            self._wishes.update(members if order.verb == "restart" else members - done)
+            members = members if order.verb == "restart" else members - done
+            self._wishes.update(members if order.verb != "start" else ())
+            self._overtake({group} if members else set())
 
     def planned(self, plan):
         for action in plan.actions:
@@ -98,11 +115,20 @@ class Laws:
     def forgotten(self, stored):
         """The next process gets this old file, or none. The machines are all the evidence left."""
         entries = {e.attempt: e for e in (*stored.attempts, *stored.resting)} if stored else {}
-        for lease in self._world.provider.world.leases:
+        leases = self._world.provider.world.leases
+        for lease in (lease for lease in leases if lease.machine is None):
             identity, spec = lease.identity, self._specs.get(lease.identity.node)
             fits = spec is not None and digest_of(spec) == digest_of(lease.spec)
             if not fits and identity.attempt not in entries:
                 self._strangers.add(identity)
+        for lease in (lease for lease in leases if lease.machine):
+            entry = entries.get(lease.identity.attempt)
+            if entry is None or entry.life.place is None:
+                self.lost_places.add(lease.identity)
+                machine = self._world.machine(lease.machine)
+                # An old file that has the machine says that it is free, or has another task.
+                if machine in self._strangers or machine.attempt in entries:
+                    self._strangers.add(lease.identity)
         for entry in entries.values():
             identity = msg.AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
             latest = self._world.provider.lives._latest.get(identity)
@@ -119,7 +145,7 @@ class Laws:
             if life is not None and _has_success(entries.get(life.identity.attempt), life):
                 continue
             is_only = life is not None and [i for i in live if i.node == node] == [life.identity]
-            if stored is not None or not is_only:
+            if stored is not None or not is_only or life.identity in self.lost_places:
                 self._wishes[node] += 1
             elif node in self._successes:
                 self._successes[node].is_stored = False
@@ -134,6 +160,7 @@ class Laws:
             lease.identity
             for lease in self._world.provider.world.leases
             if lease.spec.group_id == spec.group_id and lease.spec.boot.lifecycle is not None
+            if lease.machine is None
         ]
         limit = self._places.get(max(one.attempt for one in held))
         if limit is not None:
@@ -143,6 +170,8 @@ class Laws:
 
     def began(self, life):
         identity, boot = life.identity, life.session.boot
+        if boot.lifecycle.reuse:
+            self._check_is_alone(life)
         if life.session.life.is_setup:
             return
         if boot.lifecycle.outputs:
@@ -151,6 +180,16 @@ class Laws:
             self._check_epoch(life)
         if success := self._successes.get(identity.node):
             self._check_repeat(life, success)
+
+    def enters(self, task, others):
+        self.seen["law: a turn"] += 1
+        if others and not self._excused(others[0] in self._strangers):
+            self.broken.append(f"two tasks share a folder: {_named([task, *others])}")
+
+    def goes_along(self, task):
+        """Its machine is destroyed while it has its place."""
+        self.seen["law: a machine goes with a place"] += 1
+        self.destroyed(task)
 
     def ended(self, life):
         session = life.session
@@ -187,6 +226,17 @@ class Laws:
     def _check_is_real(self, node):
         if node not in self._has_succeeded:
             self.broken.append(f"{node} is said to have succeeded, and its command never has")
+
+    def _check_is_alone(self, life):
+        provider, identity = self._world.provider, life.identity
+        if life.session.life.is_setup:
+            others, what = provider.users_of(identity), "runs its setup in the folder of"
+        else:
+            places = (one.identity for one in provider.world.leases if one.machine)
+            others, what = [one for one in places if one.node == identity.node], "runs again beside"
+        others = set(others) - {identity}
+        if others and not self._excused(others <= self._strangers):
+            self.broken.append(f"{_named([identity])} {what} {_named(others)}")
 
     def _check_repeat(self, life, success):
         node, whole = life.identity.node, [success]

@@ -70,6 +70,9 @@ def _unfinished(world):
     for group in groups:
         named = {group_of(node) for _, node in references_in(group.boot.env)}
         is_skipped = bool(hopeless & {*group.after, *named})
+        machines = world.wanted.members[group.pool.group_id] if group.pool else ()
+        if machines and all(name in nodes and nodes[name].result == "failed" for name in machines):
+            is_skipped = True
         words = {f"{group.group_id}-{index}" for index in range(group.count)}
         words = {name: state_word(nodes[name]) if name in nodes else "" for name in words}
         if is_skipped or "failed" in words.values():

@@ -6,7 +6,7 @@ from tests.proofs.simulation.oracle import Oracle
 
 
 class JobsOracle(Oracle):
-    """With `plans_alone` the four laws are still judged, and the decider's invariants are not."""
+    """With `plans_alone` the laws are still judged, and the decider's invariants are not."""
 
     def __init__(self, world, *, plans_alone=False):
         super().__init__(world, plans_alone=plans_alone)

@@ -4,6 +4,7 @@ from collections import Counter
 from functools import partial
 
 from cluster_reconciler import messages as msg
+from cluster_reconciler.executors.provider import MachineSpoiled, ProviderError
 from cluster_reconciler.executors.providers.memory_world import CallKind, MemoryLives
 from cluster_reconciler.messages.money import IS_FREE
 from tests.proofs.simulation import faults
@@ -22,6 +23,8 @@ CALL_FAULTS = {
 }
 FOR_LONG = {"fails for long": 900.0, "stalls": 2.0}
 """Seconds for which all such calls of the attempt go the same way."""
+FLAWS = {"spoiled": MachineSpoiled, "stuck": ProviderError}
+"""What the removal of a place raises for as long as its machine exists."""
 
 ENDS = {
     "succeeds at once": (0.0, msg.EndCause.EXIT, 0),
@@ -65,13 +68,37 @@ class WatchedLives(MemoryLives):
 class JobsProvider(SimulatedProvider):
     def __init__(self, draw, now, world):
         super().__init__(draw, now, world)
+        self._simulated, self._flaws = world, {}
         self._laws, self._is_shared = world.laws, world.life.seed % 2 == 0
+        self.world.enter = partial(self._enter, right=self.world.enter)
         self.script = JobsScript(world, self)
         self.lives = WatchedLives(now, self.world, world)
 
     def remove(self, identity):
-        self._laws.vanished(identity)
+        for one in {identity, *self.users_of(identity)}:
+            self._laws.vanished(one)
         return super().remove(identity)
+
+    def users_of(self, identity):
+        """Its machine's own attempt, and the task that has its place there."""
+        machines = {one.machine or one.facts.lease_id for one in self.world.leases_of(identity)}
+        leases = self.world.leases
+        return [one.identity for one in leases if (one.machine or one.facts.lease_id) in machines]
+
+    def _enter(self, task, place, right):
+        """As on a real machine, the second task is refused.  The laws ask how it came there."""
+        there = [one.identity for one in self.world.leases if one.machine == place.lease_id]
+        if task not in there:
+            self._laws.enters(task, there)
+            world = self._simulated
+            name, rate = (
+                world._name("place", task.node, task.attempt),
+                2 * world.life.rates["fates"],
+            )
+            self._flaws[task] = world.faults.decide(name, "place", rate, tuple(FLAWS))
+        if there and task not in there:
+            raise ProviderError("another task has its files there", msg.Disposition.ATTEMPT_ENDING)
+        right(task, place)
 
     def _make(self, identity, spec):
         created = super()._make(identity, spec)
@@ -83,10 +110,16 @@ class JobsProvider(SimulatedProvider):
     def _play(self, kind, identity, argument, effect):
         def watched():
             if kind is CallKind.DESTROY_LEASE and identity in self.world.live:
+                if flaw := self._flaws.get(identity):
+                    raise FLAWS[flaw](flaw)
+                if self.world.leases_of(identity)[0].machine is None:
+                    for task in set(self.users_of(identity)) - {identity}:
+                        self._laws.goes_along(task)
                 self._laws.destroyed(identity)
             answer = effect()
             if kind is CallKind.FETCH_OUTPUTS:
-                self._laws.fetched(identity)
+                for one in self.users_of(identity):  # They have one folder.
+                    self._laws.fetched(one)
             return answer
 
         return super()._play(kind, identity, argument, watched)

@@ -32,6 +32,7 @@ RATES = ("calls", "fates", "replies", "news", "submissions", "listings")
 class Scenario(Life, frozen=True):
     traced: bool = False
     """Each process writes a trace, which must replay."""
+    is_pooled: bool = False
 
 
 def draw_jobs(seed):

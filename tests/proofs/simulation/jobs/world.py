@@ -117,6 +117,7 @@ class JobsWorld(StoredWorld):
         self.laws.wants(shape)
         if file in ("stale", "lost"):
             self.laws.forgotten(stored)
+            self.excused |= self.laws.lost_places
         first = first_state.first_state(stored, listings, shape, refused=stored is None)
         self.check_trace()
         self._start_process(first.shape, first)
