@@ -186,10 +186,11 @@ class Laws:
         if others and not self._excused(others[0] in self._strangers):
             self.broken.append(f"two tasks share a folder: {_named([task, *others])}")
 
-    def goes_along(self, task):
-        """Its machine is destroyed while it has its place."""
+    def goes_along(self, task, machine):
+        """Its machine is destroyed while it has its place. If no file names the task, the loss of
+        its outputs is told of the machine."""
         self.seen["law: a machine goes with a place"] += 1
-        self.destroyed(task)
+        self.destroyed(task, machine if task in self.lost_places else task)
 
     def ended(self, life):
         session = life.session
@@ -210,11 +211,12 @@ class Laws:
     def stopped_unnumbered(self, identity):
         self._unnumbered.add(identity)
 
-    def destroyed(self, identity):
+    def destroyed(self, identity, named=None):
         self.seen["law: a destroy"] += 1
         if identity not in self._owing or self._excused(identity in self._strangers):
             return
-        told = (event for event in self._world.cluster.events if event.attempt == identity.attempt)
+        attempt = (named or identity).attempt
+        told = (event for event in self._world.cluster.events if event.attempt == attempt)
         if not any(NAMED_AS_LOST in event.text for event in told):
             self.broken.append(f"{_named([identity])} goes with outputs that nobody has missed")
 

@@ -77,6 +77,8 @@ class JobsProvider(SimulatedProvider):
     def remove(self, identity):
         for one in {identity, *self.users_of(identity)}:
             self._laws.vanished(one)
+            if one != identity:  # Only a listing tells of it.
+                self._simulated.swarm.members.pop(one, None)
         return super().remove(identity)
 
     def users_of(self, identity):
@@ -114,7 +116,7 @@ class JobsProvider(SimulatedProvider):
                     raise FLAWS[flaw](flaw)
                 if self.world.leases_of(identity)[0].machine is None:
                     for task in set(self.users_of(identity)) - {identity}:
-                        self._laws.goes_along(task)
+                        self._laws.goes_along(task, identity)
                 self._laws.destroyed(identity)
             answer = effect()
             if kind is CallKind.FETCH_OUTPUTS:
