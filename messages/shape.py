@@ -189,7 +189,8 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
         provider gives them the same timers.  Even an empty setup brings the files there."""
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
-        job = replace(job, setup=job.setup or "true", restart_on="same-machine")
+        # The default's own object: msgspec omits it by identity, and traces sum what it writes.
+        job = replace(job, setup=job.setup or "true", restart_on=type(job)().restart_on)
         own = replace(self, group_id=pool_of(self.group_id), count=self.at_once)
         return replace(own, boot=replace(self.boot, lifecycle=job), matrix=(), after=())
 
