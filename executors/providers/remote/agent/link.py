@@ -6,6 +6,7 @@ Both sides count silence as a break.  A break says nothing about the nodes: thei
 
 import asyncio
 import itertools
+import json
 import os
 import threading
 from collections.abc import Callable
@@ -355,7 +356,7 @@ class Link:
             for line in lines:
                 # Login scripts print too.
                 with suppress(msgspec.MsgspecError, LookupError, TypeError, ValueError):
-                    self._take(msgspec.json.decode(line))
+                    self._take(decoded(line))
             if self.up.is_set():
                 self._unanswered = 0
             else:
@@ -394,6 +395,16 @@ _WORK = {
     **dict.fromkeys(("stop", "remove"), "the command cannot be stopped"),
     "renew": "its timer cannot be renewed",
 }
+
+
+def decoded(line: bytes) -> Message:
+    """A line of the agent.  Bytes of a file's name that are no UTF-8 become `?`: msgspec refuses
+    them, here and in the store, and a dropped answer is awaited for ever.  Raises ValueError."""
+    try:
+        return msgspec.json.decode(line, type=Message)
+    except msgspec.DecodeError:
+        text = json.dumps(json.loads(line), ensure_ascii=False)
+        return msgspec.json.decode(text.encode(errors="replace"), type=Message)
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:

@@ -1,0 +1,12 @@
+"""What the link makes of the agent's lines."""
+
+import os
+
+from cluster_reconciler.executors.node.keeper.logs import encoded
+from cluster_reconciler.executors.providers.remote.agent.link import decoded
+
+
+def test_an_answer_that_names_a_file_in_latin_1_arrives():
+    line = encoded({"id": 1, "lost": [os.fsdecode(b"caf\xe9.txt"), "é😀"]})
+
+    assert decoded(line) == {"id": 1, "lost": ["caf?.txt", "é😀"]}
