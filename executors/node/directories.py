@@ -256,22 +256,22 @@ class NodeDirectories:
         folder, work = self.folder(name), self.work(machine_of(name))
         answer: dict[str, Any] = {}
 
-        def take(path: str) -> None:
-            full = os.path.join(work, path)
-            if "kept" in answer:
-                os.makedirs(
-                    os.path.dirname(kept := os.path.join(answer["kept"], path)), exist_ok=True
-                )
-                os.rename(full, kept)
+        def take(paths: list[str]) -> None:
+            if keep and paths and is_worth_keeping(folder, work, self.folder(KEPT)):
+                answer["kept"] = self._keep(name, os.mkdir)
             else:
-                (_remove_tree if is_folder(full) else os.unlink)(full)
+                answer["lost"] = left_behind(folder, work)
+            for path in paths:
+                full = os.path.join(work, path)
+                if "kept" in answer:
+                    kept = os.path.join(answer["kept"], path)
+                    os.makedirs(os.path.dirname(kept), exist_ok=True)
+                    os.rename(full, kept)
+                else:
+                    (_remove_tree if is_folder(full) else os.unlink)(full)
 
         if os.path.islink(self.work(name)):
             with self.in_use(name):
-                if keep and is_worth_keeping(folder, work, self.folder(KEPT)):
-                    answer["kept"] = self._keep(name, os.mkdir)
-                else:
-                    answer["lost"] = left_behind(folder, work)
                 end_turn(folder, take)
         with suppress(OSError):
             self._keep_logs(name)

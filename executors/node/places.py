@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 PLACE, SETUP_FILE = "task-", "setup.json"
 _CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
 """They describe the working folder, so they go with it from task to task."""
+_BYTECODE = "__pycache__"
 _FOLDER = [0, 0, 0]
 """The signature of any folder."""
 
@@ -65,15 +66,17 @@ def forget_setup(machine: str) -> None:
         os.unlink(f"{machine}/{SETUP_FILE}")
 
 
-def end_turn(folder: str, take: Callable[[str], None]) -> None:
+def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     """End this place's turn, and leave the working folder as the setup has left it.  `take` removes
-    the file or folder at a relative path.  Changed code is delivered again for the next task."""
+    the files and folders at relative paths.  Changed code is delivered again for the next task.
+    If that cannot succeed, nothing is taken: the files then go, or are kept, with the machine."""
     machine = os.path.dirname(folder)
     work, code = f"{machine}/work", _code_in(folder)
     if (listed := read_record(machine, SETUP_FILE).get("files")) is None:
         raise OSError("the list of the setup's files is lost")
-    seen = set()
-    for path, about in _walk(work, code):
+    seen: set[str] = set()
+    own = []
+    for path, about in _walk(work, code, seen.__contains__):
         if listed.get(path) == _signature(about) or (
             path in code and _is_as(code[path], about, work)
         ):
@@ -81,16 +84,21 @@ def end_turn(folder: str, take: Callable[[str], None]) -> None:
         elif listed.get(path):
             raise OSError(f"the task has changed {path}, which is the setup's")
         else:
-            take(path)
-    for path in sorted(path for path, left in listed.items() if left and path not in seen):
-        if listed[path] != _FOLDER:
-            raise OSError(f"the task has removed {path}, which is the setup's")
-        os.makedirs(f"{work}/{path}", exist_ok=True)
+            own.append(path)
+    removed = sorted(path for path, left in listed.items() if left and path not in seen)
+    if files := [path for path in removed if listed[path] != _FOLDER]:
+        raise OSError(f"the task has removed {files[0]}, which is the setup's")
     if lacking := sorted(code.keys() - seen - listed.keys()):
         # A delivery would undo what the setup has done to the code.
         if any(listed.get(path, _FOLDER) != _FOLDER for path in code):
             raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
         write_anew(f"{folder}/{CODE}.name", b"")
+    # Python would run the bytecode for the next task's module of the same size and second.
+    caches = {os.path.join(os.path.dirname(one), _BYTECODE) for one in own if one.endswith(".py")}
+    own += (one for one in caches - seen - {*own} if os.path.lexists(f"{work}/{one}"))
+    take(own)
+    for path in removed:
+        os.makedirs(f"{work}/{path}", exist_ok=True)
     _copy_records(folder, machine)
     os.unlink(f"{folder}/work")
 
@@ -99,7 +107,7 @@ def _left_by_setup(machine: str) -> dict[str, list[int] | None]:
     """None stands for a file of the code that it has removed."""
     work, code = f"{machine}/work", _code_in(machine)
     listed: dict[str, list[int] | None] = dict.fromkeys(code)
-    for path, about in _walk(work, code):
+    for path, about in _walk(work, code, bool):
         listed[path] = _signature(about)
         if path in code and not stat.S_ISDIR(about.st_mode) and _is_as(code[path], about, work):
             del listed[path]
@@ -107,16 +115,16 @@ def _left_by_setup(machine: str) -> dict[str, list[int] | None]:
 
 
 def _walk(
-    work: str, code: dict[str, Entry], above: str = ""
+    work: str, code: dict[str, Entry], enters: Callable[[str], bool], above: str = ""
 ) -> Iterator[tuple[str, os.stat_result]]:
-    """A folder comes before its content, and may be removed meanwhile.  The bytecode of installed
+    """A folder comes first, and then its content if it `enters` it.  The bytecode of installed
     libraries is left out: it is nobody's work, and each task would compile it again."""
     for name in os.listdir(f"{work}/{above}"):
-        if name == "__pycache__" and above and above[:-1] not in code:
+        if name == _BYTECODE and above and above[:-1] not in code:
             continue
         yield (path := above + name), (about := os.lstat(f"{work}/{path}"))
-        if stat.S_ISDIR(about.st_mode) and os.path.lexists(f"{work}/{path}"):
-            yield from _walk(work, code, f"{path}/")
+        if stat.S_ISDIR(about.st_mode) and enters(path):
+            yield from _walk(work, code, enters, f"{path}/")
 
 
 def _signature(about: os.stat_result) -> list[int]:

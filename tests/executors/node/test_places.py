@@ -62,6 +62,7 @@ def files_in(folder):
         "rm link; ln -s env/lib/a.py link",
         "rm src/train.py; mkdir src/train.py; echo x >src/train.py/file",
         "mkdir __pycache__ src/__pycache__; echo x | tee __pycache__/a >src/__pycache__/a",
+        "mkdir env/__pycache__; echo x | tee env/made.py >env/__pycache__/made.pyc",
         "touch -d 2001-01-01 env/lock",
     ],
 )
@@ -157,3 +158,15 @@ def test_a_host_keeps_them_also_if_the_whole_directory_is_removed(tmp_path):
     kept = machine.directories.remove("m")["kept"]
 
     assert files_in(kept)["model"] == "weights\n"
+
+
+def test_the_outputs_of_a_task_that_spoils_its_machine_are_kept_in_one_folder(tmp_path):
+    machine = Machine(tmp_path)
+    machine.begin(1, "echo weights >model; rm env/lib/a.py", outputs=["model"])
+    with pytest.raises(OSError, match="has removed"):
+        machine.end(1, keep=True)
+
+    kept = machine.directories.remove("m")["kept"]
+
+    assert files_in(kept)["model"] == "weights\n"
+    assert [*machine.directories.kept()] == [kept]
