@@ -449,7 +449,7 @@ class Node:
         root = link.machine.get("root", f"{link.settings.state_dir or 'STATE_DIR'}/host-*")
         return NotFetched(
             f"{no_answer(link)}; look there in {root}/{self.name}/work, "
-            f"or later in {root}/{KEPT}/{self.name}"
+            f"or later in {root}/{KEPT}/{machine_of(self.name)}"
         )
 
     async def note_fetched(self, paths: Sequence[str]) -> None:
