@@ -33,6 +33,7 @@ from cluster_reconciler.messages import (
     OrderNodes,
 )
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.pools import is_pool
 
 LOOK_S = 0.5
 ANSWER_S = 30.0
@@ -109,7 +110,7 @@ class HostDrain:
     def evict(self, hosts: Collection[str]) -> None:
         """Take all nodes off these hosts at once, also jobs.  Their outputs are fetched."""
         with self._lock:
-            self._evict({*product(self._fleets, hosts)}, only_jobs=False)
+            self._evict({*product(self._fleets, hosts)}, lambda _: True)
 
     def _run(self, closed: threading.Event) -> None:
         while not closed.wait(LOOK_S):
@@ -126,9 +127,9 @@ class HostDrain:
         self._tell(Asked(message, question))
         question.result(ANSWER_S)
 
-    def _evict(self, hosts: Collection[HostKey], *, only_jobs: bool) -> None:
+    def _evict(self, hosts: Collection[HostKey], goes: Callable[[ManagedNode], bool]) -> None:
         nodes = self._nodes_on(hosts, self._state()) if hosts else {}
-        going = (name for name, node in nodes.items() if _is_job(node) or not only_jobs)
+        going = (name for name, node in nodes.items() if goes(node))
         if (names := tuple(sorted(going))) and not self._driver.draining:
             self._ask(OrderNodes("evict", names))
 
@@ -157,7 +158,9 @@ class HostDrain:
         }
         if not (removed or drained or self._driver.desired.shape.restart_lives):
             return {}
-        self._evict(removed, only_jobs=True)
+        self._evict(removed, _is_job)
+        # It waits for the end of its present task, and would otherwise take all the others too.
+        self._evict(drained, lambda node: is_pool(node.record.desired))
         state = self._state()
         asked = moving(state, self._driver.desired.shape)
         there = self._nodes_on(removed | drained, state).items()

@@ -209,3 +209,17 @@ def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
     with pytest.raises(RequestRefused, match="h9"):
         connect().resume_hosts("h9")
     assert_clean(hosts)
+
+
+@pytest.mark.proof
+def test_a_drained_host_takes_no_further_task_of_a_pool(user, lab):
+    tasks = {"count": 2, "parallel": 1, "reuse": True, "command": JOB, "restart": "never"}
+    hosts = up(user, lab, 2, {"job": tasks | {"outputs": ["model"]}})
+    wait_until(lambda: [*hosts[0].home.glob("**/model")], "it has begun")
+    connect().drain_hosts("h0", wait=False)
+
+    (hosts[0].home / "end").touch()
+
+    wait_until(lambda: [*hosts[1].home.glob("**/model")], "the second task runs elsewhere")
+    assert (user.folder / "outputs/job-0/model").read_text() == "half\n"
+    assert hosts[0].places() == []
