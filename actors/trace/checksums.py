@@ -41,6 +41,7 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     StartBootstrap,
 )
+from cluster_reconciler.messages.pools import Place
 
 _encode_into: Callable[[object, bytearray], None] = msgspec.msgpack.Encoder(
     order="deterministic"
@@ -128,7 +129,7 @@ class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
     spec: Struct
     adopt_only: bool
     price_max: float | None = None
-    place: object = None
+    place: Place | None = None
 
 
 def _effect_sum(effect: PlannedEffect) -> int:
