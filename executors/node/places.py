@@ -53,7 +53,7 @@ def begin_turn(folder: str) -> None:
             raise OSError(f"another task has its files in {machine}")
         return
     if not read_record(machine, SETUP_FILE):
-        write_anew(f"{machine}/{SETUP_FILE}", encoded({"files": _left_by_setup(machine)}))
+        write_anew(f"{machine}/{SETUP_FILE}", encoded(_left_by_setup(machine)))
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)
     _copy_records(machine, folder)
@@ -72,8 +72,9 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     If that cannot succeed, nothing is taken: the files then go, or are kept, with the machine."""
     machine = os.path.dirname(folder)
     work, code = f"{machine}/work", _code_in(folder)
-    if (listed := read_record(machine, SETUP_FILE).get("files")) is None:
+    if not (left_by_setup := read_record(machine, SETUP_FILE)):
         raise OSError("the list of the setup's files is lost")
+    listed, modes = left_by_setup["files"], left_by_setup["modes"]
     seen: set[str] = set()
     own = []
     for path, about in _walk(work, code, seen.__contains__):
@@ -81,6 +82,8 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
             path in code and _is_as(code[path], about, work)
         ):
             seen.add(path)
+            if stat.S_ISDIR(about.st_mode) and modes.get(path, about.st_mode) != about.st_mode:
+                os.chmod(f"{work}/{path}", stat.S_IMODE(modes[path]))
         elif listed.get(path):
             raise OSError(f"the task has changed {path}, which is the setup's")
         else:
@@ -103,15 +106,19 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
     os.unlink(f"{folder}/work")
 
 
-def _left_by_setup(machine: str) -> dict[str, list[int] | None]:
-    """None stands for a file of the code that it has removed."""
+def _left_by_setup(machine: str) -> dict[str, object]:
+    """The signatures of its `files`, with None for a file of the code that it has removed, and the
+    `modes` of its folders."""
     work, code = f"{machine}/work", _code_in(machine)
     listed: dict[str, list[int] | None] = dict.fromkeys(code)
+    modes = {}
     for path, about in _walk(work, code, bool):
         listed[path] = _signature(about)
-        if path in code and not stat.S_ISDIR(about.st_mode) and _is_as(code[path], about, work):
+        if stat.S_ISDIR(about.st_mode):
+            modes[path] = about.st_mode
+        elif path in code and _is_as(code[path], about, work):
             del listed[path]
-    return listed
+    return {"files": listed, "modes": modes}
 
 
 def _walk(

@@ -88,6 +88,16 @@ def test_a_link_that_the_task_has_made_is_not_followed(tmp_path):
     assert not os.path.lexists(machine.work / "data")
 
 
+def test_a_folder_gets_its_mode_back(tmp_path):
+    machine = Machine(tmp_path)
+    before = (machine.work / "env/lib").stat().st_mode
+    machine.begin(1, "touch env/lib/new; chmod 500 env/lib")
+
+    machine.end(1)
+
+    assert (machine.work / "env/lib").stat().st_mode == before
+
+
 def test_the_bytecode_of_libraries_stays(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "mkdir env/lib/__pycache__; echo compiled >env/lib/__pycache__/a.pyc")
