@@ -248,8 +248,12 @@ class MachinesProvider:
         """See `Provider`."""
         machine, lease_id = self._places.of(identity, lease.lease_id)
         answer = self._source.lookup_endpoint(machine, lease_id)
-        if machine != identity and type(answer) is EndpointLookup and answer.endpoint:
+        if machine == identity or type(answer) is not EndpointLookup:
+            return answer
+        if answer.endpoint is not None:
             return answer if self._runner.enter(machine) else EndpointLookup()
+        if (node := self._node(identity)) is not None:
+            node.refuse_if_silent()
         return answer
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:

@@ -63,6 +63,7 @@ from cluster_reconciler.executors.providers.remote.agent.withheld_keys import Wi
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
+    Disposition,
     EndCause,
     Lifecycle,
     LifeEnd,
@@ -239,6 +240,13 @@ class Node:
         self._amended = self._untold = None
         # Not unused: a start that the machine refuses has to cost a try, or it would never end.
         self._is_unused, self._takes_over = False, self._is_inherited
+
+    def refuse_if_silent(self) -> None:
+        """For a task that has not begun.  It is better off on another machine."""
+        link = self.link
+        is_late = monotonic() > link.down_since + link.settings.lost_after
+        if is_late and not (link.up.is_set() or self._may_run):
+            raise ProviderError(no_answer(link), Disposition.ATTEMPT_ENDING)
 
     async def enter(self) -> None:
         """Make the place of its task, unless that exists."""
