@@ -122,6 +122,7 @@ class RunService:
             file = start = run.to_finish()
             self.phase.advance(Phase.SEALED)
             self._keep_results(self.outcome.recover(run.folder))
+            run.replace_lost_store()
             self._say("a new reconciler carries out `down`")
             self._down()
         elif settings.once and run.record is not None and run.record.background:

@@ -108,6 +108,44 @@ def test_down_fetches_the_outputs_of_a_running_task_before_its_machine_goes(proj
     assert (models(project), project.fake.existing()) == (["worker-0\n"], [])
 
 
+@pytest.mark.parametrize(
+    ("keys", "node"),
+    [
+        pytest.param(TWO.replace("reuse = true", ""), "worker-0", marks=slow),
+        pytest.param(TWO, "worker.pool-0", marks=proof),
+    ],
+    ids=["own machine", "pool"],
+)
+def test_down_without_the_state_file_still_fetches_the_outputs(project, keys, node):
+    project.write(keys + FIRST_WAITS, f"unattended = 'finish'\n{BUDGET}")
+    project.up()
+    project.until(lambda: "| began" in project.said(), "the first task runs")
+    project.kill()
+    next(project.folder.parent.glob("state/**/store.json")).unlink()
+
+    project.run("down")
+
+    assert (project.folder / "outputs" / node / "model").read_text() == "worker-0\n"
+    assert project.fake.existing() == []
+
+
+@proof
+def test_a_task_does_not_wait_long_for_an_idle_machine_that_has_gone_silent(project):
+    keys = f"{TWO}retries = 0\nidle_timeout = '10m'\ncommand = 'echo done >model'"
+    project.write(keys, BUDGET, "lost_after = '2s'")
+    project.run("up", "-d", "--keep")
+    try:
+        project.run("wait")
+        project.fake._remove(project.fake.running()[0])  # It stays in the listing.
+
+        project.run("restart", "worker-1")
+
+        assert project.run("wait")[0] == 0
+    finally:
+        project.run("down")
+    assert (len(project.fake.rentals), project.fake.existing()) == (2, [])
+
+
 @proof
 def test_a_task_that_changes_a_file_of_the_setup_costs_its_machine(project):
     project.write(

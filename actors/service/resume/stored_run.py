@@ -34,7 +34,7 @@ from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.service.resume.earlier_run import stored_in
 from cluster_reconciler.actors.service.resume.lost_results import restore_results
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.actors.store.file import RunStore, Stored, version_of
 from cluster_reconciler.executors.durations import FINISH, Unattended, format_duration
 from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.providers import ssh_agents
@@ -86,6 +86,18 @@ class StoredRun:
         # The old address may be in use, and no node needs it.
         loaded = replace(loaded, shape=shape, swarm=type(loaded.swarm)())
         return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
+
+    def replace_lost_store(self) -> None:
+        """Before the end of the run.  Its machines are found without a store, but only their specs
+        say which outputs must be fetched before they go."""
+        last = run_identity.stored_file(self.record) if self.record else None
+        if last is None or stored_in(self.folder) is not None:
+            return
+        store = RunStore(self.folder.store)
+        with suppress(OSError):  # The cluster reports the disk.
+            with suppress(FileNotFoundError):
+                store.move_to(store.place_aside())
+            store.write(Stored(_as_shown(last.shape, self.folder.last_status())))
 
     def to_start(
         self,
