@@ -18,6 +18,7 @@ from tests.kits.clouds import vast_kit
 from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
 from tests.kits.docker import engines
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers import kubernetes_cluster
 from tests.kits.schedulers.fixtures import no_settings_of_the_user
 from tests.kits.schedulers.slurm_cluster import Slurm
@@ -89,7 +90,7 @@ def slurm(folder):
     with Slurm(folder) as cluster:
         yield Site(
             "kind = 'slurm'",
-            lambda: [*cluster.jobs(), *cluster.home.glob("**/cr-*")],
+            lambda: [*cluster.jobs(), *paths_under(cluster.home, "cr-*")],
             cluster.environment,
         )
 

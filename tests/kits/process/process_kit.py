@@ -48,6 +48,12 @@ def wait_until(holds, what, seconds=DEADLINE_S):
         time.sleep(min(0.005 + waited / 10, 0.05))  # Many conditions read all of /proc.
 
 
+def paths_under(folder, name):
+    """As `folder.rglob(name)`, which in Python 3.11 fails if a folder is removed meanwhile."""
+    found = (Path(top, one) for top, folders, files in os.walk(folder) for one in folders + files)
+    return [path for path in found if path.match(name)]
+
+
 def command_line(pid):
     try:
         return Path(f"/proc/{pid}/cmdline").read_text().strip("\0").replace("\0", " ")

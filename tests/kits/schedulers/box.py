@@ -146,7 +146,10 @@ class Box(ExitStack):
         self._outer.stdin.flush()
 
     def signal(self, name, number=signal.SIGKILL):
-        self.run("sh", "-c", f"kill -{int(number)} $(cat {INSIDE}/{name}.pid)")
+        """Ends a server, and waits for that: it holds its port until its last thread is gone."""
+        pid = int((self.folder / f"{name}.pid").read_text())
+        self.run("sh", "-c", f"kill -{int(number)} {pid}")
+        self.until(lambda: not self.run("ls", "-d", f"/proc/{pid}", check=False))
 
     def words(self, *, user=False):
         """What runs the words that follow inside, as root or as `USER`."""

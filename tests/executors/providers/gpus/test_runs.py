@@ -23,6 +23,7 @@ from cluster_reconciler.executors.providers.gpus import waiting_line
 from cluster_reconciler.executors.providers.remote.agent import link
 from tests.kits.docker.engines import IMAGE, until
 from tests.kits.gpus.kit import Machine, on_hosts
+from tests.kits.process.process_kit import paths_under
 from tests.proofs.gpus import compete, kill
 
 pytestmark = pytest.mark.slow
@@ -221,7 +222,7 @@ def test_a_stream_of_jobs_on_a_host_lets_a_large_node_of_its_run_through(bench, 
     with Cluster.start(ClusterShape(1, groups=[small]), providers=[provider]) as cluster:
         until((bench.shared / "began").exists)
         cluster.update_desired(ClusterShape(1, groups=[small, large]))
-        until(lambda: len([*bench.home.rglob("*.next")]) == 4)
+        until(lambda: len(paths_under(bench.home, "*.next")) == 4)
 
         cluster.update_desired(ClusterShape(1, groups=[replace(small, count=14), large]))
 

@@ -8,7 +8,7 @@ from cluster_reconciler.actors.control.api.host_reports import HostView
 from cluster_reconciler.actors.control.client import hosts as control
 from cluster_reconciler.executors.fleet import HostGpu
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import wait_until
+from tests.kits.process.process_kit import paths_under, wait_until
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands
 
@@ -199,7 +199,7 @@ def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch)
 def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
     job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
     hosts = up(user, lab, 2, {"job": job})
-    wait_until(lambda: [*hosts[0].home.glob("**/model")], "it has begun")
+    wait_until(lambda: paths_under(hosts[0].home, "model"), "it has begun")
     (hosts[1].home / "end").touch()
 
     assert "h0 is empty" in user("hosts drain --force h0")
@@ -215,11 +215,11 @@ def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
 def test_a_drained_host_takes_no_further_task_of_a_pool(user, lab):
     tasks = {"count": 2, "parallel": 1, "reuse": True, "command": JOB, "restart": "never"}
     hosts = up(user, lab, 2, {"job": tasks | {"outputs": ["model"]}})
-    wait_until(lambda: [*hosts[0].home.glob("**/model")], "it has begun")
+    wait_until(lambda: paths_under(hosts[0].home, "model"), "it has begun")
     connect().drain_hosts("h0", wait=False)
 
     (hosts[0].home / "end").touch()
 
-    wait_until(lambda: [*hosts[1].home.glob("**/model")], "the second task runs elsewhere")
+    wait_until(lambda: paths_under(hosts[1].home, "model"), "the second task runs elsewhere")
     assert (user.folder / "outputs/job-0/model").read_text() == "half\n"
     assert hosts[0].places() == []

@@ -14,7 +14,7 @@ from cluster_reconciler.executors.providers.gpus.sites import Surveys
 from cluster_reconciler.executors.providers.ssh.provider import those_that_fit
 from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import wait_until
+from tests.kits.process.process_kit import paths_under, wait_until
 from tests.kits.ssh.outage_kit import workers, write_project
 from tests.kits.ssh.ssh_kit import await_commands
 
@@ -31,7 +31,10 @@ def remove_host(user, name):
 
 
 def starts(host):
-    return [path.read_text().split() for path in host.home.glob("**/starts")]
+    try:
+        return [path.read_text().split() for path in paths_under(host.home, "starts")]
+    except FileNotFoundError:  # The node's folder is being removed.
+        return None
 
 
 @pytest.mark.parametrize(
