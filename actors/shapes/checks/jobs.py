@@ -221,8 +221,9 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
     """A value in the setup is refused on every kind, so that a trial run here shows it."""
-    setup, names = group.of_lifecycle("setup") or "", group.matrix[0] if group.matrix else ()
-    if name := next((n for n in names if re.search(rf"\$\{{?{re.escape(n)}\b", setup)), None):
+    used = re.findall(r"\$\{?(\w+)", group.of_lifecycle("setup") or "")
+    names = {name for row in group.matrix for name in row}
+    if name := next((name for name in used if name in names), None):
         cause = f"with reuse, one setup serves many tasks, so it gets no ${name} from matrix"
         remedy = "move that step into the command, or remove reuse"
         document.conflict(place_of(document, path, "setup"), cause, remedy)

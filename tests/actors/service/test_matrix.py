@@ -154,6 +154,17 @@ def test_an_applied_grid_keeps_its_tasks_through_a_kill(user, loses_store):
     assert starts() == [*("aabbcd" if loses_store else "abcd")]
 
 
+def test_a_sweep_for_rented_machines_can_be_tried_locally_with_the_same_options(user):
+    Path("score").write_text("""echo '{"loss": '$x'}' > score.json""")
+    options = "--copy . --summary score.json --parallel 1 --reuse --idle-timeout 1h"
+
+    told = user(f"run --name trial --matrix x=2,1 {options} -- sh score")
+
+    assert "reuse has no effect on kind process" in told
+    rows = user.json("results trial --sort loss")["rows"]
+    assert [(row["x"], row["loss"]) for row in rows] == [("1", 1), ("2", 2)]
+
+
 def test_values_of_a_command_stay_text(user):
     values = "--matrix 'x=a b,$(touch run),env:HOME' --matrix y=1"
     Path("show").write_text('printf "%s|" "$@" >> seen$CLUSTER_RECONCILER_INDEX')

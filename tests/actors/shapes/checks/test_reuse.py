@@ -1,0 +1,39 @@
+"""Which groups cannot have `reuse` or `idle_timeout`, and where they have no effect."""
+
+import pytest
+
+from cluster_reconciler import load_shape
+from cluster_reconciler.actors.shapes.faults import ShapeFileError
+
+JOB = 'command = "train"\nrestart = "never"'
+REUSED = f"{JOB}\nreuse = true"
+
+
+def write(tmp_path, keys):
+    (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\n{keys}\n")
+    return str(file)
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        (f"{JOB}\ncount = 2\nidle_timeout = '5m'", "only a group with reuse has idle machines"),
+        (f"{REUSED}\ncount = 2\ntogether = true", "the members of a gang do not take turns"),
+        ("command = 'serve'\ncount = 2\nreuse = true", "a service never leaves its machine"),
+        (f"{REUSED}\nsetup = 'get $a'\nmatrix = {{ a = [1, 2] }}", "gets no $a from matrix"),
+        (f"{REUSED}\nsetup = 'get ${{b}}'\nmatrix = [{{ a = 1 }}, {{ b = 3 }}]", "gets no $b from"),
+    ],
+)
+def test_a_group_that_cannot_share_machines_is_refused(tmp_path, keys, cause):
+    with pytest.raises(ShapeFileError) as refusal:
+        load_shape(write(tmp_path, keys))
+
+    assert cause in str(refusal.value)
+
+
+def test_a_setup_may_have_a_variable_that_only_begins_like_one_of_the_matrix(tmp_path):
+    keys = f"{REUSED}\nsetup = 'get $all'\nmatrix = {{ a = [1, 2] }}"
+
+    [group] = load_shape(write(tmp_path, keys)).shape.groups
+
+    assert group.boot.lifecycle.setup == "get $all"
