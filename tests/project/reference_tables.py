@@ -62,6 +62,8 @@ def type_of(name, key):
     form = key.types[0]
     if key.choices:
         return codes(f'"{choice}"' for choice in key.choices)
+    if name == "matrix":
+        return "table or list"
     if get_origin(form) is tuple:
         return "list or string" if str in key.types else "list"
     if form is str and int in key.types and name not in NEEDS_A_UNIT:
