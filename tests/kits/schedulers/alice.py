@@ -90,9 +90,9 @@ class Up:
 
 
 @contextmanager
-def alice_on(kind, folder):
+def alice_on(kind, folder, **options):
     """After a failure it shows the end of the log of `up`."""
-    with CLUSTERS[kind](folder) as cluster, Alice(cluster) as alice:
+    with CLUSTERS[kind](folder, **options) as cluster, Alice(cluster) as alice:
         try:
             yield alice
         except BaseException:

@@ -25,7 +25,21 @@ INSIDE = "/run/box"
 """Where `Box.folder` is."""
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _CGROUPS = Path("/sys/fs/cgroup")
+_UNSHARE = "unshare -mpuiC --fork --kill-child --mount-proc"
 
+_OWN_FOLDERS = """
+for folder in /tmp /dev/shm; do mount -t tmpfs -o mode=1777 none $folder; done
+for path in "$@"; do
+  [ -e "$path" ] || { mkdir -p "$path"; mount --bind "/run/kept$path" "$path"; }
+done
+mount -t tmpfs -o mode=755 none /sys/fs/cgroup
+for name in $CGROUPS; do
+  mkdir /sys/fs/cgroup/$name
+  mount -t cgroup -o ${name/systemd/none,name=systemd} none /sys/fs/cgroup/$name
+  for one in ${name//,/ }; do [ $one = $name ] || ln -s $name /sys/fs/cgroup/$one; done
+done
+for name in vm kernel fs; do mount --bind -o ro /proc/sys/$name /proc/sys/$name; done
+"""
 _SET_UP = f"""
 set -e
 hostname box
@@ -39,23 +53,45 @@ mkdir {INSIDE}
 mount --bind "$0" {INSIDE}
 for name in hosts resolv.conf passwd group; do mount --bind {INSIDE}/$name /etc/$name; done
 for path in "$@"; do mkdir -p "/run/kept$path"; mount --bind "$path" "/run/kept$path"; done
-for folder in /var/lib /var/log /home /root /sys/fs/cgroup; do
-  mount -t tmpfs -o mode=755 none $folder
-done
-for folder in /tmp /dev/shm; do mount -t tmpfs -o mode=1777 none $folder; done
-for path in "$@"; do mkdir -p "$path"; mount --bind "/run/kept$path" "$path"; done
+for folder in /var/lib /var/log /home /root; do mount -t tmpfs -o mode=755 none $folder; done
+{_OWN_FOLDERS}
 mkdir {HOME}
 mount --bind {INSIDE}/home {HOME}
-for name in $CGROUPS; do
-  mkdir /sys/fs/cgroup/$name
-  mount -t cgroup -o ${{name/systemd/none,name=systemd}} none /sys/fs/cgroup/$name
-  for one in ${{name//,/ }}; do [ $one = $name ] || ln -s $name /sys/fs/cgroup/$one; done
-done
-for name in vm kernel fs; do mount --bind -o ro /proc/sys/$name /proc/sys/$name; done
+[ -z "$OVER_USR" ] || mount -t overlay -o "lowerdir=$OVER_USR:/usr" none /usr
 mount --make-rshared /
 set +e
 echo ready
 while read -r line; do eval "$line" </dev/null & done
+"""
+_ENTER_HOST = f"""
+set -e
+export NAME=$1 SERVER=$3
+address=$2
+shift 3
+for group in $CGROUPS; do
+  own=/sys/fs/cgroup/$group/$NAME-$$
+  mkdir $own
+  [ $group != cpuset ] || for file in cpus mems; do cat $own/../cpuset.$file >$own/cpuset.$file; done
+  echo $$ >$own/cgroup.procs
+done
+if [ ! -e /run/netns/$NAME ]; then
+  ip netns add $NAME
+  ip link add $NAME master br0 type veth peer eth0 netns $NAME
+  ip -n $NAME address add $address/24 dev eth0
+  ip -n $NAME link set lo up
+  ip -n $NAME link set eth0 up
+fi
+ip link set $NAME up
+exec nsenter --net=/run/netns/$NAME {_UNSHARE} bash {INSIDE}/host.sh "$@"
+"""
+_HOST = f"""
+set -e
+hostname $NAME
+for folder in /var/lib /var/log; do mount -t tmpfs -o mode=755 none $folder; done
+{_OWN_FOLDERS}
+set +e
+bash -c "$SERVER" &
+while :; do sleep 1000 & wait $!; done
 """
 
 
@@ -69,9 +105,9 @@ def refused(what):
 
 class Box(ExitStack):
     """`folder` is `INSIDE` there, and `home` is `HOME`.  Of /tmp, /root and /home it sees only the
-    project, this Python and `shown`."""
+    project, this Python and `shown`.  The files in `over_usr` hide those in /usr."""
 
-    def __init__(self, folder, shown=()):
+    def __init__(self, folder, shown=(), over_usr=""):
         super().__init__()
         need("unshare", "nsenter", "ip", "bash")
         if not os.path.exists("/usr/bin/python3"):
@@ -79,33 +115,37 @@ class Box(ExitStack):
         self.folder, self.home = Path(folder), Path(folder) / "home"
         self.clients = self.folder / "clients"
         self._servers = []
+        shown = sys.base_prefix, Path(__file__).parents[3], sys.prefix, over_usr, *shown
+        self._shown = sorted(str(path) for path in shown if path)
         for one in (self.home, self.clients):
             one.mkdir(parents=True)
         self.folder.chmod(0o755)
         os.chown(self.home, UID, UID)
         self.write("hosts", f"127.0.0.1 localhost\n{ADDRESS} box\n")
         self.write("resolv.conf", "")
+        self.write("enter-host.sh", _ENTER_HOST)
+        self.write("host.sh", _HOST)
         self.write("group", f"{Path('/etc/group').read_text()}{USER}:x:{UID}:\n")
         users = Path("/etc/passwd").read_text()
         self.write("passwd", f"{users}{USER}:*:{UID}:{UID}::{HOME}:/bin/sh\n")
         with ExitStack() as undo:
             undo.callback(self.close)
-            self._open([sys.base_prefix, Path(__file__).parents[3], sys.prefix, *shown])
+            self._open(over_usr)
             undo.pop_all()
 
-    def _open(self, shown):
+    def _open(self, over_usr):
         try:
             groups = self._new_cgroups()
         except OSError as error:
             refused(f"no cgroup can be made: {error}")
         enter = "".join(f"echo $$ >{group}/cgroup.procs && " for group in groups.values())
-        unshare = "unshare -nmpuiC --fork --kill-child --mount-proc bash -c"
+        script = f'{enter}exec {_UNSHARE} -n bash -c "$@"'
+        env = {"PATH": PATH, "CGROUPS": " ".join(groups), "GOGC": GOGC, "OVER_USR": over_usr}
         self._outer = self.enter_context(
             subprocess.Popen(
-                ["sh", "-c", f'{enter}exec {unshare} "$@"', "sh", _SET_UP, self.folder, *shown],
+                ["sh", "-c", script, "sh", _SET_UP, self.folder, *self._shown],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                env={"PATH": PATH, "CGROUPS": " ".join(groups), "GOGC": GOGC}, cwd="/",
-                start_new_session=True,
+                env=env, cwd="/", start_new_session=True,
             )
         )  # fmt: skip
         if (said := self._outer.stdout.readline().strip()) != "ready":
@@ -144,6 +184,22 @@ class Box(ExitStack):
         note = f"echo $BASHPID >{INSIDE}/{name}.pid"
         self._outer.stdin.write(f"{note}; exec {' '.join(line.split())} &>>{INSIDE}/{name}.log\n")
         self._outer.stdin.flush()
+
+    def start_host(self, name, address, line):
+        """Starts a server on a further host, which shares `HOME` and /run with the box.  It has its
+        own network, processes, cgroups, /tmp and /var/lib.  `signal(name)` ends all its processes."""
+        words = "bash", f"{INSIDE}/enter-host.sh", name, address, line, *self._shown
+        self.start(name, shlex.join(map(str, words)))
+
+    def add_name(self, name, address):
+        with open(self.folder / "hosts", "a") as file:
+            file.write(f"{address} {name}\n")
+
+    def on_host(self, name, *words, **how):
+        """As `run`, as root on a further host."""
+        outer = (self.folder / f"{name}.pid").read_text().strip()
+        first = self.run("pgrep", "-P", outer).strip()
+        return self.run("nsenter", "-t", first, "-n", "-m", "-p", "-u", "-i", "env", *words, **how)
 
     def signal(self, name, number=signal.SIGKILL):
         """Ends a server, and waits for that: it holds its port until its last thread is gone."""

@@ -23,8 +23,10 @@ def no_settings_of_the_user(monkeypatch, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def running_slurm(tmp_path_factory):
-    with Slurm(tmp_path_factory.mktemp("slurm")) as cluster:
+def running_slurm(tmp_path_factory, request):
+    """A module can give arguments for it, as in `SLURM = {"hosts": 3}`."""
+    options = getattr(request.module, "SLURM", {})
+    with Slurm(tmp_path_factory.mktemp("slurm"), **options) as cluster:
         yield cluster
 
 
