@@ -27,6 +27,9 @@ _UNSET = (
     "|(CUDA|ROCR|HIP)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK"
 )
 """They would change what the commands do or print, or describe the job that we run in."""
+_BESIDE = "SLURM_EXTERNAL_LAUNCHER=1"
+"""Since Slurm 23.11, a step without this keeps the job's own `srun` waiting, despite `--overlap`.
+Older releases refuse the option, and ignore the variable."""
 _STEP = (
     "--overlap",
     "--nodes=1",
@@ -139,9 +142,8 @@ class Clients:
     def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
         """How these words, and those that are appended, run in a job."""
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
-        env = () if self._env == _ENV else self._env
         return CommandAddress(
-            (*env, "srun", f"--jobid={job}", *_STEP, *at_home, *words),
+            (*self._env, _BESIDE, "srun", f"--jobid={job}", *_STEP, *at_home, *words),
             host,
             name=f"job {job} on {host}",
             login=self.login,

@@ -160,6 +160,10 @@ def _obstacles(
     clients: Clients, topic: str, settings: Mapping[str, str], options: SlurmOptions
 ) -> Iterator[Finding]:
     place = f"partition {settings['PartitionName']}"
+    groups = settings.get("AllowGroups", "ALL")  # Since 23.02, Slurm does not refuse such a job.
+    if groups != "ALL" and {*groups.split(",")}.isdisjoint(clients.output("id", "-Gn").split()):
+        cause = f"{place} allows none of your Unix groups (AllowGroups={groups})"
+        yield Finding(topic, "error", cause, "change `partition`")
     for key, (ending, noun) in _KEYS.items():
         allowed, denied = settings.get(f"Allow{ending}", "ALL"), settings.get(f"Deny{ending}", "")
         if allowed == "ALL" and not denied:

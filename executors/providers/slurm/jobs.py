@@ -112,7 +112,7 @@ class Job(NamedTuple):
     end: str
     preempted_at: str
     restarts: str
-    wait_status: str
+    exit_code: str
     partitions: str
     submitted: str
     reason: str
@@ -139,9 +139,17 @@ class Job(NamedTuple):
         return self.state in _ENDS
 
     @property
+    def code_and_signal(self) -> tuple[int, int]:
+        """How its batch script has ended.  Slurm 23.02 and later print "1:0", others 256."""
+        if found := re.fullmatch(r"(\d+):(\d+)", self.exit_code):
+            return int(found[1]), int(found[2])
+        status = int(self.exit_code) if self.exit_code.isdecimal() else 0
+        return status >> 8 & 0xFF, status & 0x7F
+
+    @property
     def has_failed_silently(self) -> bool:
         """Whether Python has ended with an error that nobody has seen."""
-        return self.wait_status == str(1 << 8) and not self.note
+        return self.code_and_signal == (1, 0) and not self.note
 
     def machine(self, address: Address, misfit: str = "") -> Machine:
         """`address` is used if the job runs.  `misfit`: the exact cause, if that is known."""
@@ -180,7 +188,8 @@ class Job(NamedTuple):
         """Empty while it may still run."""
         state = self.state
         if state in {"COMPLETING", "STAGE_OUT"}:  # These hide the state in which it has ended.
-            state = _ENDS_BY_REASON.get(self.reason, "FAILED" if self.note else "CANCELLED")
+            reason = self.reason.partition(":")[0]  # As in "RaisedSignal:9(Killed)".
+            state = _ENDS_BY_REASON.get(reason, "FAILED" if self.note else "CANCELLED")
         if state == "CANCELLED" and self.preempted_at.isdecimal():
             state = "PREEMPTED"
         if state not in {"PREEMPTED", "NODE_FAIL"} and self.restarts != "0":
@@ -192,7 +201,7 @@ class Job(NamedTuple):
         return self._failure() if state == "FAILED" else f"{text} ({state})"
 
     def _failure(self) -> str:
-        code, signal = divmod(int(self.wait_status) if self.wait_status.isdecimal() else 0, 256)
+        code, signal = self.code_and_signal
         if said := "exit code 1" if self.has_failed_silently else self.note:
             advice = "; set `python` to a Python 3.8 or later of the compute nodes"
             return f"its batch script has failed on {self.host}: {said}{advice}"

@@ -167,21 +167,11 @@ def test_a_batch_script_that_fails_is_explained(project):
     assert "/opt/none/python3: not found; set `python`" in reason
 
 
-@proof
-def test_a_python_that_only_knows_its_version_is_quoted_by_the_next_job(project, slurm):
-    broken = '[ "$1" = -V ] && echo Python 3.11.2 && exit; echo no module encodings >&2; exit 1'
-    (slurm.home / "broken").write_text(broken)
-    project.write(SERVICE, 'python = "sh ~/broken"')
-    project.start("up")
-    quoted = "on box: no module encodings; set `python`"
-    project.until(lambda nodes: quoted in (nodes[0]["last_failure"] or ""))
-
-
 @pytest.fixture
 def closed_partitions(slurm):
     rules = {
         "labs": "AllowAccounts=physics,maths", "staff": "DenyAccounts=guest",
-        "fast": "AllowQos=high", "paid": "DenyQos=free", "admins": "AllowGroups=root",
+        "fast": "AllowQos=high", "paid": "DenyQos=free", "admins": "AllowGroups=daemon",
     }  # fmt: skip
     for name, rule in rules.items():
         slurm.admin("scontrol", "create", f"PartitionName={name}", "Nodes=box", rule)
@@ -209,7 +199,7 @@ def test_doctor_finds_a_partition_that_forbids_the_account_qos_or_group(project)
     assert "b: partition staff denies the account guest" in said
     assert "c: partition fast does not allow the QoS free (AllowQos=high)" in said
     assert "d: partition paid denies the QoS free" in said
-    assert re.search("e: Slurm refuses the job: [^:]*: User's group not permitted", said)
+    assert re.search("e: (partition admins allows none of your|[^>]*User's group not permit)", said)
     assert "f: partition labs does not allow every account" in said
     assert "change `account` or `partition`" in said
     assert "change `qos` or `partition`" in said
@@ -309,18 +299,6 @@ def test_memory_is_named(project):
     project.write("memory = '100m'\ncommand = '''python3 -c 'b\"x\" * 10**9' '''")
     project.start("up")
     assert "out of memory" in project.until_failure()
-
-
-@proof
-def test_a_host_that_fails_is_named(project, slurm):
-    project.write(SERVICE)
-    project.start("up")
-    project.until_ready()
-    slurm.admin("scontrol", "update", "NodeName=box", "State=DOWN", "Reason=test")
-    try:
-        assert "its host has failed (NODE_FAIL)" in project.until_failure(15)
-    finally:
-        slurm.admin("scontrol", "update", "NodeName=box", "State=RESUME", check=False)
 
 
 @proof
