@@ -29,6 +29,7 @@ from cluster_reconciler.executors.operations.provisioner import Provisioner
 from cluster_reconciler.executors.origins import Origin, Stamp
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
+from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.executors.redaction import secret_references as references
 from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.secret_words import (
@@ -263,6 +264,7 @@ class Provenance:
 
     def _origin(self, node: ManagedNode, life: Life, secrets: frozenset[str], id_: str) -> Origin:
         record, spec = node.record, node.record.desired
+        workdir = spec.shape.options.get("workdir", "").removesuffix(SAME_FOLDER)
 
         def shown(text: str, name: str = "") -> str:
             return references.mask(without_secrets(text, name), secrets)
@@ -287,7 +289,7 @@ class Provenance:
             inputs=lifecycle_of(node).inputs,
             count=life.size,
             values=spec.values,
-            source=spec.shape.options.get(COPY) or spec.shape.options.get("workdir", ""),
+            source=spec.shape.options.get(COPY) or workdir,
             code=code.fingerprint_in(life.code),
             commit=commit_of(life.code) if life.code else None,
         )

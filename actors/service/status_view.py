@@ -23,6 +23,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
     edits,
     scales,
 )
+from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import ClusterShape, Lifecycle
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
@@ -59,7 +60,7 @@ def view_of_run(
             lifecycle.outputs_to if lifecycle.outputs else None,
             lifecycle.outputs,
             lifecycle.restart_on,
-            g.shape.options.get("workdir") or None,
+            g.shape.options.get("workdir", "").removesuffix(SAME_FOLDER) or None,
             summary=lifecycle.summary or None,
         )
         for g in shape.groups

@@ -73,9 +73,10 @@ def all_group_keys() -> dict[str, Key]:
 
 
 def remote_group_keys() -> dict[str, Key]:
-    """Those of `all_group_keys` that make sense for nodes that are no processes of this machine."""
+    """Those of `all_group_keys` that make sense for nodes on any other machine."""
     remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
-    return {name: key for kind in remote for name, key in kind.group_keys.items()}
+    keys = {name: key for kind in remote for name, key in kind.group_keys.items()}
+    return {name: key for name, key in keys.items() if name != "workdir"}
 
 
 def for_kind(key: str) -> str | None:

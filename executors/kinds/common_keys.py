@@ -1,4 +1,4 @@
-"""The keys `copy` and `gpu`, which mean the same on every built-in kind."""
+"""The keys `copy`, `workdir` and `gpu`, which mean the same on every kind that has them."""
 
 import os
 import re
@@ -13,7 +13,9 @@ from cluster_reconciler.executors.kinds.key import (
     as_text,
     check_text,
 )
-from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.kinds.kind import GroupTable, Values, refuse_both
+from cluster_reconciler.executors.kinds.paths import HOME, full_path, is_rooted
+from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.executors.providers.gpus.key import EXPECTED, parse_gpu
 from cluster_reconciler.executors.text import quoted
 
@@ -37,6 +39,51 @@ class CopyKeys(TypedDict, total=False):
             check=check_folder,
         ),
     ]
+
+
+def _check_if_relative(findings: Findings, place: Path, path: str) -> None:
+    if not is_rooted(path):
+        check_folder(findings, place, path)
+
+
+def _path_on_hosts(file: str, path: str) -> str:
+    if is_rooted(path):
+        return os.path.normpath(HOME.sub("~/", path))
+    return os.path.normpath(full_path(file, path)) + SAME_FOLDER
+
+
+class WorkdirKeys(TypedDict, total=False):
+    """For the kinds whose hosts may have the user's folder.  That of local nodes is released with
+    another form in the spec."""
+
+    workdir: Annotated[
+        PathText | None,
+        Key(
+            "An existing folder on the hosts, in which the commands of all nodes start.  For a "
+            "relative path they must share that folder with this machine.  Not with `copy`.",
+            to="shape.options.workdir",
+            check=_check_if_relative,
+            completes=_path_on_hosts,
+        ),
+    ]
+
+
+def check_workdir(
+    findings: Findings, place: Path, group: GroupTable, settings: Values, *, is_remote: bool = True
+) -> None:
+    """For `Kind.check_group`."""
+    if not (workdir := group.option("workdir", settings)):
+        return
+    at = (*place, "workdir") if "workdir" in group.short else place
+    if group.option("copy", settings):
+        cause = "workdir runs the nodes in the folder itself, and copy gives each its own"
+        refuse_both(findings, place, group, ("workdir", "copy"), cause)
+    if is_remote and group.of_lifecycle("inputs"):
+        cause = "nothing is copied into a workdir on other machines, so inputs cannot arrive"
+        findings.conflict(at, cause, "put the data or a link to it there, and remove inputs")
+    if (login := settings.get("login")) and not is_rooted(workdir):
+        cause = f"{quoted(workdir)} is a folder of this machine, but the jobs run behind {login}"
+        findings.conflict(at, cause, 'write its path there, such as "~/project", or use copy')
 
 
 def _expected_gpu(value: str | int) -> str | None:

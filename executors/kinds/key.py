@@ -85,6 +85,8 @@ class Key(Struct, frozen=True):
     reads: Callable[[str, str], str] | None = None
     """For a key that names a file.  Given the shape file and the value, returns what the spec has
     in its place, so that an edit of that file is a change of the group."""
+    completes: Callable[[str, str], str] | None = None
+    """Given the shape file and the value, returns the value that the spec has."""
 
     # Only for settings of a provider:
     required: tuple[str, str] | None = None

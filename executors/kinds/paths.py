@@ -12,6 +12,11 @@ def full_path(file: str, path: str) -> str:
     return os.path.join(folder, os.path.expanduser(HOME.sub("~/", path)))
 
 
+def is_rooted(path: str) -> bool:
+    """Whether it does not begin at the folder of the file."""
+    return path.startswith(("/", "~")) or bool(HOME.match(path))
+
+
 def full_mount(file: str, text: str) -> str:
     """Make a source that begins with `.` or `~` absolute.  Other relative ones are volumes."""
     source, colon, rest = text.partition(":")

@@ -39,7 +39,7 @@ class _PlugIn(login.MachinesKind):
         **login.CloudKind.group_keys,
     }
     # It may make a built-in provider.  `copy` is a released key here, whose digests must stay.
-    opt_in = tuple(sorted({*OF_SSH, *OF_DOCKER} - {"copy"}))
+    opt_in = tuple(sorted({*OF_SSH, *OF_DOCKER} - {"copy", "workdir"}))
     unread = None
 
     def make(self, request: Request) -> Provider:

@@ -7,14 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from cluster_reconciler.executors.kinds import common_keys
 from cluster_reconciler.executors.kinds.key import Findings, Key, Path, PathText, declared
-from cluster_reconciler.executors.kinds.kind import (
-    GroupTable,
-    Kind,
-    Request,
-    Values,
-    check_address,
-    refuse_both,
-)
+from cluster_reconciler.executors.kinds.kind import GroupTable, Kind, Request, Values, check_address
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS
 
 if TYPE_CHECKING:
@@ -87,10 +80,7 @@ class _Process(Kind):
     def check_group(
         self, findings: Findings, place: Path, group: GroupTable, settings: Values
     ) -> None:
-        given = {**settings, **group.shape.options, **group.short}
-        if given.get("copy") and given.get("workdir"):
-            cause = "workdir runs the nodes in the folder itself, and copy gives each its own"
-            refuse_both(findings, place, group, ("workdir", "copy"), cause)
+        common_keys.check_workdir(findings, place, group, settings, is_remote=False)
 
     def local_address(self, settings: Values) -> str:
         return str(settings.get("address", "127.0.0.1"))

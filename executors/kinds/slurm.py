@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
-from cluster_reconciler.executors.kinds import login
+from cluster_reconciler.executors.kinds import common_keys, login
 from cluster_reconciler.executors.kinds.key import (
     OPTION,
     Findings,
@@ -17,6 +17,7 @@ from cluster_reconciler.executors.kinds.key import (
 )
 from cluster_reconciler.executors.kinds.kind import GroupTable, Request, Values
 from cluster_reconciler.executors.provider import Provider
+from cluster_reconciler.executors.providers.common.options import OF_REMOTE
 from cluster_reconciler.executors.providers.slurm import request as asked
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.uncoded import split_cause
@@ -46,7 +47,7 @@ def _check(findings: Findings, place: Path, value: object) -> None:
 _option = partial(Key, to=OPTION, check=_check)
 
 
-class GroupKeys(login.SchedulerKeys, total=False):
+class GroupKeys(login.SchedulerKeys, common_keys.WorkdirKeys, total=False):
     """The keys that this kind adds to a group."""
 
     partition: Annotated[str | None, _option("One partition, or several with commas.")]
@@ -80,6 +81,7 @@ def _text(name: str, group: GroupTable, settings: Values) -> str:
 class _Slurm(login.SchedulerKind):
     settings = declared(_Settings) | login.SchedulerKind.settings
     group_keys = declared(GroupKeys)
+    opt_in = OF_REMOTE
     variables = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
     unread = "a slurm provider does not read this; ask for it with an option in sbatch"
 
@@ -91,6 +93,10 @@ class _Slurm(login.SchedulerKind):
     def check_group(
         self, findings: Findings, place: Path, group: GroupTable, settings: Values
     ) -> None:
+        common_keys.check_workdir(findings, place, group, settings)
+        if re.search(r"(^|\s)--ch(d|di|dir)=", _text("sbatch", group, settings)):
+            text = "--chdir in sbatch does not choose the folder in which the command runs"
+            findings.caution(place, f'{text}; write workdir = "FOLDER" in its place')
         options = {name: _text(name, group, settings) for name in ("gpu", "memory", "sbatch")}
         with suppress(ValueError):  # The key itself has that fault.
             if cause := asked.clash(asked.SlurmOptions.of(options)):

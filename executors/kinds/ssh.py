@@ -61,7 +61,7 @@ def _check_choice(findings: Findings, place: Path, words: tuple[str, ...]) -> No
             findings.fault(path, error.expected, error.found, hint=error.hint)
 
 
-class GroupKeys(common_keys.DeviceKeys, total=False):
+class GroupKeys(common_keys.DeviceKeys, common_keys.WorkdirKeys, total=False):
     """The keys that this kind adds to a group."""
 
     hosts: Annotated[
@@ -155,6 +155,11 @@ class _Ssh(Kind):
                 at = next(choosy) if len(names) < len(hosts) else (*usage.place, key)
                 text = f"these hosts have room for {capacity} of {nodes} nodes; {remedy}"
                 findings.caution(at, text)
+
+    def check_group(
+        self, findings: Findings, place: Path, group: GroupTable, settings: Values
+    ) -> None:
+        common_keys.check_workdir(findings, place, group, settings)
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         names = _chosen(group, hosts := _hosts(settings))

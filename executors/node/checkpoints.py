@@ -17,7 +17,7 @@ import stat
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.files import BEGUN, list_outputs
+from cluster_reconciler.executors.node.files import BEGUN, own_outputs
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
@@ -51,9 +51,9 @@ def is_log(path: str) -> bool:
 class Look:
     """The checkpoints at one moment."""
 
-    def __init__(self, work: str, paths: Sequence[str]) -> None:
+    def __init__(self, work: str, paths: Sequence[str], folder: str = "") -> None:
         self.at = time.time()
-        self.outputs = outputs = list_outputs(work, paths)
+        self.outputs = outputs = own_outputs(folder, work, paths)
         others = (one for one in outputs.entries if not stat.S_ISDIR(one.mode))
         self.entries = [one for one in others if not is_log(one.path)]
         self.mark = name_of(self.entries)[:12]
@@ -129,7 +129,7 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     """The mark of the checkpoints.  Empty unless this life runs, and has written one."""
     if not runs(folder, number):
         return ""
-    look = Look(work, paths)
+    look = Look(work, paths, folder)
     is_own = look.has_save_since(folder, _time_of(folder, LIFE_FILE))
     record = {"paths": list(paths), "open": look.mark if is_own and look.open_file() else ""}
     if record != read_record(folder, RECORD_FILE) and runs(folder, number):
@@ -139,7 +139,12 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
 
 
 def at_rest(
-    work: str, paths: Sequence[str], patience: float, quiet: float, check: Callable[[], None]
+    work: str,
+    paths: Sequence[str],
+    patience: float,
+    quiet: float,
+    check: Callable[[], None],
+    folder: str = "",
 ) -> Look:
     """Wait for that.  `check` is called after each look, and raises if the command has ended: the
     files of a killed one are closed and quiet too."""
@@ -147,7 +152,7 @@ def at_rest(
     since = pause = longest = 0.0
     versions: dict[str, set[float]] = {}
     while True:
-        now, look = time.monotonic(), Look(work, paths)
+        now, look = time.monotonic(), Look(work, paths, folder)
         busy = look.open_file()
         check()
         if busy or look.mark != mark or not look.written:
@@ -172,7 +177,7 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
     life = read_life(folder)
     if life is None or (end := life["end"]) is None:
         return True
-    look, ended = Look(work, record["paths"]), _time_of(folder, LIFE_FILE)
+    look, ended = Look(work, record["paths"], folder), _time_of(folder, LIFE_FILE)
     if not look.has_save_since(folder, life["begun"]):
         return True  # An earlier life may have torn them.
     if end["code"] == 0 or look.mark == record["open"] or look.is_disk_full() or look.empty_save():

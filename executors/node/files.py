@@ -4,6 +4,7 @@
 
     begun                    its age is that of the first command; older files are not the command's
     outputs.json             the declared outputs, and whether they were fetched since the start
+    found.json               with a `workdir`: the files that the outputs matched before the start
 
 Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
 in it.  Functions raise OSError.
@@ -15,13 +16,14 @@ import errno
 import fnmatch
 import json
 import os
+import re
 import stat
 from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import write_anew
-from cluster_reconciler.executors.node.machine import read_file, read_record
+from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 from cluster_reconciler.executors.node.trees.delivery import brought
 from cluster_reconciler.executors.node.trees.listing import (
@@ -42,7 +44,7 @@ NAMED_MAX, STRAYS_MAX = 5, 1000
 KEPT_MAX, KEPT_BYTES_MAX = 100, 10 * 10**9
 """Once a machine keeps so many folders or bytes, the files of jobs without `outputs` are removed.
 The folder that crosses the line stays, so a single result may have any size."""
-BEGUN, OUTPUTS_FILE = "begun", "outputs.json"
+BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
 """See `messages.lifecycle.ALL_MADE`; and how many bytes it stands for at most."""
 LARGE_BYTES = 100 * 10**6
@@ -142,6 +144,8 @@ class Outputs(NamedTuple):
     """By path: why it could not be listed."""
     large_links: dict[str, int]
     """By path: the bytes that a link brings from outside the outputs."""
+    unchanged: Sequence[str] = ()
+    """The files of a `workdir` that are left out, because they were there before the node."""
 
     @property
     def size(self) -> int:
@@ -291,7 +295,49 @@ def outputs_to_fetch(
         return Outputs(work, [], [one for one in paths if not one.startswith(ALL_MADE)], {}, {}, {})
     with suppress(OSError):  # The group's `outputs` may have changed since the start.
         note_unfetched(folder, paths)
-    return list_outputs(work, with_made(folder, work, paths), left_out)
+    return own_outputs(folder, work, with_made(folder, work, paths), left_out)
+
+
+def own_outputs(
+    folder: str,
+    work: str,
+    paths: Sequence[str],
+    left_out: Callable[[str], object] = lambda _path: False,
+) -> Outputs:
+    """`list_outputs` of a node.  Of a `workdir`, only what has been written since the node began,
+    so that an old result cannot pass for a new one."""
+    if not (workdir := folder and workdir_of(folder)):
+        return list_outputs(work, paths, left_out)
+    if not (found := read_record(folder, FOUND_FILE)):
+        raise OSError(f"{folder}/{FOUND_FILE} is lost; take the outputs from {workdir} by hand")
+    os.close(os.open(workdir, os.O_RDONLY))  # Else a disk that is away would look like no result.
+    versions, is_fetched, unchanged = found["versions"], re.compile(found["fetched"]).search, []
+
+    def is_foreign(path: str) -> object:
+        with suppress(OSError):
+            if path in versions and versions[path] == version_of(os.path.join(workdir, path)):
+                unchanged.append(path)
+                return True
+        return is_fetched(f"/{path}/") or left_out(path)
+
+    outputs = list_outputs(workdir, paths, is_foreign)
+    holders = {above for path in unchanged for above in _all_above(path)}
+    for one in (one for one in outputs.entries if not stat.S_ISDIR(one.mode)):
+        holders.difference_update(_all_above(one.path))
+    entries = [one for one in outputs.entries if holders.isdisjoint(_all_above(f"{one.path}/"))]
+    missing = [glob for glob in paths if not any(covers(glob, one.path) for one in entries)]
+    return outputs._replace(entries=entries, missing=missing, unchanged=unchanged)
+
+
+def version_of(path: str) -> list[int]:
+    """It changes with each write, also through a link."""
+    about = os.stat(path) if os.path.exists(path) else os.lstat(path)
+    return [about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns]
+
+
+def _all_above(path: str) -> Iterator[str]:
+    while path := _above(path):
+        yield path
 
 
 def _is_there(path: str) -> bool:
@@ -416,7 +462,8 @@ def _declares_nothing(folder: str) -> bool:
 def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
     """Whether a command has written one of these outputs, which may also have been brought."""
     with suppress(OSError):
-        begun, found = os.stat(os.path.join(folder, BEGUN)).st_mtime_ns, list_outputs(work, paths)
+        begun = os.stat(os.path.join(folder, BEGUN)).st_mtime_ns
+        found = own_outputs(folder, work, paths)
         return any(one.mtime_ns >= begun and stat.S_ISREG(one.mode) for one in found.entries)
     return False
 

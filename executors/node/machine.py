@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The mark of a node's processes, which inherit it.  Its value is the node's folder."""
+WORKDIR_FILE = "workdir"
 OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")
 """Variables that are wrong for a node, which outlives the login and has another folder."""
 LINUX_SIGRTMIN = 34
@@ -78,6 +79,11 @@ def read_record(folder: str, name: str) -> dict[str, Any]:
         found = json.loads(read_file(os.path.join(folder, name)))
         return found if isinstance(found, dict) else {}
     return {}
+
+
+def workdir_of(folder: str) -> str:
+    """The user's folder in which the commands of this node run, if any; see `workdirs.py`."""
+    return os.fsdecode(read_file(os.path.join(folder, WORKDIR_FILE)))
 
 
 @contextmanager

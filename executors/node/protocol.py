@@ -72,6 +72,19 @@ class GiveBack(TypedDict):
     """The node directories of all members, beside its own folder."""
 
 
+class InPlace(TypedDict):
+    """How another machine uses a `workdir`; see `workdirs.py`."""
+
+    inodes: dict[str, int]
+    """By their paths in it: folders that must be the reconciler's own, if they exist.  A network
+    file system shows the same numbers on all its hosts."""
+    outputs: list[str]
+    own_since: int | None
+    """From this mtime on, in ns, outputs are the job's own from an earlier machine."""
+    fetched: str
+    """See `outputs.fetched_in`."""
+
+
 class Life(TypedDict):
     """One numbered start of a command on its machine; see `keeper/life.py`."""
 
@@ -123,7 +136,8 @@ class _SpecOptions(TypedDict, total=False):
     """Such as "QUIT"; see `keeper/main_process.py`."""
     before_stop: BeforeStop
     workdir: str
-    """Commands start here instead of in `work`."""
+    """Commands start here instead of in `work`.  It may begin with `~`."""
+    in_place: InPlace
     may_expire: bool
     """Its machine may have a wall time; see `keeper/wall_time.py`."""
     is_setup: bool

@@ -20,7 +20,7 @@ from cluster_reconciler.executors.node.keeper.life import end_of, read_life, unr
 from cluster_reconciler.executors.node.keeper.logs import COUNTS_FILE, STREAMS
 from cluster_reconciler.executors.node.keeper.recent_output import COST_A_LINE
 from cluster_reconciler.executors.node.keeper.wall_time import BEAT_FILE, BEAT_S, beat, stop_in
-from cluster_reconciler.executors.node.machine import opened, read_file
+from cluster_reconciler.executors.node.machine import opened, read_file, workdir_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -153,13 +153,16 @@ def _refresh(directories: NodeDirectories, name: str, outputs: Sequence[str]) ->
         with suppress(OSError):
             os.close(os.open(os.path.join(directories.root, *parts), os.O_RDONLY | os.O_NONBLOCK))
 
-    for path in ("", *outputs):
-        parts = [name, "work", *parts_of(path)]
-        for depth in range(len(parts) + 1):
+    for depth in range(3):
+        reopen(*[name, "work"][:depth])
+    work = workdir_of(directories.folder(name)) or directories.work(name)
+    for path in outputs:
+        parts = [work, *parts_of(path)]
+        for depth in range(1, len(parts) + 1):
             reopen(*parts[:depth])
     with suppress(OSError):
-        for entry in list_outputs(directories.work(name), outputs).entries:
-            reopen(name, "work", entry.path)
+        for entry in list_outputs(work, outputs).entries:
+            reopen(work, entry.path)
 
 
 def _idle(folder: str) -> float:

@@ -21,14 +21,13 @@ from cluster_reconciler.actors.control.run_dir.controlled import Controlled, con
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.runtime.commits import commit_in
 from cluster_reconciler.actors.shapes.checks.controller import (
-    is_rooted,
     paths_of_controller,
     texts_in,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors import copied_files, kinds, named_inputs
-from cluster_reconciler.executors.kinds.paths import full_path
+from cluster_reconciler.executors.kinds.paths import full_path, is_rooted
 from cluster_reconciler.executors.kinds.plug_in import installed
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister, Tree
 from cluster_reconciler.executors.provider import ProviderError

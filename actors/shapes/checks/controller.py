@@ -6,7 +6,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import folder_of
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
-from cluster_reconciler.executors.kinds.paths import HOME
+from cluster_reconciler.executors.kinds.paths import is_rooted
 from cluster_reconciler.executors.text import quoted
 
 ONLY_BY_UP = "only the command line can start a run on a controller"
@@ -52,11 +52,6 @@ def paths_of_controller(tree: object) -> Iterator[tuple[Path, str]]:
     for place, text in texts_in(tree):
         if is_rooted(text) and _PATH_KEYS.intersection(place[2:]) and "env" not in place[2:]:
             yield place, text
-
-
-def is_rooted(path: str) -> bool:
-    """Whether it does not begin at the folder of the file."""
-    return path.startswith(("/", "~")) or bool(HOME.match(path))
 
 
 def texts_in(tree: object, above: Path = ()) -> Iterator[tuple[Path, str]]:

@@ -64,6 +64,7 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
             _judge_reuse(document, path, group, checked.providers[group.provider].kind)
         for key, cause, remedy in _idle_keys(document, path, group) if is_clear else ():
             document.conflict(place_of(document, path, key), cause, remedy)
+        _judge_step_in_workdir(document, checked, path)
     _judge_shared_outputs(document, checked)
     paths = {group.group_id: path for path, group in checked.groups.items()}
     groups = [_as_it_runs(document.file, group) for group in checked.groups.values()]
@@ -143,6 +144,25 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
                 text = f"{cause}, so they overwrite each other; {remedy}"
                 document.notice(place_of(document, path, "outputs"), text)
                 break
+
+
+def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> None:
+    """On other machines it gets no `outputs/NODE`, unless they are fetched into its folder."""
+    group, workdir = checked.groups[path], folder_of("workdir", checked, path)[1]
+    provider = checked.providers[group.provider]
+    if not (workdir and group.after) or provider.kind not in {"ssh", "slurm"}:
+        return
+    own = os.path.normpath(full_path(document.file, f"{workdir}/{OUTPUTS_TO}"))
+    for at, job in checked.groups.items():
+        target = full_path(document.file, job.of_lifecycle("outputs_to") or OUTPUTS_TO)
+        is_fetched_there = os.path.normpath(target) == own and not provider.settings.get("login")
+        is_beside = (job.provider, folder_of("workdir", checked, at)[1]) == (
+            group.provider,
+            workdir,
+        )
+        if job.group_id in group.after and job.all_outputs and not (is_fetched_there or is_beside):
+            cause = f"nothing is copied into its workdir, so it lacks the outputs of {job.group_id}"
+            document.notice((*path, "after"), f"{cause}; if it needs them, {OWN_FOLDERS}")
 
 
 def _reached(name: str, waits: Mapping[NodeGroupId, Sequence[NodeGroupId]]) -> set[NodeGroupId]:

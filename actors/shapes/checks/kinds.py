@@ -94,7 +94,9 @@ def judge_kind_keys(
         if name not in GROUP_KEYS and name not in kind.group_keys:
             hint = f"{kinds.for_kind(name)}: give the group such a provider, or remove the key"
             if name == "workdir":
-                hint = "only nodes of this machine can run in your folder; write copy instead"
+                hint = (
+                    "only kinds process, ssh and slurm can run in your folder; write copy instead"
+                )
             near = next((k for k in kind.group_keys if k.rstrip("s") == name.rstrip("s")), None)
             wanted = f"a key for kind {provider.kind}"
             remedy = None if near else hint

@@ -94,7 +94,7 @@ _RESTARTS = "a group's restart and retries say when a command runs again; [retry
 _HINTS = _by_word({
     "write one group for the head and one for the workers, each with its command":
         "head_start_ray_commands worker_start_ray_commands head_node_type head_node worker_nodes",
-    "a group's workdir is where local nodes start, and its copy gives each node a folder's files":
+    "a group's workdir is where its nodes start, and its copy gives each node a folder's files":
         "working_dir workingDir directory cwd WorkingDirectory",
     "a group's copy sends a folder to each node, inputs sends data, and mounts shares a folder "
     "with a container":

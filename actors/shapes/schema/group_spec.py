@@ -162,6 +162,7 @@ def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:
         given = next((each for each in (short, long, default) if each is not None), "")
         value = None if as_text(given) in {"", key.default} else as_text(given)
         value = key.reads(file, value) if key.reads and value else value
+        value = key.completes(file, value) if key.completes and value else value
     elif short not in EMPTY:
         value = short
     else:

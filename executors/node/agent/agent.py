@@ -29,11 +29,11 @@ from cluster_reconciler.executors.node.exec.records import end_commands
 from cluster_reconciler.executors.node.exec.tunnels import Tunnels, await_ends
 from cluster_reconciler.executors.node.files import (
     has_unfetched,
-    list_outputs,
     note_amended,
     note_fetched,
     note_start,
     owes_outputs,
+    own_outputs,
     strays,
 )
 from cluster_reconciler.executors.node.gpus.ledger import Ledger, uuids_in
@@ -58,6 +58,7 @@ from cluster_reconciler.executors.node.machine import (
     boot_id,
     close_inherited,
     read_record,
+    workdir_of,
 )
 from cluster_reconciler.executors.node.places import begin_turn, forget_setup, machine_of
 from cluster_reconciler.executors.node.shared_directories import (
@@ -68,6 +69,7 @@ from cluster_reconciler.executors.node.shared_directories import (
 )
 from cluster_reconciler.executors.node.sync import in_node, serve
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
+from cluster_reconciler.executors.node.workdirs import use_workdir
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -341,6 +343,16 @@ class Agent:
         """See `shared_directories.survey`."""
         self._in_child(request, lambda: {"places": survey(self._directories)})
 
+    def on_use_workdir(self, request: Message) -> None:
+        """See `workdirs.use_workdir`."""
+        self._in_worker(request)
+
+    def do_use_workdir(self, request: Message) -> Message:
+        """See `on_use_workdir`."""
+        folder = self._directories.folder(request["name"])
+        use_workdir(folder, request["workdir"], request["in_place"])
+        return {}
+
     def on_hold_cache(self, request: Message) -> Message:
         """See `Caches`."""
         self._caches.hold(self._directories, request["cache"])
@@ -427,10 +439,11 @@ class Agent:
 
     def on_size(self, request: Message) -> None:
         """Say how many bytes a fetch of these outputs would bring now."""
-        work = self._directories.work(request["name"])
+        name = request["name"]
+        folder, work = self._directories.folder(name), self._directories.work(name)
 
         def in_child() -> Message:
-            entries = list_outputs(work, request["outputs"]).entries
+            entries = own_outputs(folder, work, request["outputs"]).entries
             return {"bytes": sum(one.size - one.holes for one in entries)}
 
         self._in_child(request, in_child)
@@ -475,7 +488,7 @@ class Agent:
         """See `sync.serve`.  After a cut link it ends soon, because the next one waits."""
 
         def work(peer: Peer) -> None:
-            os.chdir(request["work"])
+            os.chdir(workdir_of(os.path.dirname(request["work"])) or request["work"])
             path = in_node(bytes.fromhex(request["path"]), request["home"])
             serve(path, request, peer.pieces(), peer.say)
 

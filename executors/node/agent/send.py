@@ -84,6 +84,7 @@ def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) ->
         "missing": [n for n, path in enumerate(request["paths"]) if path in outputs.missing],
         "unreadable": _some(outputs.unreadable),
         "large_links": _some(outputs.large_links),
+        "unchanged": [*_some(dict.fromkeys(outputs.unchanged))],
         "is_cut": True,
     }
     with suppress(OSError):  # The outputs matter more.

@@ -37,7 +37,7 @@ def send_checkpoints(
         if not runs():
             raise OSError("its command has ended")
 
-    look = at_rest(work, request["paths"], request["patience"], request["quiet"], check)
+    look = at_rest(work, request["paths"], request["patience"], request["quiet"], check, folder)
     for path, why in look.outputs.unreadable.items():
         raise OSError(f"{path[:200]!r} cannot be read: {why}")
     if look.is_disk_full():

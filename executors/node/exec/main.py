@@ -136,6 +136,9 @@ def _serve(order: Order, client: Client) -> int:
     """Each order is sent only the modules that it needs."""
     if order["t"] == "connect":
         return _connect(order["port"], client)
+    from cluster_reconciler.executors.node.machine import workdir_of  # noqa: PLC0415
+
+    order["work"] = workdir_of(order["folder"]) or order["work"]
     _enter(order["folder"], order["work"])
     if order["t"] == "run":
         from cluster_reconciler.executors.node.exec.command import run  # noqa: PLC0415

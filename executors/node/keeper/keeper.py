@@ -91,7 +91,7 @@ class Keeper:
         self._life, self._is_first = spec.get("life"), is_first
         folder, mask = spec["folder"], Mask(spec["secrets"])
         env = {**spec["env"], LEASE_VARIABLE: folder}
-        directory = spec.get("workdir") or os.path.join(folder, "work")
+        directory = os.path.expanduser(spec.get("workdir", "")) or os.path.join(folder, "work")
         self._shell = Shell(loop, processes, mask, directory, env)
         self._may_end = is_job = self._life is not None and self._life["may_end"]
         self._logs = Logs(folder, mask, self._warn, is_job=is_job)

@@ -52,6 +52,7 @@ _AGENTS = (
     "files",
     "checkpoints",
     "places",
+    "workdirs",
     "directories",
     "shared_directories",
     "exec.records",

@@ -15,9 +15,14 @@ from msgspec import Struct
 ENABLE = "enable"
 """Its value has blanks between the names."""
 
+SAME_FOLDER = "/."
+"""Ends a `workdir` on other machines that was written as a relative path.  They must then have
+this very folder, and not another one with the same path and older code."""
+
+OF_REMOTE = ("workdir",)
 OF_GPUS = ("gpu", "ignore_gpu_use")
 OF_PROCESS = (*OF_GPUS, "copy", "workdir", "inherit_env")
-OF_SSH = (*OF_GPUS, "hosts")
+OF_SSH = (*OF_GPUS, "hosts", "workdir")
 OF_DOCKER = (
     *OF_GPUS,
     "copy",
@@ -57,7 +62,10 @@ class Options(Struct, frozen=True):
 class RemoteOptions(Options, frozen=True):
     """What `MachinesProvider` and the runner on SSH hosts read, whatever the machines are."""
 
+    opt_in = OF_REMOTE
+
     copy: str = ""
+    workdir: str = ""
     join_after: str | None = None
     max_price: str | None = None
     spot: bool = False

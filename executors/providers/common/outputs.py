@@ -18,6 +18,7 @@ import errno
 import fcntl
 import itertools
 import os
+import re
 import stat
 import tarfile
 import threading
@@ -59,6 +60,7 @@ from cluster_reconciler.executors.providers.common.staging import (
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.synced import sync_folder
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, NotFetched
+from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
 POLL_S = 1.0
 """A call waits so long for the end, so a small fetch needs one call."""
@@ -514,6 +516,19 @@ class LostFiles:
             )
 
 
+def fetched_in(workdir: str, folder: str) -> str:
+    """A `workdir` usually holds the fetched outputs, which a glob would fetch into themselves.
+    This expression finds them in "/PATH/".  Other names beside the node's `folder` may be the
+    command's own files."""
+    above, name = os.path.split(folder)
+    top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
+    group = re.escape(name.rpartition("-")[0])
+    of_nodes = rf"({INCOMPLETE}/|{CHECKPOINTS}/)?{group}-\d+"
+    ours = rf"{EARLIER}|{re.escape(origins.BESIDE)}|{re.escape(STAGED)}[^/]*|{of_nodes}"
+    start = "^" if top == "." else f"/{re.escape(top)}"
+    return f"{start}/({ours})/"
+
+
 def _under_its_key(entry: Entry) -> Entry:
     return Entry(entry.key, entry.mode, entry.size, entry.mtime_ns)
 
@@ -547,7 +562,9 @@ def _put_in_place(tree: str, folder: str) -> str:
     os.makedirs(above, exist_ok=True)
     if os.path.lexists(folder) and not are_same(tree, folder):
         earlier = _move_to_earlier(folder, above, name)
-    if not os.path.lexists(folder):
+    if os.path.lexists(folder):
+        staging.copy_times(tree, folder)
+    else:
         os.rename(tree, folder)
     _sync(above)
     with suppress(PermissionError):

@@ -241,6 +241,16 @@ def are_same(ours: str, theirs: str) -> bool:
         return False
 
 
+def copy_times(ours: str, theirs: str) -> None:
+    """For folders that `are_same`.  A file's time tells which start of a job has written it."""
+    for above, _, names in os.walk(ours):
+        for path in (f"{above}/{name}" for name in names):
+            with suppress(OSError):
+                other, mtime = theirs + path.removeprefix(ours), os.lstat(path).st_mtime_ns
+                if (about := os.lstat(other)).st_mtime_ns != mtime:
+                    os.utime(other, ns=(about.st_atime_ns, mtime), follow_symlinks=False)
+
+
 def subtract(folder: str, result: str) -> None:
     """Remove the files that the result has too, and the folders that this leaves empty."""
     os.chmod(folder, os.stat(folder).st_mode | 0o700)

@@ -5,7 +5,7 @@ import re
 import shutil
 import stat
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -18,14 +18,11 @@ from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, deliver, delivered
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree
-from cluster_reconciler.executors.origins import BESIDE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
-from cluster_reconciler.executors.providers.common.outputs import EARLIER, INCOMPLETE, Transfer
-from cluster_reconciler.executors.providers.common.staging import STAGED
+from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
-from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 
 LINK_BYTES_MIN = 1024 * 1024
 """A smaller output is copied."""
@@ -100,7 +97,11 @@ class WorkingFolder:
         return transfer.until_steady(lambda as_it_is: self._copy_out(paths, transfer, as_it_is))
 
     def _copy_out(self, paths: Sequence[str], transfer: Transfer, as_it_is: bool) -> Sequence[str]:
-        is_fetched = _fetched_in(self.workdir, transfer.folder)
+        fetched = re.compile(fetched_in(self.workdir, transfer.folder)) if self.workdir else None
+
+        def is_fetched(path: str) -> object:
+            return fetched and fetched.search(f"/{path}/")
+
         outputs = files.outputs_to_fetch(self._lease, self.path, paths, is_fetched)
         tree, large = outputs.tree(as_it_is=as_it_is), self._to_link(outputs)
         at_hand = {one.key: tree.sources[one.key].path for one in large}
@@ -160,21 +161,6 @@ class WorkingFolder:
                 if os.path.isfile(path) and os.lstat(path).st_nlink > 1:
                     os.replace(shutil.copy2(path, new), path)
             noted.unlink()
-
-
-def _fetched_in(workdir: str, folder: str) -> Callable[[str], object]:
-    """A `workdir` usually holds the fetched outputs, which a glob would fetch into themselves.
-    Other names in that folder may be the command's own files."""
-    if not workdir:
-        return lambda _path: False
-    above, name = os.path.split(folder)
-    top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
-    group = re.escape(name.rpartition("-")[0])
-    of_nodes = rf"({INCOMPLETE}/|{CHECKPOINTS}/)?{group}-\d+"
-    ours = rf"{EARLIER}|{re.escape(BESIDE)}|{re.escape(STAGED)}[^/]*|{of_nodes}"
-    start = "^" if top == "." else f"/{re.escape(top)}"
-    search = re.compile(f"{start}/({ours})/").search
-    return lambda path: search(f"/{path}/")
 
 
 def _is_own(path: str) -> bool:

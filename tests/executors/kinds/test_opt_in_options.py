@@ -7,6 +7,7 @@ import pytest
 from cluster_reconciler import BootSpec, Cluster, Group, RunNodeGroupSpec, load_shape
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.executors import kinds
+from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.gpus.choice import requirement_of
@@ -145,3 +146,34 @@ def test_a_plan_names_the_key_that_was_written(capsys):
     told = capsys.readouterr().out
     assert 'gpu: nothing -> "1"' in told
     assert "enable" not in told
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(
+    ("key", "folder"),
+    [
+        ("shape.options.workdir = '/a'", ""),
+        ("sbatch = '--chdir=/a'", ""),
+        ("workdir = '/a/'", "/a"),
+        ("workdir = '$HOME/a'", "~/a"),
+    ],
+)
+def test_on_slurm_only_the_short_key_chooses_a_workdir(key, folder, capsys):
+    [spec] = nodes(f"[groups.w]\ncommand = 'a'\nprovider = 'slurm'\n{key}").values()
+
+    assert RemoteOptions.of(spec.shape.options).workdir == folder
+    assert main(["validate", "cluster.toml"]) == 0
+    assert ("write workdir" in capsys.readouterr().out) == (not folder)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "lacks"),
+    [("", ".", False), ("", "~/a", True), ("workdir = '~/a'", "~/a", False)],
+)
+def test_a_step_is_told_if_its_workdir_will_lack_the_outputs(first, second, lacks, capsys):
+    job = "command = 'a'\nprovider = 'slurm'\nrestart = 'never'"
+    text = f"[groups.a]\n{job}\noutputs = ['a']\n{first}\n[groups.b]\n{job}\nafter = ['a']\n"
+
+    assert main(["validate", written(f"{text}workdir = '{second}'")]) == 0
+
+    assert ("lacks the outputs of a" in capsys.readouterr().out) == lacks

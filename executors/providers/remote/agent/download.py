@@ -29,6 +29,7 @@ from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 from cluster_reconciler.executors.providers.state_dir import UNFETCHED, default_state_dir
+from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, Fetching, RunId
 
 TRIES_MAX = 3
@@ -45,6 +46,10 @@ _AFTER_A_TYPO = (
     "{}: a name in `outputs` matches nothing, so the other files that its command made are in "
     "{}{}; correct the name, or write an optional output as a glob"
 )
+_UNCHANGED = (
+    "not fetched to {}, because they were in its workdir before the job, which has not written "
+    "them: {}"
+)
 _WITHOUT_OUTPUTS = (
     "{}: it has no `outputs`, so the files that its command made were rescued to {}{}; "
     "remove that when you have what you need, and name such files in `outputs`"
@@ -58,6 +63,7 @@ class About(Struct, frozen=True):
     """Indexes of the paths that were asked for."""
     unreadable: dict[str, str] = {}
     large_links: dict[str, int] = {}
+    unchanged: tuple[str, ...] = ()
     is_cut: bool | None = None
     """See `Fetched`."""
 
@@ -131,6 +137,10 @@ class Download:
             with open_bulk(self._link, request, transfer.cancelled) as bulk:
                 about = _begin(reader := Reader(bulk.pieces()), transfer)
                 receive_tree(self._link, bulk, reader, transfer, about, self._smallest_first)
+        if about.unchanged:
+            names = ", ".join(map(quoted, about.unchanged[:3]))
+            tell = logger.warning if about.missing else logger.info  # A sweep finds its own.
+            tell(_UNCHANGED, transfer.folder, names + " and more" * (len(about.unchanged) > 3))
         return [path for index, path in enumerate(self._paths) if index in about.missing]
 
     def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:

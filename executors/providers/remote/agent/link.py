@@ -391,7 +391,7 @@ class Link:
 _WORK = {
     **dict.fromkeys(("claim", "list"), "the nodes' folder (state_dir) cannot be used"),
     **dict.fromkeys(("upload", "hold_cache"), "the folder cannot be copied"),
-    **dict.fromkeys(("start", "attach"), "the command cannot be started"),
+    **dict.fromkeys(("start", "attach", "use_workdir"), "the command cannot be started"),
     **dict.fromkeys(("stop", "remove"), "the command cannot be stopped"),
     "renew": "its timer cannot be renewed",
 }

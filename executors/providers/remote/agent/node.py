@@ -655,6 +655,10 @@ class Node:
 
     async def _bring_files(self, session: Session, found: Message) -> None:
         """The code and the inputs, unless its folder has them."""
+        if workdir := session.spec.get("workdir"):  # Nothing is written there.
+            in_place = session.spec["in_place"]
+            await self.link.ask("use_workdir", name=self.name, workdir=workdir, in_place=in_place)
+            return
         life, lifecycle = session.asked.life, session.asked.boot.lifecycle
         left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle else ()
         saved, title = life.code if life else "", os.path.basename(session.copy) or CODE

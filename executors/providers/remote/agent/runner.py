@@ -51,6 +51,7 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node, Sessi
 from cluster_reconciler.executors.providers.remote.agent.outage_timeout import RECONNECT_S
 from cluster_reconciler.executors.providers.remote.agent.places import Places
 from cluster_reconciler.executors.providers.remote.agent.withheld_keys import WithheldKeys
+from cluster_reconciler.executors.providers.remote.agent.workdir import in_place
 from cluster_reconciler.executors.usage import Reading
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -108,6 +109,10 @@ class Runner:
         """Raises ProviderError if the node could not start on any machine."""
         options = self._options_of(spec)
         join_after_of(options.join_after)
+        if options.workdir and (options.copy or (spec.boot.lifecycle or Lifecycle()).inputs):
+            raise ProviderError("nothing is copied into a workdir; remove it, or copy and inputs")
+        if options.workdir and not options.workdir.startswith(("/", "~")):
+            raise ProviderError(f"workdir must begin with / or ~, found {options.workdir!r}")
         if (folder := options.copy) and not os.path.isdir(full_path(folder)):
             raise ProviderError(f"{folder} is no folder; check `copy`")
 
@@ -255,6 +260,9 @@ class Runner:
         options, context = self._options_of(spec), replace(context, identity=node.user)
         join_after = join_after_of(options.join_after)
         for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
+        if options.workdir:
+            for_keeper["workdir"] = os.path.normpath(options.workdir)
+            for_keeper["in_place"] = in_place(options.workdir, session, node.user)
         folder = (session.life and session.life.copy) or options.copy
         copy = full_path(folder) if folder else ""
         if spec is not None:

@@ -1,0 +1,56 @@
+"""Lets a node's commands run in a folder of the user's, on another machine than the reconciler.
+
+That folder is only ever read.  The node directory names it in a record, and keeps its own `work`,
+which stays empty.  So whatever removes, keeps or fills `work` cannot reach the user's files.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.files import FOUND_FILE, list_outputs, version_of
+from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.machine import WORKDIR_FILE, names_in, workdir_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import InPlace
+
+
+def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
+    """Call it before each start.  Raises OSError."""
+    check_workdir(workdir := os.path.expanduser(workdir), in_place["inodes"])
+    if workdir_of(folder):
+        return
+    # Versions are compared, and not times: the clock of that disk may differ from all others.
+    found, since = {}, in_place["own_since"]
+    is_fetched = re.compile(in_place["fetched"]).search
+    for entry in list_outputs(
+        workdir, in_place["outputs"], lambda at: is_fetched(f"/{at}/")
+    ).entries:
+        if not os.path.isdir(full := os.path.join(workdir, entry.path)):
+            with suppress(OSError):
+                if since is None or entry.mtime_ns < since:
+                    found[entry.path] = version_of(full)
+    record = {"versions": found, "fetched": in_place["fetched"]}
+    write_anew(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)
+    write_anew(os.path.join(folder, WORKDIR_FILE), os.fsencode(workdir), sync=True)
+
+
+def check_workdir(workdir: str, inodes: dict[str, int]) -> None:
+    """See `InPlace.inodes`.  Raises OSError."""
+    if not (os.path.isdir(workdir) and os.access(workdir, os.X_OK)):
+        cause = f"its workdir {os.path.normpath(workdir)} is no folder that it can enter there"
+        raise OSError(f"{cause}; name a folder that this host has, or use copy")
+    for name, inode in inodes.items():
+        path = os.path.normpath(os.path.join(workdir, name))
+        names_in(os.path.dirname(path))  # NFS may remember a folder that has been replaced.
+        if not os.path.exists(path) or os.stat(path).st_ino == inode:
+            continue
+        if name:
+            cause = f"{path} there is not what this run has fetched from that job"
+            raise OSError(f"{cause}; move it away, or use copy")
+        cause = f"its workdir {path} is another folder there than the one beside the shape file"
+        raise OSError(f"{cause}; use copy, or write the absolute path to run in that other folder")

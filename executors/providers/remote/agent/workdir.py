@@ -1,0 +1,28 @@
+"""What a machine is told about a `workdir`.  `node/workdirs.py` is the other end."""
+
+import os
+from contextlib import suppress
+
+from cluster_reconciler.executors.named_inputs import content_of
+from cluster_reconciler.executors.node.protocol import InPlace
+from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
+from cluster_reconciler.executors.providers.common.outputs import fetched_in
+from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, Lifecycle, LifeSpec
+
+
+def in_place(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
+    """For `Spec.in_place`."""
+    life, lifecycle = session.life or LifeSpec(0), session.boot.lifecycle or Lifecycle()
+    folders = {f"outputs/{os.path.basename(one)}": one for one in life.inputs}
+    if workdir.endswith(SAME_FOLDER):
+        folders = {"": workdir, **folders}
+    inodes, own_since = {}, None
+    for name, folder in folders.items():
+        with suppress(OSError):
+            inodes[name] = os.stat(folder).st_ino
+    with suppress(OSError, ValueError):  # It resumes nothing.
+        files = (one for _, one in content_of(life.resumes) if not one.is_dir())
+        own_since = min(one.stat(follow_symlinks=False).st_mtime_ns for one in files)
+    fetched = fetched_in(os.path.expanduser(workdir), f"{lifecycle.outputs_to}/{identity.node}")
+    outputs = [*lifecycle.outputs]
+    return {"inodes": inodes, "outputs": outputs, "own_since": own_since, "fetched": fetched}

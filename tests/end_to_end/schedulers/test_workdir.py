@@ -1,0 +1,94 @@
+"""`workdir` on a real Slurm, through the command line."""
+
+import pytest
+
+from tests.kits.process.process_kit import wait_until
+from tests.kits.schedulers.alice import alice_on
+from tests.kits.schedulers.box import HOME, UID
+from tests.kits.schedulers.slurm_kit import project  # noqa: F401
+from tests.kits.workdir_kit import STEPS, assert_ran_in_place, files_in, write_steps
+
+# ruff: noqa: F811  # `project` is a fixture
+
+pytestmark = pytest.mark.timeout(400)
+JOB = "name = 'here'\n[groups.w]\nprovider = 'cluster'\nworkdir = '.'\nrestart = 'on-failure'\n"
+
+
+@pytest.mark.slow
+def test_steps_run_in_the_project_and_only_their_own_files_are_results(tmp_path):
+    with alice_on("slurm", tmp_path) as alice:
+        before = write_steps(alice.folder, UID)
+        alice.write(STEPS)
+
+        assert alice.up("--logs").outer.wait(300) == 0
+
+        assert_ran_in_place(alice.folder, before, alice("results train --json"))
+        assert (alice.folder / "set-up").read_text() == f"{HOME}/project\n"
+        assert "has not written them" in alice.log.read_text()
+        assert alice.left() == []
+
+
+@pytest.mark.proof
+def test_tasks_that_take_turns_leave_their_files_in_the_project(tmp_path):
+    with alice_on("slurm", tmp_path) as alice:
+        line = "echo $SLURM_JOB_ID >$CLUSTER_RECONCILER_NODE.id"
+        keys = "count = 3\nparallel = 1\nreuse = true\nsetup = 'echo once >>set-up'"
+        alice.write(f"{JOB}{keys}\noutputs = ['*.id']\ncommand = '{line}'")
+
+        assert alice.up("--logs").outer.wait(300) == 0
+
+        own = [f"w-{n}.id" for n in range(3)]
+        fetched = (f"outputs/{name[:3]}/{name}" for name in own)
+        assert files_in(alice.folder) == {"cluster.toml", "set-up", *own, *fetched}
+        assert len({(alice.folder / name).read_text() for name in own}) == 1
+        assert (alice.folder / "set-up").read_text() == "once\n"
+        assert alice.left() == []
+
+
+@pytest.mark.proof
+def test_a_cancelled_job_goes_on_with_its_files_and_nothing_is_put_back_over_them(tmp_path):
+    with alice_on("slurm", tmp_path) as alice:
+        first = "echo 1 >first; echo 1 >ckpt; echo training; sleep 600"
+        line = f"if test -e first; then cat ckpt >model; else {first}; fi"
+        alice.write(f"{JOB}outputs = ['first', 'ckpt', 'model']\ncommand = '{line}'")
+        up = alice.up("--logs")
+        wait_until(lambda: "| training" in alice.log.read_text(), "it runs", 120)
+        alice.cluster.admin("scontrol", "update", "PartitionName=p", "State=DOWN")
+
+        alice.run("scancel", *alice.machines())
+        wait_until((alice.folder / "outputs/w-0/ckpt").exists, "its outputs are fetched", 120)
+        (alice.folder / "ckpt").write_text("mended")
+        alice.cluster.admin("scontrol", "update", "PartitionName=p", "State=UP")
+
+        assert up.outer.wait(180) == 0
+        assert files_in(alice.folder / "outputs/w-0") == {"first", "ckpt", "model"}
+        assert (alice.folder / "outputs/w-0/model").read_text() == "mended"
+
+
+@pytest.mark.proof
+def test_gc_after_a_kill_leaves_the_project_alone(tmp_path):
+    with alice_on("slurm", tmp_path) as alice:
+        alice.write(f"{JOB}outputs = ['model']\ncommand = 'echo 1 >model; echo up; sleep 600'")
+        up = alice.up("--logs")
+        wait_until(lambda: "| up" in alice.log.read_text(), "it runs", 120)
+        up.kill()
+        alice.run("scancel", *alice.machines())
+        wait_until(lambda: not alice.machines(), "its job ends", 120)
+        alice.run("rm", "-r", f"{HOME}/.local/state/cluster-reconciler/runs")
+
+        alice("gc cluster.toml --yes")
+
+        assert files_in(alice.folder) == {"cluster.toml", "model"}
+        assert alice.left() == []
+
+
+@pytest.mark.proof
+def test_with_login_the_folder_is_one_of_the_cluster(project, slurm):
+    slurm.run("sh", "-c", "mkdir there; echo data >there/set", user=True)
+    job = "restart = 'never'\noutputs = ['model']\ncommand = 'cp set model'"
+    project.write(f"workdir = '~/there'\n{job}", project.through_login())
+
+    project.run("up")
+
+    assert (project.folder / "outputs/w-0/model").read_text() == "data\n"
+    assert files_in(slurm.home / "there") == {"set", "model"}

@@ -1,0 +1,82 @@
+"""`workdir` on hosts with a real sshd, through the command line."""
+
+import os
+
+import pytest
+
+from tests.kits.control.fixtures import user  # noqa: F401
+from tests.kits.process.process_kit import wait_until
+from tests.kits.ssh.outage_kit import write_project
+from tests.kits.workdir_kit import STEPS, assert_ran_in_place, files_in, write_steps
+
+# ruff: noqa: F811  # `user` is a fixture
+
+JOB = {"restart": "never", "outputs": ["model"], "command": "cp set model"}
+
+
+@pytest.fixture
+def folder(user, monkeypatch):
+    (made := user.folder / "project").mkdir()
+    monkeypatch.chdir(made)
+    return made
+
+
+@pytest.mark.proof
+def test_steps_run_in_the_project_also_a_second_time(user, lab, folder):
+    hosts, before = [lab.host(), lab.host()], write_steps(folder)
+    table = f"kind = 'ssh'\nhosts = ['h0', 'h1']\nssh_config = '{lab.config}'"
+    (folder / "cluster.toml").write_text(f"{STEPS}[providers.cluster]\n{table}")
+
+    for _ in range(2):
+        user("up -d")
+        user("wait")
+        user("results train --json")
+
+        assert_ran_in_place(folder, before, user.out)
+    assert not [path for host in hosts for path in host.home.glob("**/cr-*")]
+
+
+@pytest.mark.proof
+def test_exec_cp_and_checkpoints_reach_the_folder_on_the_host(user, lab, folder):
+    (there := lab.host().home / "there/ckpt").mkdir(parents=True)
+    (there / "old").write_text("0")
+    keys = {"workdir": "~/there", "checkpoints": ["ckpt"], "checkpoint_every": "1s"}
+    line = "echo 1 >ckpt/new; exec sleep 600"
+    write_project(folder, lab, {"w": {**keys, "restart": "never", "command": line}})
+    (folder / "large").write_bytes(os.urandom(5_000_000))
+    user("up -d")
+    wait_until(lambda: [*folder.glob("outputs/checkpoints/w-0/[!.]*/ckpt/new")], "a copy", 60)
+
+    user("exec w-0 -- pwd")
+    assert user.out == f"{there.parent}\n"
+    user("cp large w-0:")
+    user("cp w-0:ckpt/old back")
+    user("down")
+
+    assert files_in(there.parent) == {"ckpt/old", "ckpt/new", "large"}
+    assert (folder / "back").read_text() == "0"
+    assert not [*folder.glob("outputs/**/old")]
+
+
+@pytest.mark.slow
+def test_a_job_moves_to_the_host_that_has_its_folder_and_none_is_made(user, lab, folder):
+    lacking, having = lab.host(), lab.host()
+    (having.home / "there").mkdir()
+    (having.home / "there/set").write_text("data")
+    groups = {"w": {"workdir": "~/there", **JOB}, "x": {"workdir": "~/typo", **JOB, "after": ["w"]}}
+    write_project(folder, lab, groups)
+
+    said = user("up", 5)
+
+    assert (folder / "outputs/w-0/model").read_text() == "data"
+    assert "/typo is no folder that it can enter there" in said
+    assert not [*lacking.home.glob("t*"), *having.home.glob("typo")]
+
+
+@pytest.mark.proof
+def test_another_folder_with_the_same_path_is_not_taken_for_the_project(user, lab, monkeypatch):
+    host = lab.small_host(10)  # It has a disk of its own in the place of its home.
+    monkeypatch.chdir(host.home)
+    write_project(host.home, lab, {"w": {"workdir": ".", **JOB}})
+
+    assert "is another folder there than the one beside the shape file" in user("up", 5)
