@@ -55,7 +55,7 @@ from cluster_reconciler.messages import (
     SwactorId,
     WaitKind,
 )
-from cluster_reconciler.messages.pools import Place
+from cluster_reconciler.messages.pools import Place, Turn
 from cluster_reconciler.messages.uncoded import Advised, split_advice
 
 
@@ -189,6 +189,8 @@ class ListedLease(Struct, frozen=True, gc=False):
     """`digest_of` the spec that it was made for, if the machine carries that."""
     out_of_reach: bool = False
     """This process can neither take it over nor end it.  It is named, and left alone."""
+    turn: Turn | None = None
+    """Of a pool's machine; see `LendsMachines`."""
 
 
 class Provider(Protocol):
@@ -379,10 +381,11 @@ class LendsMachines(Protocol):
     All other methods work for the task as if the machine were its own, and its lease is listed
     while the machine is.  Its lives have their own record, and run in the folder of the setup.
     `destroy_lease` leaves that folder as the setup has left it, or raises `MachineSpoiled`.  It
-    answers True once the machine is gone.
+    answers True once the machine is gone.  Until then the machine is listed with the `turn`, also
+    by a later process.
     """
 
-    def lend(self, identity: AttemptIdentity, place: Place) -> None:
+    def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
         """The task has this place from now on.  It is called again after a takeover, which gives
         the task no `expect`.  Return at once."""
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 from cluster_reconciler.messages.facts import LeaseFacts
 from cluster_reconciler.messages.ids import (
     POOL,
+    AttemptIdentity,
     LogicalNodeId,
     NodeAttemptId,
     NodeGroupId,
@@ -36,6 +37,15 @@ class Place(Struct, frozen=True, gc=False, omit_defaults=True):
     def lease_of(self, provider: ProviderKind, task: NodeAttemptId) -> LeaseFacts:
         """The task's own lease."""
         return LeaseFacts(provider, f"{self.lease_id}#{task}", provider_metadata=self.metadata)
+
+
+class Turn(Struct, frozen=True, gc=False):
+    """Which task has a machine.  Its provider knows that also without the state file."""
+
+    task: AttemptIdentity
+    digest: str
+    """Of the task's spec."""
+    place: Place
 
 
 def served_by(group: str) -> NodeGroupId:

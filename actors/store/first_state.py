@@ -9,9 +9,10 @@ The runtime, the simulator and the search all use it.  See "Taking over" in docs
 - Of several attempts of one node the newest usable one stays.  The others are destroyed under the
   name NODE~ATTEMPT.
 - An attempt of a provider that is not configured stays in the file, and is reported as left over.
+- A listing knows better than the file which task has its turn on a pool's machine.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
 
 from msgspec import Struct
@@ -42,7 +43,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.ids import surplus_id
 from cluster_reconciler.messages.lives import ANY_LIFE
-from cluster_reconciler.messages.pools import is_pool, is_pooled
+from cluster_reconciler.messages.pools import Turn, is_pool, is_pooled
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between, code_that_stays
 
 RESERVED_IDS = 1_000
@@ -140,12 +141,13 @@ def first_state(
         shape = replace(shape, code=code_that_stays(stored.shape, shape))
     expanded = expand_shape(shape)
     wanted = expanded.nodes
-    every = list(_earlier(stored or Stored(shape), listings, expanded))
+    listed = [lease for listing in listings.values() for lease in listing.leases or ()]
+    turns = [lease.turn for lease in listed if lease.turn is not None]
+    every = _in_turns(_earlier(stored or Stored(shape), listings, expanded), turns, expanded)
     every.sort(key=lambda one: (one.node.ending, -one.identity.attempt))
     slots: dict[LogicalNodeId, InheritedNode] = {}
     taken: dict[NodeAttemptId, EarlierAttempt] = {}
     found: dict[str, list[LogicalNodeId]] = {}
-    listed = (lease for listing in listings.values() for lease in listing.leases or ())
     beyond = {lease.identity for lease in listed if lease.out_of_reach}
     for one in (one for one in every if one.identity not in beyond):
         node, node_id = one.node, one.identity.node
@@ -176,6 +178,39 @@ def first_state(
         tuple(one for one in every if not (one.node.spec.provider in listings or one.node.is_gone)),
         FoundMachines(**{fate: tuple(sorted(nodes)) for fate, nodes in found.items()}),
     )
+
+
+def _in_turns(
+    attempts: Iterable[EarlierAttempt], turns: Iterable[Turn], desired: ExpandedShape
+) -> list[EarlierAttempt]:
+    """Gives each task the place that its provider names.  A machine that only a listing has goes
+    after that task, because nobody knows what its setup was."""
+    every = {one.identity: one for one in attempts}
+    placed = {
+        one.node.life.place.attempt: one
+        for one in every.values()
+        if one.node.life is not None and one.node.life.place is not None
+    }
+
+    def change(one: EarlierAttempt, life: Life | None, *, ending: bool) -> None:
+        every[one.identity] = replace(one, node=replace(one.node, life=life, ending=ending))
+
+    for turn in turns:
+        task, place = every[turn.task], turn.place
+        machine = every[replace(turn.task, node=place.node, attempt=place.attempt)]
+        if (before := placed.get(place.attempt)) is task:
+            continue
+        if before is not None:  # It has left since the file was written.
+            change(before, replace(before.node.life or Life(), place=None), ending=True)
+        life, own = task.node.life, machine.node.life
+        if life is None or own is None:  # A spec is unknown, so the files go with the machine.
+            del every[turn.task]
+            change(machine, _assumed_life(machine.node.spec, desired), ending=True)
+            continue
+        change(task, replace(life, place=place), ending=task.node.ending)
+        if own.has_run:
+            change(machine, Life(set_up=own.set_up, leaves=True), ending=False)
+    return list(every.values())
 
 
 def _overtaken(
@@ -222,6 +257,9 @@ def _earlier(
     for kind, listing in listings.items():
         for lease in listing.leases or ():
             listed.setdefault((kind, lease.identity), []).append(lease)
+            if (turn := lease.turn) is not None:
+                place = turn.place.lease_of(kind, turn.task.attempt)
+                listed[kind, turn.task] = [ListedLease(turn.task, place, digest=turn.digest)]
     used = {(kind, one.lease.lease_id) for (kind, _), some in listed.items() for one in some}
     for entry in stored.attempts:
         identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
@@ -288,7 +326,7 @@ def _only_listed(
         )
         ending = ending or identity.attempt < latest.get(identity.node, 0)
         spec = fits or unknown_spec(identity, kind)
-        ending = ending or is_pool(spec)  # Nobody knows which task has its turn there.
+        ending = ending or is_pool(spec)  # Unless `_in_turns` knows its task.
         assumed = StoredAttempt(
             identity.node,
             identity.attempt,

@@ -97,10 +97,10 @@ class CheckedProvider(msgspec.Struct, frozen=True):
             "create_lease", LeaseCreated, lambda: self.provider.create_lease(self.identity, spec)
         )
 
-    def lend(self, place: Place) -> LeaseCreated:
+    def lend(self, place: Place, spec: LogicalNodeSpec) -> LeaseCreated:
         """See `LendsMachines`."""
         provider = cast("LendsMachines", self.provider)
-        self._call("create_lease", NoneType, lambda: provider.lend(self.identity, place))
+        self._call("create_lease", NoneType, lambda: provider.lend(self.identity, place, spec))
         return LeaseCreated(place.lease_of(self.kind, self.identity.attempt))
 
     def find_lease(self) -> LeaseCreated | None:

@@ -208,7 +208,7 @@ class Provisioner(Struct, eq=False):
     def _create(self, command: CreateLease) -> LeaseCreated | LeaseAbsent | CreateDeferred:
         spec, adopt_only = command.spec, command.adopt_only
         if (place := command.place) is not None:  # That makes nothing, so it needs no look.
-            lent = _definite(lambda: self.provider.lend(place))
+            lent = _definite(lambda: self.provider.lend(place, spec))
             self.lease = self.lease.found(lent)
             return lent
         if self.lease.known is not None:

@@ -18,6 +18,7 @@ from typing import TypeVar, cast
 
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.provider import BootstrapContext, ListedLease, ProviderError
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.memory_script import Fate, Hang, Script
 from cluster_reconciler.executors.providers.memory_world import (
     Call,
@@ -50,7 +51,7 @@ from cluster_reconciler.messages import (
     SwactorId,
     SwactorJoined,
 )
-from cluster_reconciler.messages.pools import Place
+from cluster_reconciler.messages.pools import Place, Turn
 
 __all__ = [
     "Call",
@@ -112,6 +113,8 @@ class MemoryProvider:
         """The `retry_after` of such a refusal."""
         self._recent_creates: deque[datetime] = deque()
         self._lent: dict[AttemptIdentity, Place] = {}
+        self.turns: dict[str, Turn] = {}
+        """By the id of the machine's lease."""
         self.closed = False
 
     @property
@@ -130,9 +133,10 @@ class MemoryProvider:
         """See `Provider`."""
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
 
-    def lend(self, identity: AttemptIdentity, place: Place) -> None:
+    def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
         """See `LendsMachines`.  The look-up of its endpoint makes the place."""
         self._lent[identity] = place
+        self.turns[place.lease_id] = Turn(identity, digest_of(spec), place)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
@@ -212,7 +216,8 @@ class MemoryProvider:
 
         def destroy() -> bool:
             self.world.destroy(handle.lease_id)
-            self._lent.pop(identity, None)
+            place = self._lent.pop(identity, None)
+            self.turns.pop(place.lease_id if place else handle.lease_id, None)
             return True
 
         return self._play(CallKind.DESTROY_LEASE, identity, handle, destroy)
@@ -222,7 +227,12 @@ class MemoryProvider:
 
         def listed() -> Sequence[ListedLease]:
             return tuple(
-                ListedLease(lease.identity, lease.facts, detail=f"since {lease.created_at}")
+                ListedLease(
+                    lease.identity,
+                    lease.facts,
+                    detail=f"since {lease.created_at}",
+                    turn=self.turns.get(lease.facts.lease_id),
+                )
                 for lease in self.world.leases
                 if lease.identity.run_id == run_id and self._shows(lease)
                 if lease.machine is None or lease.identity in self._lent

@@ -108,25 +108,50 @@ def test_down_fetches_the_outputs_of_a_running_task_before_its_machine_goes(proj
     assert (models(project), project.fake.existing()) == (["worker-0\n"], [])
 
 
-@pytest.mark.parametrize(
-    ("keys", "node"),
-    [
-        pytest.param(TWO.replace("reuse = true", ""), "worker-0", marks=slow),
-        pytest.param(TWO, "worker.pool-0", marks=proof),
-    ],
-    ids=["own machine", "pool"],
-)
-def test_down_without_the_state_file_still_fetches_the_outputs(project, keys, node):
-    project.write(keys + FIRST_WAITS, f"unattended = 'finish'\n{BUDGET}")
-    project.up()
-    project.until(lambda: "| began" in project.said(), "the first task runs")
+def lose_state_file(project):
     project.kill()
     next(project.folder.parent.glob("state/**/store.json")).unlink()
 
+
+@pytest.mark.parametrize(
+    "keys",
+    [pytest.param(TWO.replace("reuse = true", ""), marks=slow), pytest.param(TWO, marks=proof)],
+    ids=["own machine", "pool"],
+)
+def test_down_without_the_state_file_still_fetches_the_outputs(project, keys):
+    project.write(keys + FIRST_WAITS, f"unattended = 'finish'\n{BUDGET}")
+    project.up()
+    project.until(lambda: "| began" in project.said(), "the first task runs")
+    lose_state_file(project)
+
     project.run("down")
 
-    assert (project.folder / "outputs" / node / "model").read_text() == "worker-0\n"
-    assert project.fake.existing() == []
+    assert (models(project), project.fake.existing()) == (["worker-0\n"], [])
+    assert notes(project) == []
+
+
+def notes(project):
+    return [*project.folder.parent.glob("state/**/turn-*")]
+
+
+@slow
+def test_without_the_state_file_no_task_runs_twice(project):
+    began = "echo $CLUSTER_RECONCILER_NODE | tee -a model"
+    waits = "test $CLUSTER_RECONCILER_INDEX != 1 || until test -e /run/go; do sleep 0.1; done"
+    keys = f"{TWO.replace('count = 2', 'count = 3')}command = '{began}; {waits}'"
+    project.write(keys, f"unattended = '10m'\n{BUDGET}")
+    project.up()
+    project.until(lambda: "| worker-1" in project.said(), "the second task runs")
+    project.until(lambda: "worker-1" in project.run("logs")[1], "the events are written")
+    lose_state_file(project)
+    project.fake.running()[0].box.run("touch /run/go")
+
+    code, said = project.run("up", "--logs")
+
+    assert (code, "| worker-0" in said) == (0, False), said
+    assert models(project) == ["worker-0\n", "worker-1\n", "worker-2\n"]
+    assert len([*project.folder.glob("outputs/*/")]) == 3
+    assert (project.fake.existing(), notes(project)) == ([], [])
 
 
 @proof

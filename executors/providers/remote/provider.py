@@ -24,6 +24,7 @@ from cluster_reconciler.executors.provider import (
 )
 from cluster_reconciler.executors.providers.common.exec import NO_MACHINE
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, RUN
+from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.remote.agent import checkpoints
 from cluster_reconciler.executors.providers.remote.agent.download import rescued_of
 from cluster_reconciler.executors.providers.remote.agent.exec import open_exec
@@ -67,7 +68,7 @@ from cluster_reconciler.messages import (
     SwactorId,
 )
 from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.pools import Place
+from cluster_reconciler.messages.pools import Place, Turn
 
 LISTING_S = 30.0
 
@@ -229,9 +230,9 @@ class MachinesProvider:
         self._runner.check(spec)
         return self._source.create_lease(identity, spec)
 
-    def lend(self, identity: AttemptIdentity, place: Place) -> None:
+    def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
         """See `LendsMachines`."""
-        self._runner.lend(identity, place)
+        self._runner.lend(Turn(identity, digest_of(spec), place))
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """See `Provider`."""
@@ -241,8 +242,7 @@ class MachinesProvider:
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
         """See `Provider`."""
-        machines = self._source.list_leases(run_id)
-        return [*machines, *self._places.on(machines)]
+        return [*self._places.with_tasks(self._source.list_leases(run_id))]
 
     def lookup_endpoint(self, identity: AttemptIdentity, lease: LeaseFacts) -> Lookup:
         """See `Provider`."""

@@ -456,9 +456,47 @@ def test_a_takeover_attaches_to_the_task_and_keeps_the_others_waiting():
     assert len(lives(world)) == 4
 
 
-@pytest.mark.parametrize("then", [sweep(2, 2), sweep(2, 2, shape=msg.DesiredNodeShape("other"))])
-def test_without_the_state_file_no_task_runs_before_the_old_machines_are_gone(then):
+def test_without_the_state_file_each_task_keeps_its_turn_and_its_result():
+    world = warm(sweep(3, 2))
+    world.provider.exit(world.identity("g-1"))
+
+    world.take_over(has_file=False)
+    world.exit(SECOND)
+    assert turns(world) == {"g-0": FIRST, "g-2": SECOND}
+    finish(world)
+
+    assert [len(world.commands(f"g-{n}")) for n in range(3)] == [1, 1, 1]
+    assert world.states == {f"g-{n}": "succeeded" for n in range(3)} and not world.live
+    assert sorted(one.split()[0] for one in world.told("fetched")) == ["g-0", "g-1", "g-2"]
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+def test_an_old_state_file_does_not_hide_the_task_that_has_come_since(is_ready):
+    world = (warm if is_ready else World)(sweep(2))
+    old = world.stored()
+    while "g-1" not in world.running:
+        world.exit(*world.running)
+
+    world.take_over(old_file=old)
+    assert turns(world) == {"g-1": FIRST}
+    finish(world)
+
+    assert (len(world.commands("g-1")), world.states["g-1"]) == (1, "succeeded")
+    assert not world.provider.world.doubles and not world.live
+
+
+@pytest.mark.parametrize(
+    ("then", "has_notes"),
+    [
+        (sweep(2, 2), False),
+        (sweep(2, 2, setup="other"), True),
+        (sweep(2, 2, shape=msg.DesiredNodeShape("other")), True),
+    ],
+)
+def test_no_task_runs_before_the_machines_of_unknown_tasks_are_gone(then, has_notes):
     world = warm(sweep(2, 2))
+    if not has_notes:
+        world.provider.turns.clear()
     world.provider.script.destroy(FIRST).unfinished(times=None)
     world.cluster._driver.offer(shape(then, generation=2), world.now)
     world.provider.close = lambda: None  # It would clear the script.

@@ -92,20 +92,32 @@ class World(SteppingWorld):
     def told(self, kind):
         return [f"{e.node} {e.text}" for e in self.cluster.events if e.kind == kind]
 
-    def take_over(self, down=0, *, has_file=True):
+    def stored(self):
+        """The state file, as it is now."""
+        record = RunRecord(self.cluster._driver, first_state(None, {}, self.cluster.desired))
+        return decoded(encoded(record.stored()), "the file")
+
+    def take_over(self, down=0, *, has_file=True, old_file=None):
         """Ends the reconciler, and starts another after so many seconds."""
         cluster, shape, retry = self.cluster, self.cluster.desired, self.cluster._driver._retry
-        record = RunRecord(cluster._driver, first_state(None, {}, shape))
-        stored, ticket = decoded(encoded(record.stored()), "the file"), self.executors._ticket
+        stored, ticket = old_file or self.stored(), self.executors._ticket
         self.executors.close(timedelta(0))
         self.provider.world._sessions.clear()
         cluster.sleep(timedelta(seconds=down))
         machines = (one for one in self.provider.world.leases if one.machine is None)
-        leases = [ListedLease(m.identity, m.facts, digest=digest_of(m.spec)) for m in machines]
+        turn_on = self.provider.turns.get
+        leases = [
+            ListedLease(
+                m.identity, m.facts, digest=digest_of(m.spec), turn=turn_on(m.facts.lease_id)
+            )
+            for m in machines
+        ]
         listings = {"memory": Listing(tuple(leases), timedelta(hours=1))}
         first = first_state(stored if has_file else None, listings, shape)
-        if not has_file:  # Only their machines are found.
-            self.excused |= {one.identity for one in self.provider.world.leases if one.machine}
+        places = {one.identity for one in self.provider.world.leases if one.machine}
+        self.excused |= places - {
+            one.identity for one in first.attempts
+        }  # Only machines are found.
         system = ActorSystem("again", cluster.clock, ticks=lambda: 0.0)
         self._spawner = SteppingSpawner(system)
         self.executors = Executors(

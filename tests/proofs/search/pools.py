@@ -34,7 +34,7 @@ def judged(setting, place, to):
 
 
 def _successes(setting, place, to, before, places):
-    """Without the file nobody knows whose success a machine has, so all tasks run again."""
+    """The provider's notes of the turns are lost with the file, so all tasks run again."""
     if to.wanted != place.wanted or to.forgot is not place.forgot:
         return frozenset()
     succeeded, wanted = set(place.succeeded or ()), setting.shapes[to.wanted].nodes

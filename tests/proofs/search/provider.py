@@ -75,7 +75,7 @@ class SearchProvider:
         fate = self._call("create_lease", identity, acts=(GOOD, NO_ENDPOINT), late="create")
         return "a wrong value" if fate == WRONG else created(identity, fate == GOOD)
 
-    def lend(self, identity, place):
+    def lend(self, identity, place, spec):
         """The look-up makes the place, and the task's lease says where."""
 
     def find_lease(self, identity):

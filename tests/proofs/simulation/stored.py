@@ -105,7 +105,12 @@ class StoredWorld(SimulatedWorld):
 
     def _listing(self, provider, how):
         leases = tuple(
-            ListedLease(lease.identity, lease.facts, digest=digest_of(lease.spec))
+            ListedLease(
+                lease.identity,
+                lease.facts,
+                digest=digest_of(lease.spec),
+                turn=provider.turns.get(lease.facts.lease_id),
+            )
             for lease in provider.world.leases
             if how == "true" and provider._shows(lease) and lease.machine is None
         )

@@ -2,22 +2,32 @@
 
 A source knows only machines.  A task's calls reach it under the identity of the machine, whose node
 meanwhile works in the task's directory.  `node/places.py` is the other end.
+
+Each turn is also noted in a file beside the run's lock, for a takeover without the state file.  The
+machine could not tell then: it may be stopped or silent.
 """
 
+import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.node.keeper.logs import replace_file
 from cluster_reconciler.executors.provider import ListedLease
+from cluster_reconciler.executors.providers.common.ownership import Ownership
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, ProviderKind
-from cluster_reconciler.messages.pools import Place
+from cluster_reconciler.messages.ids import POOL
+from cluster_reconciler.messages.pools import Place, Turn
 
 
 class Places:
     """For any thread, but one at a time for each task."""
 
-    def __init__(self, kind: ProviderKind) -> None:
-        self._kind = kind
+    def __init__(self, kind: ProviderKind, ownership: Ownership) -> None:
+        self._kind, self._ownership = kind, ownership
         self._places: dict[AttemptIdentity, Place] = {}
         self.tasks: dict[AttemptIdentity, AttemptIdentity] = {}
         """By machine."""
@@ -32,8 +42,34 @@ class Places:
 
     def remove(self, task: AttemptIdentity) -> None:
         """Its turn is over."""
-        self.tasks.pop(self.machine(task), None)
+        self.drop_note(machine := self.machine(task))
+        self.tasks.pop(machine, None)
         del self._places[task]
+
+    def note(self, turn: Turn) -> None:
+        """Before its place is made.  On a full disk there is no note, which loses no result."""
+        machine = replace(turn.task, node=turn.place.node, attempt=turn.place.attempt)
+        replace_file(str(self._file(machine)), msgspec.json.encode(turn))
+
+    def drop_note(self, machine: AttemptIdentity) -> None:
+        """For good: a note that came back after a power cut would count against the state file."""
+        with suppress(OSError):
+            (file := self._file(machine)).unlink()
+            folder = os.open(file.parent, os.O_RDONLY)
+            try:
+                os.fsync(folder)
+            finally:
+                os.close(folder)
+
+    def _noted(self, machine: ListedLease) -> Turn | None:
+        if POOL in machine.identity.node:
+            with suppress(OSError, msgspec.DecodeError):
+                turn = msgspec.json.decode(self._file(machine.identity).read_bytes(), type=Turn)
+                return turn if turn.place.lease_id == machine.lease.lease_id else None
+        return None
+
+    def _file(self, machine: AttemptIdentity) -> Path:
+        return self._ownership.file_of_run(machine.run_id, f"turn-{self._ownership.name(machine)}")
 
     def machine(self, identity: AttemptIdentity) -> AttemptIdentity:
         """That of a task.  Any other attempt has a machine of its own."""
@@ -56,10 +92,11 @@ class Places:
         """Raises KeyError."""
         return self._places[task].lease_of(self._kind, task.attempt)
 
-    def on(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
-        """The leases of the tasks on these machines."""
+    def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
+        """These machines with their turns, and the leases of this process's tasks on them."""
         places, tasks = self._places.copy(), self.tasks.copy()
         for one in machines:
+            yield replace(one, turn=turn) if (turn := self._noted(one)) else one
             task = tasks.get(one.identity, one.identity)
             if (place := places.get(task)) and place.lease_id == one.lease.lease_id:
                 lease = place.lease_of(self._kind, task.attempt)

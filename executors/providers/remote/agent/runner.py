@@ -69,7 +69,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
 )
 from cluster_reconciler.messages.addresses import references_in
-from cluster_reconciler.messages.pools import Place
+from cluster_reconciler.messages.pools import Turn
 
 LOST_AFTER = timedelta(minutes=2)
 USAGE_S = GPU_ANSWER_S + 5.0
@@ -95,7 +95,7 @@ class Runner:
         self.kind, self.run_name = ProviderKind(kind), run_name
         self.ownership, self.links = Ownership(kind, owner), Links(settings)
         self.nodes: dict[AttemptIdentity, Node] = {}
-        self.places = Places(self.kind)
+        self.places = Places(self.kind, self.ownership)
         self.fetches, self.lost_files = Fetches(), LostFiles()
         self._copy = full_path(copy) if copy else ""
         self._withheld, self.usage = WithheldKeys(account_keys), RemoteUsage()
@@ -190,17 +190,19 @@ class Runner:
         lost, rescued = self.links.run(node.remove()), self._rescued.get(node.identity, ())
         self.lost_files.warn(node.user, [one for one in lost if one not in rescued])
 
-    def lend(self, task: AttemptIdentity, place: Place) -> None:
+    def lend(self, turn: Turn) -> None:
         """See `LendsMachines`."""
+        task = turn.task
 
-        async def turn() -> None:
-            self.places.add(task, place)
+        async def begin() -> None:
+            self.places.add(task, turn.place)
             self.amended.pop(machine := self.places.machine(task), None)
             if (node := self.nodes.get(machine)) is not None:
                 node.turn_to(task)
 
         if task not in self.places:
-            self.links.run(turn())
+            self.places.note(turn)
+            self.links.run(begin())
 
     def enter(self, machine: AttemptIdentity) -> bool:
         """Make the place of its task.  False: it does not answer.  Raises ProviderError."""
@@ -235,6 +237,7 @@ class Runner:
         """The attempt has no machine any more."""
         self.amended.pop(identity, None)
         self._rescued.pop(identity, None)
+        self.places.drop_note(identity)
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
         """Its machine, its directory there, and the fingerprint of its code."""

@@ -51,7 +51,7 @@ class Laws:
         self._unnumbered = set()
         """Machines that were stopped before they could tell which life the lost file had."""
         self.lost_places = set()
-        """Those that a lost or old file does not name.  Only their machines can be found."""
+        """Those whose spec a lost or old file hides.  Only their machines can be found."""
         self._places = {}
         """By attempt: the `parallel` under which it began."""
         self.wants(shape)
@@ -116,19 +116,16 @@ class Laws:
         """The next process gets this old file, or none. The machines are all the evidence left."""
         entries = {e.attempt: e for e in (*stored.attempts, *stored.resting)} if stored else {}
         leases = self._world.provider.world.leases
-        for lease in (lease for lease in leases if lease.machine is None):
+        digests = {one.task: one.digest for one in self._world.provider.turns.values()}
+        for lease in leases:
             identity, spec = lease.identity, self._specs.get(lease.identity.node)
-            fits = spec is not None and digest_of(spec) == digest_of(lease.spec)
+            fits = spec and digest_of(spec) == digests.get(identity, digest_of(lease.spec))
             if not fits and identity.attempt not in entries:
                 self._strangers.add(identity)
         for lease in (lease for lease in leases if lease.machine):
-            entry = entries.get(lease.identity.attempt)
-            if entry is None or entry.life.place is None:
+            if self._strangers & {lease.identity, self._world.machine(lease.machine)}:
                 self.lost_places.add(lease.identity)
-                machine = self._world.machine(lease.machine)
-                # An old file that has the machine says that it is free, or has another task.
-                if machine in self._strangers or machine.attempt in entries:
-                    self._strangers.add(lease.identity)
+        self._strangers |= self.lost_places
         for entry in entries.values():
             identity = msg.AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
             latest = self._world.provider.lives._latest.get(identity)
@@ -183,7 +180,7 @@ class Laws:
 
     def enters(self, task, others):
         self.seen["law: a turn"] += 1
-        if others and not self._excused(others[0] in self._strangers):
+        if others:
             self.broken.append(f"two tasks share a folder: {_named([task, *others])}")
 
     def goes_along(self, task, machine):
