@@ -139,6 +139,8 @@ class EffectError(Struct, frozen=True, gc=False):
     """Of a fetch or a stop: the service does not answer, so a destroy would fail as well."""
     never_starts: bool = False
     """With `needs_user`: the cause is in the node's present machine, which is kept."""
+    is_held: bool = False
+    """Of a destroy: the provider was not asked, because a success is not stored yet."""
 
 
 @final

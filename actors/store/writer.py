@@ -83,7 +83,7 @@ class StoreWriter:
             timeout = self._record.timeout_for(effect.node)
             if timeout is not None and monotonic() - self._failing_since < timeout.total_seconds():
                 cause = f"its machine stays until its success is stored in {self._store.path}"
-                raise CallFailed(EffectError(f"{cause}; check that disk"))
+                raise CallFailed(EffectError(f"{cause}; check that disk", is_held=True))
 
     def flush(self) -> None:
         """Wait until the file has all changes so far."""

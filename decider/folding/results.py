@@ -349,7 +349,7 @@ def _failure_of_life(
         return fold_failed_fetch(node, life, error, now, retry)
     if kind is OperationKind.STOP_COMMAND and node.deleting_since is None:
         return fold_failed_stop(node, life, error, now, retry)
-    if kind is OperationKind.DESTROY_LEASE and due(node.cancel_deadline, now):
+    if kind is OperationKind.DESTROY_LEASE and due(node.cancel_deadline, now) and not error.is_held:
         # Or a place that cannot be removed would keep its machine for ever, even beyond a budget.
         return _spoiled(node, f"a task's files cannot be removed: {error.reason}")
     if kind in _OF_A_SESSION and not life.runs:

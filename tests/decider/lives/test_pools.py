@@ -5,6 +5,10 @@ from itertools import count
 import pytest
 
 from cluster_reconciler import messages as msg
+from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.first_state import first_state
+from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.actors.trace.reader import read_trace
@@ -220,6 +224,24 @@ def test_a_place_whose_removal_keeps_failing_does_not_keep_its_machine():
     world.run(HOUR)
 
     assert (world.states, world.live) == ({"g-0": "succeeded"}, frozenset())
+
+
+def test_a_place_and_its_machine_stay_while_the_success_cannot_be_stored(tmp_path):
+    world = warm(sweep(1))
+    record = RunRecord(world.cluster._driver, first_state(None, {}, world.cluster.desired))
+    (tmp_path / "disk").write_text("nothing can be written in here")
+    writer = StoreWriter(RunStore(tmp_path / "disk/store.json"), record, None, lambda _: None)
+    world.cluster._actor.changed, world.executors.before = writer.look, writer.before
+    writer.start()
+
+    world.exit("g-0")
+    world.run(HOUR / 2)
+    writer.close(10)
+    assert machines(world) == [FIRST]
+    world.take_over(has_file=False)
+    finish(world)
+
+    assert (world.states, len(world.commands("g-0"))) == ({"g-0": "succeeded"}, 1)
 
 
 def test_the_other_machines_go_on_if_the_setup_fails_on_one():
