@@ -250,6 +250,13 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
     if kind in OWN_MACHINES:
         text = f"reuse has no effect on kind {kind}: each task gets its own folder and setup"
         document.notice(place_of(document, path, "reuse"), text)
+    is_limited = (
+        group.parallel or document.was_tried("parallel", path) or kind == "ssh"
+    )  # By slots.
+    if kind not in OWN_MACHINES and group.count > 1 and not is_limited:
+        cause = f"without parallel, each of the {group.count} tasks gets its own machine and setup"
+        remedy = "set parallel to the number of machines that they are to share"
+        document.notice(place_of(document, path, "reuse"), f"{cause}; {remedy}")
 
 
 def _idle_keys(document: Document, path: Path, group: GroupTable) -> Iterator[tuple[str, str, str]]:

@@ -37,3 +37,21 @@ def test_a_setup_may_have_a_variable_that_only_begins_like_one_of_the_matrix(tmp
     [group] = load_shape(write(tmp_path, keys)).shape.groups
 
     assert group.boot.lifecycle.setup == "get $all"
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys", "is_told"),
+    [
+        ("slurm", "count = 3", True),
+        ("slurm", "matrix = { a = [1, 2, 3] }", True),
+        ("slurm", "count = 3\nparallel = 2", False),
+        ("slurm", "count = 1", False),
+        ("process", "count = 3", False),
+        ("ssh", "count = 3\n[providers.ssh]\nhosts = ['a']", False),
+    ],
+)
+def test_a_notice_says_when_no_tasks_would_share_a_machine(tmp_path, kind, keys, is_told):
+    loaded = load_shape(write(tmp_path, f"{REUSED}\nprovider = '{kind}'\n{keys}"))
+
+    told = "without parallel, each of the 3 tasks gets its own machine" in str(loaded.warnings)
+    assert told == is_told
