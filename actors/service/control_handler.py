@@ -305,6 +305,7 @@ class ControlHandler:
             shape = desired.shape_for(loading.loaded, keeps_scales=False)
             return replace(plan, quote=desired.quote(shape))
         if isinstance(request, protocol.Again):
+            desired.before_repeat()
             return self._if_warm(request)
         if isinstance(request, protocol.Apply):
             self._apply(request, desired)

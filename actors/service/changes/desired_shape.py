@@ -92,6 +92,8 @@ class DesiredShape:
         self.lock = threading.RLock()
         self.changed: Callable[[], None] = lambda: None
         """Called after another file was used."""
+        self.before_repeat: Callable[[], None] = lambda: None
+        """Called without the lock, before an `up` runs the ended jobs again."""
         self.ends_with_jobs = False
         """Whether the run ends when its jobs have."""
         self.stays_warm = False

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
-from itertools import chain
+from itertools import chain, filterfalse
 from pathlib import Path
 
 from cluster_reconciler.actors.control.api.protocol import Again
@@ -17,6 +17,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors import code, fingerprints
+from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 from cluster_reconciler.messages.pools import is_pool, served_by
@@ -51,12 +52,18 @@ def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:
 
 
 def variables_of(loaded: LoadedShape) -> str:
-    """A digest of the variables of this process that the file or an `env_file` may refer to."""
+    """A digest of the variables of this process that nodes may get: by a reference in the file or
+    an `env_file`, or by inheritance."""
     texts = re.findall(r"env:(\w+)", repr(loaded.shape.groups))
     for file in {file for group in loaded.shape.groups for file in group.boot.env_file}:
         with suppress(OSError):
             texts += re.findall(r"\w+", Path(file).read_text(errors="replace"))
     values = handed_over.environment()
+    for group in loaded.shape.groups:
+        if loaded.providers[group.provider].kind == "process":
+            texts += INHERITED
+        if group.shape.options.get("inherit_env") == "true":
+            texts += filterfalse(NEVER_INHERITED.fullmatch, values)
     return sha256(ascii([(n, values.get(n)) for n in sorted({*texts})]).encode()).hexdigest()
 
 
@@ -70,7 +77,7 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     if cluster.shape.stopped:
         raise RequestRefused(f"it has stopped nodes: {listed(cluster.shape.stopped)}")
     if request.variables != variables_of(new):
-        raise RequestRefused("a variable that the file refers to has another value now")
+        raise RequestRefused("a variable that the nodes get has another value now")
     for node in filter(is_live, pools.values()):
         if path := next(_newer(lifecycle_of(node).inputs.values(), node.started_at), None):
             raise RequestRefused(f"{path} has changed, and a machine gets its inputs only once")

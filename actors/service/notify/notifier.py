@@ -54,6 +54,7 @@ class Notifier:
         """`warn` is for the time after the cluster's end."""
         self._desired, self._info, self._folder, self._warn_late = desired, info, folder, warn
         self._lock, self._ended = threading.RLock(), threading.Event()
+        self._looking = threading.Lock()
         self._stored, self._written = _read(folder), b""
         self._deduplicator = self._stored.deduplicator
         waiting = self._stored.waiting
@@ -68,6 +69,7 @@ class Notifier:
         self.outbox.use(self._desired.file)
         self.outbox.send()
         if watches:
+            self._desired.before_repeat = self.look  # Its results may be newer than the last look.
             with suppress(RuntimeError):  # There is no thread, which ends the run.
                 threading.Thread(target=self._watch, name="notify", daemon=True).start()
 
@@ -108,13 +110,17 @@ class Notifier:
                 self._send_last([gone], results)
         self.outbox.close(LEAVING_S if left is None and not error else None)
 
+    def look(self) -> None:
+        """Send what is new."""
+        with self._looking, suppress(ClusterError):  # The driver is late or gone: `end` tells that.
+            if self._desired.file.notify:
+                self._look()
+
     def _watch(self) -> None:
         pause = LOOK_S
         while not self._ended.wait(pause):
             began = monotonic()
-            with suppress(ClusterError):  # The driver is late or has ended, which `end` tells.
-                if self._desired.file.notify:
-                    self._look()
+            self.look()
             pause = max(LOOK_S, min(LOOK_MAX_S, 200 * (monotonic() - began)))
 
     def _look(self) -> None:

@@ -69,7 +69,7 @@ INHERITED = (
     *DEVICE_LIMITS,
 )
 """Unless it asks for all, a command inherits only these, because others may contain secrets."""
-_NEVER_INHERITED = re.compile(r"CLUSTER_RECONCILER_.*|PWD|OLDPWD|SHLVL|_")
+NEVER_INHERITED = re.compile(r"CLUSTER_RECONCILER_.*|PWD|OLDPWD|SHLVL|_")
 """They describe the reconciler's own shell, or the node in which it runs."""
 
 
@@ -267,7 +267,7 @@ def local_spec(
     if os.path.basename(spec.get("shell", [""])[0]) == "bash":  # What `export -f` has exported.
         inherited |= {key: text for key, text in os.environ.items() if key.startswith("BASH_FUNC_")}
     others = os.environ.keys() - inherited.keys() if inherits_all else ()
-    more = {name: os.environ[name] for name in others if not _NEVER_INHERITED.fullmatch(name)}
+    more = {name: os.environ[name] for name in others if not NEVER_INHERITED.fullmatch(name)}
     # The output is stored, and must not show what the user has never named.
     secrets = (text for name, text in more.items() if looks_like_secret(LITERAL + text, name))
     return {

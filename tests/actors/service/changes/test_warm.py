@@ -1,15 +1,21 @@
 """When an `up` on kept machines repeats the setup, and what is told of a pool."""
 
+import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
 
+from cluster_reconciler import load_shape
 from cluster_reconciler.actors.control.api.costs import warm_text
 from cluster_reconciler.actors.control.api.jobs import why_unsuccessful, with_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus, SpendView
-from cluster_reconciler.actors.service.changes.warm import why_set_up
+from cluster_reconciler.actors.service.changes.warm import variables_of, why_set_up
+from cluster_reconciler.actors.service.notify import notifier
 from cluster_reconciler.actors.service.notify.alerts import Alerts
+from tests.kits.control.customer import shop
+
+__all__ = ["shop"]
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 RUN = RunInfo("train", "1", "", "running", 1, spend=SpendView(0.1, 0.6, 1))
@@ -67,3 +73,63 @@ def test_jobs_that_are_skipped_for_a_failed_setup_are_no_success():
 
     assert [alert.event for alert in Alerts().of_end(status, None)] == ["failed"]
     assert why_unsuccessful(status) == "1 of 1 job could not run: w.pool-0: no pip"
+
+
+KEPT = 'reuse = true\nidle_timeout = "10m"\nrestart = "never"\n'
+
+
+@pytest.mark.slow
+def test_each_round_is_notified_however_soon_the_next_one_begins(user, shop):
+    # given a reconciler that never looks for news by itself, as if the next `up` came before that
+    with (user.folder / "shop_kind.py").open("a") as plug_in:
+        plug_in.write(f"import {notifier.__name__} as notifier\nnotifier.LOOK_S = 3600\n")
+    shop.write(f'{KEPT}command = "test -e FOLDER/mended"', count=1)
+    file, told = user.folder / "cluster.toml", user.folder / "told"
+    file.write_text(f'notify = "cat >> {told}"\n{file.read_text()}')
+
+    # when a round fails, and the next one succeeds on the same machine
+    user("up --yes", 5)
+    (shop.folder / "mended").touch()
+    user("up --yes")
+    user("down")
+
+    # then both were told
+    events = [json.loads(line)["event"] for line in told.read_text().splitlines()]
+    assert (events, shop.orders) == (["failed", "succeeded"], 1)
+
+
+@pytest.mark.slow
+def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(user, shop, monkeypatch):
+    local = 'inherit_env = true\nrestart = "never"\ncommand = "echo $RATE >> FOLDER/rates"'
+    shop.write(f'{KEPT}command = "true"\n[groups.here]\nprovider = "process"\n{local}', count=1)
+    monkeypatch.setenv("RATE", "1")
+    user("up --yes")
+    assert "is still up, and its jobs run again" in user("up --yes")
+
+    monkeypatch.setenv("RATE", "2")
+    said = user("up --yes")
+
+    assert "a variable that the nodes get has another value now" in said
+    assert (shop.folder / "rates").read_text().split() == ["1", "1", "2"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "name", "counts"),
+    [
+        ("inherit_env = true", "RATE", True),
+        ("inherit_env = true", "OLDPWD", False),
+        ("", "RATE", False),
+        ("", "PATH", True),
+        ("provider = 'slurm'", "PATH", False),
+    ],
+)
+def test_only_variables_that_reach_a_node_rule_the_kept_run_out(
+    tmp_path, monkeypatch, keys, name, counts
+):
+    (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\ncommand = 'true'\n{keys}")
+    loaded = load_shape(file)
+    before = variables_of(loaded)
+
+    monkeypatch.setenv(name, "other")
+
+    assert (variables_of(loaded) != before) == counts
