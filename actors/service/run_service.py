@@ -368,6 +368,8 @@ class RunService:
                 stops_in=None,
                 is_spent=before.is_spent,
             )
+        elif spend is not None and not (spend.machines or spend.unpriced):
+            spend = None  # The store was lost, so this is only what the drain itself has cost.
         self._keep_results(replace(results, run=replace(results.run, spend=spend)))
         return self.outcome.status
 

@@ -225,8 +225,11 @@ def _overtaken(
 
 
 def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
-    """After a complete drain a new run begins, unless its budget had ended the last one."""
-    if stored is None or (stored.draining and not stored.attempts and not stored.used_up):
+    """After a complete drain a new run begins, unless its budget had ended the last one.  A start
+    without groups only completes the end of that run."""
+    if stored is None or (
+        shape.groups and stored.draining and not (stored.attempts or stored.used_up)
+    ):
         return None
     total = shape.budget.total if shape.budget else None
     is_raised = bool(shape.groups) and (total is None or total > stored.used_up)

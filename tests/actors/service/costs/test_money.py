@@ -5,6 +5,7 @@ import signal
 from itertools import repeat
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, connect
 from cluster_reconciler.actors.control.errors import OutOfBudget
@@ -12,6 +13,7 @@ from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
 from cluster_reconciler.actors.service.costs import uploads
 from cluster_reconciler.actors.service.resume import earlier_run
+from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import JOB, SERVICE, shop
 
@@ -452,3 +454,25 @@ def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, sh
     said = user("status", 1)
     assert "should have destroyed themselves by now" in said
     assert "its nodes" not in said
+
+
+@slow
+def test_down_tells_the_spend_of_a_drain_that_was_killed_after_its_last_machine(user, shop):
+    shop.write(JOB, count=0, budget="total = 25")
+    user("up -d --keep --yes")
+    user.kill()
+    store = RunStore(run_folders()[0].store)
+    drained = replace(store.read(), draining=True, spent=1.25)
+    store.write(replace(drained, shape=replace(drained.shape, groups=())))
+
+    assert "nothing is left; about $1.25" in user("down")
+
+
+@slow
+def test_down_tells_no_spend_if_that_is_lost_with_the_state_file(user, shop):
+    shop.write(JOB, count=1, budget="total = 25")
+    user("up -d --yes")
+    user.kill()
+    run_folders()[0].store.unlink()
+
+    assert (user.json("down")["spend"], shop.machines) == (None, 0)
