@@ -186,11 +186,10 @@ def _in_turns(
     """Gives each task the place that its provider names.  A machine that only a listing has goes
     after that task, because nobody knows what its setup was."""
     every = {one.identity: one for one in attempts}
-    placed = {
-        one.node.life.place.attempt: one
-        for one in every.values()
-        if one.node.life is not None and one.node.life.place is not None
-    }
+    placed: dict[LogicalNodeId, list[EarlierAttempt]] = {}
+    for one in every.values():
+        if one.node.life is not None and one.node.life.place is not None:
+            placed.setdefault(one.node.life.place.node, []).append(one)
 
     def change(one: EarlierAttempt, life: Life | None, *, ending: bool) -> None:
         every[one.identity] = replace(one, node=replace(one.node, life=life, ending=ending))
@@ -198,9 +197,9 @@ def _in_turns(
     for turn in turns:
         task, place = every[turn.task], turn.place
         machine = every[replace(turn.task, node=place.node, attempt=place.attempt)]
-        if (before := placed.get(place.attempt)) is task:
+        if task in (others := placed.get(place.node, [])):
             continue
-        if before is not None:  # It has left since the file was written.
+        for before in others:  # They have left since the file was written.
             change(before, replace(before.node.life or Life(), place=None), ending=True)
         life, own = task.node.life, machine.node.life
         if life is None or own is None:  # A spec is unknown, so the files go with the machine.

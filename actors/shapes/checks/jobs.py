@@ -240,7 +240,8 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 
 
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
-    """A value in the setup is refused on every kind, so that a trial run here shows it."""
+    """A value in the setup is refused on every kind, so that a trial run here shows it.  On SSH
+    hosts the slots limit the machines, also without `parallel`."""
     used = re.findall(r"\$\{?(\w+)", group.of_lifecycle("setup") or "")
     names = {name for row in group.matrix for name in row}
     if name := next((name for name in used if name in names), None):
@@ -250,10 +251,8 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
     if kind in OWN_MACHINES:
         text = f"reuse has no effect on kind {kind}: each task gets its own folder and setup"
         document.notice(place_of(document, path, "reuse"), text)
-    is_limited = (
-        group.parallel or document.was_tried("parallel", path) or kind == "ssh"
-    )  # By slots.
-    if kind not in OWN_MACHINES and group.count > 1 and not is_limited:
+    is_limited = group.parallel or document.was_tried("parallel", path)
+    if kind not in {*OWN_MACHINES, "ssh"} and group.count > 1 and not is_limited:
         cause = f"without parallel, each of the {group.count} tasks gets its own machine and setup"
         remedy = "set parallel to the number of machines that they are to share"
         document.notice(place_of(document, path, "reuse"), f"{cause}; {remedy}")
