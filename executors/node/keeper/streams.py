@@ -268,7 +268,12 @@ class Tail:
     def _is_written_anew(self, descriptor: int, known: os.stat_result) -> bool:
         """A node's next life may write the very same text again."""
         if known.st_size == self._position and self._older_ns not in (None, known.st_mtime_ns):
-            return True
+            # An append sets the time before the size.  This seek waits for a write in progress.
+            with suppress(OSError):
+                os.lseek(descriptor, 0, os.SEEK_HOLE)
+            os.lseek(descriptor, self._position, os.SEEK_SET)
+            if os.fstat(descriptor).st_size == self._position:
+                return True
         return os.pread(descriptor, len(self._mark), self._position - len(self._mark)) != self._mark
 
     def _read(self, descriptor: int) -> bool:

@@ -86,6 +86,28 @@ def test_a_source_that_is_written_anew_is_read_from_its_beginning(tmp_path, agai
     assert shown == ["up 1", *again.splitlines()]
 
 
+def test_a_look_in_the_middle_of_an_append_repeats_no_line(tmp_path, monkeypatch):
+    # given an append that has set the time of the file, and not yet its size
+    file, (lines, shown), seek = tmp_path / "app.log", lines_of(), os.lseek
+    file.write_text("old\n")
+    os.utime(file, (0, 0))
+    tail = Tail(SimpleNamespace(ticks=[]), str(file), lines, from_end=True)
+    os.utime(file)
+
+    def seek_after_the_append(*arguments):
+        if file.read_text() == "old\n":
+            with file.open("a") as appended:
+                appended.write("new\n")
+        return seek(*arguments)
+
+    # when it is read meanwhile
+    monkeypatch.setattr(os, "lseek", seek_after_the_append)
+    tail.drain()
+
+    os.close(tail._descriptor)
+    assert shown == ["new"]
+
+
 @given(st.lists(st.sampled_from([*SECRETS, "ab", "ü", "\n"])), st.sets(st.integers(0, 60)))
 def test_where_the_reads_end_changes_nothing(words, cuts):
     data = " ".join([*words, "end"]).encode()
