@@ -1,15 +1,20 @@
-"""`reuse` at the stand-in of Vast.ai and on SSH hosts, through the command line."""
+"""`reuse` at the stand-ins of clouds, on a plug-in and on SSH hosts, through the command line."""
 
 import json
 import signal
 
 import pytest
 
+from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.control.customer import shop
+from tests.kits.control.fixtures import user
 from tests.kits.exec_kit import User
-from tests.kits.process.process_kit import wait_until
+from tests.kits.process.process_kit import paths_under, wait_until
 from tests.kits.reuse_kit import GRID, assert_took_turns, write_code
 from tests.kits.ssh.hosts import Lab
+
+__all__ = ["shop", "user"]
 
 slow, proof = pytest.mark.slow, pytest.mark.proof
 pytestmark = pytest.mark.timeout(300)
@@ -71,6 +76,34 @@ def test_they_take_turns_on_ssh_hosts(tmp_path, monkeypatch):
 
 
 @slow
+def test_they_take_turns_on_the_machines_of_a_plug_in(user, shop):
+    (folder := user.folder / "code").mkdir()
+    write_code(folder)
+    (folder / "cluster.toml").touch()
+    shop.write(GRID.replace("copy = '.'", "copy = 'code'"))
+    file = user.folder / "cluster.toml"
+    file.write_text(file.read_text().replace("count = 2\n", ""))
+
+    said = user("up --logs --yes")
+
+    assert_took_turns(user.folder, said, "w")
+    assert (shop.orders, shop.machines) == (2, 0)
+
+
+@proof
+def test_they_take_turns_at_ec2(tmp_path):
+    with project_at_ec2(tmp_path) as project:
+        write_code(project.folder)
+        project.write(f"name = 'train'\n{BUDGET}\n[groups.worker]\n{GRID}")
+
+        code, said = project.run("up", "--logs")
+
+        assert code == 0, said
+        assert_took_turns(project.folder, said, "worker")
+        assert (len(project.cloud.instances), project.cloud.billing()) == (2, [])
+
+
+@slow
 def test_in_the_morning_a_stopped_machine_gives_its_result_and_the_rest_goes_on(project):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.kill()
@@ -110,7 +143,7 @@ def test_down_fetches_the_outputs_of_a_running_task_before_its_machine_goes(proj
 
 def lose_state_file(project):
     project.kill()
-    next(project.folder.parent.glob("state/**/store.json")).unlink()
+    paths_under(project.folder.parent / "state", "store.json")[0].unlink()
 
 
 @pytest.mark.parametrize(
@@ -131,7 +164,7 @@ def test_down_without_the_state_file_still_fetches_the_outputs(project, keys):
 
 
 def notes(project):
-    return [*project.folder.parent.glob("state/**/turn-*")]
+    return paths_under(project.folder.parent / "state", "turn-*")
 
 
 @slow

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.kits.process.process_kit import wait_until
+from tests.kits.process.process_kit import paths_under, wait_until
 from tests.kits.schedulers.alice import alice_on
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
@@ -103,7 +103,7 @@ def succeed_unwatched(alice):
     wait_until((home / "starts").exists, "it runs", 120)
     up.kill()
     (home / "go").touch()
-    wait_until(lambda: '"ended"' in next(home.glob("**/cr-*/state.json")).read_text(), "it ends")
+    wait_until(lambda: '"ended"' in paths_under(home, "cr-*/state.json")[0].read_text(), "it ends")
     alice.run("scancel", *alice.machines())
     wait_until(lambda: not alice.machines(), "its job is gone", 60)
 
@@ -122,7 +122,8 @@ def test_a_success_that_nobody_has_seen_outlasts_its_job(alice, verb):
 
 def test_gc_removes_the_folder_of_a_forgotten_run_and_keeps_its_outputs(alice):
     succeed_unwatched(alice)
-    [state] = alice.cluster.home.glob("**/cluster-reconciler/machines/..")
+    [machines] = paths_under(alice.cluster.home, "cluster-reconciler/machines")
+    state = machines.parent
     shutil.rmtree(state / "runs")
 
     alice("gc --yes cluster.toml")
