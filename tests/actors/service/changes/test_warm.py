@@ -98,18 +98,14 @@ def test_each_round_is_notified_however_soon_the_next_one_begins(user, shop):
     assert (events, shop.orders) == (["failed", "succeeded"], 1)
 
 
-@pytest.mark.slow
-def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(user, shop, monkeypatch):
+@pytest.mark.proof
+def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(shop):
     local = 'inherit_env = true\nrestart = "never"\ncommand = "echo $RATE >> FOLDER/rates"'
     shop.write(f'{KEPT}command = "true"\n[groups.here]\nprovider = "process"\n{local}', count=1)
-    monkeypatch.setenv("RATE", "1")
-    user("up --yes")
-    assert "is still up, and its jobs run again" in user("up --yes")
 
-    monkeypatch.setenv("RATE", "2")
-    said = user("up --yes")
+    codes = [shop.command("up --yes", RATE=rate).wait() for rate in "112"]
 
-    assert "a variable that the nodes get has another value now" in said
+    assert (codes, shop.orders) == ([0, 0, 0], 2)
     assert (shop.folder / "rates").read_text().split() == ["1", "1", "2"]
 
 
