@@ -22,6 +22,9 @@ from cluster_reconciler.executors.providers.slurm import request as asked
 from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages.uncoded import split_cause
 
+_JOINS = re.compile(r"torchrun|torch\.distributed|RANK|MASTER_ADDR")
+"""A command with these takes its ranks from the gang's variables."""
+
 
 def _name(text: str) -> None:
     if not re.fullmatch(r"\S+", text):
@@ -101,6 +104,15 @@ class _Slurm(login.SchedulerKind):
         with suppress(ValueError):  # The key itself has that fault.
             if cause := asked.clash(asked.SlurmOptions.of(options)):
                 findings.conflict(place, cause, "remove one of them")
+        line = str(group.short.get("command") or group.boot.start_swactor_command)
+        is_gang = group.of_lifecycle("together") and group.count > 1
+        if is_gang and asked.runs_srun(line) and not _JOINS.search(line):
+            findings.caution(
+                place,
+                "in a gang, each member's `srun` has only that member's host, so each may train "
+                "alone; for one `srun` on all hosts, replace count and together by "
+                f'sbatch = "--nodes={group.count} --ntasks-per-node=1"',
+            )
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         return group.at_once > 1 and "--exclusive" not in _text("sbatch", group, settings).split()

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.node.machine import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable
+    from typing import Callable, Collection
 
 PR_SET_CHILD_SUBREAPER = 36
 KILL_S = 5.0
@@ -63,9 +63,10 @@ class Processes:
         found = () if self.have_ended() else self._all()
         return {pid for pid in found if stat(pid)[:1] not in ([], [b"Z"])}
 
-    def send(self, number: int) -> None:
+    def send(self, number: int, but: Collection[int] = ()) -> None:
         """Send the signal to each process once."""
-        for target in {-1} if self.has_namespace else set(map(_group_of, self._all())):
+        targets = {-1} if self.has_namespace else set(map(_group_of, self._all()))
+        for target in self._all() - {*but} if but else targets:
             send_signal(target, number)
 
     def kill(self) -> bool:

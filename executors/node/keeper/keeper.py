@@ -31,6 +31,14 @@ from cluster_reconciler.executors.node.keeper.main_process import stop_main_firs
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.keeper.readiness import Readiness
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
+from cluster_reconciler.executors.node.keeper.steps import (
+    END_S,
+    NO_FOLDER,
+    folder_check,
+    is_in_job,
+    is_srun,
+    signal_tasks,
+)
 from cluster_reconciler.executors.node.keeper.streams import DRAINED_MAX, Lines, Mask, Tail
 from cluster_reconciler.executors.node.keeper.swarm_client import SwarmClient
 from cluster_reconciler.executors.node.keeper.timer import extend, note_job
@@ -41,6 +49,7 @@ from cluster_reconciler.executors.node.machine import (
     how_it_ended,
     interface_of,
     read,
+    send_signal,
 )
 from cluster_reconciler.executors.node.reasons import (
     DETAILS,
@@ -170,6 +179,8 @@ class Keeper:
 
     def _verify(self) -> None:
         limit = self._spec["verify_time"]
+        if line := folder_check(self._shell.directory):
+            self._verify_folder(line, limit)
         for line in self._spec["verify"]:
             check = self._run(line, self._logs.source)
             if not self._wait(check.has_ended, limit):
@@ -179,6 +190,16 @@ class Keeper:
                 raise Over("check", check.with_details(f"`verify` {check.cause()}"))
             check.drain()
             self._of_verify = self._processes.living()
+
+    def _verify_folder(self, line: str, limit: float) -> None:
+        """Any other failure of `srun` is left to the command, which may not need it."""
+        check = self._run(line, self._logs.source)
+        if not self._wait(check.has_ended, limit):
+            check.discard()
+        elif check.code == NO_FOLDER:
+            key = "workdir" if "workdir" in self._spec else "state_dir"
+            cause = f"not all hosts of its job have its folder {self._shell.directory}"
+            raise Over("start", f"{cause}; set `{key}` to a folder that they share")
 
     def _start(self) -> None:
         if self._readiness is not None and (obstacle := self._readiness.obstacle()):
@@ -260,6 +281,9 @@ class Keeper:
             self._loop.ticks.append(lambda _now: 0.1)  # No signal tells of the end of an orphan.
         if not self._loop.run_until(lambda: processes.have_ended() or self._must_hurry(), left):
             self._complain(f"killed {seconds:g} s after {first}; {RAISE} stop_time")
+        for pid in self._sruns():  # Its tasks would outlive a KILL.
+            send_signal(pid, signal.SIGTERM)
+        self._loop.run_until(lambda: not self._sruns(), END_S)
         self._clean = processes.kill()
         for output in self._outputs:
             output.drain()
@@ -341,8 +365,13 @@ class Keeper:
             self._terminate_all()
 
     def _terminate_all(self) -> None:
-        self._processes.send(signal.SIGTERM)
-        self._processes.send(signal.SIGCONT)  # A stopped process cannot act on TERM.
+        sruns = self._sruns()
+        self._processes.send(signal.SIGTERM, sruns)
+        self._processes.send(signal.SIGCONT, sruns)  # A stopped process cannot act on TERM.
+        signal_tasks(sruns, signal.SIGTERM)
+
+    def _sruns(self) -> list[int]:
+        return [*filter(is_srun, self._processes.living())] if is_in_job() else []
 
     # -- what they share --------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ import re
 import signal
 from contextlib import suppress
 
+from cluster_reconciler.executors.node.keeper.steps import signal_process
 from cluster_reconciler.executors.node.loop import NEVER, Loop
 from cluster_reconciler.executors.node.machine import children, read, send_signal, stat
 
@@ -43,7 +44,7 @@ def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None
             then()
             return
         main = programs[-1]  # Those before it run in the background.
-    send_signal(main, number)
+    signal_process(main, number)
     send_signal(main, signal.SIGCONT)  # A stopped process cannot act on a signal.
     ended_at = NEVER
 

@@ -142,8 +142,9 @@ class Clients:
     def step(self, job: str, host: str, words: Sequence[str]) -> CommandAddress:
         """How these words, and those that are appended, run in a job."""
         at_home = "/bin/sh", "-c", 'cd 2>/dev/null; exec "$@"', "sh"
+        place = f"--jobid={job}", f"--nodelist={host}"
         return CommandAddress(
-            (*self._env, _BESIDE, "srun", f"--jobid={job}", *_STEP, *at_home, *words),
+            (*self._env, _BESIDE, "srun", *place, *_STEP, *at_home, *words),
             host,
             name=f"job {job} on {host}",
             login=self.login,

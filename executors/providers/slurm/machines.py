@@ -156,6 +156,7 @@ class SlurmMachines:
             given = sbatch_options(options, gpu_type, feature)
         except ValueError as error:  # A shape that a program has made may be unchecked.
             raise ProviderError(f"shape.options: expected {error}", needs_user=True) from None
+        # Of several --nodes, sbatch keeps the last.
         return "--nodes=1", "--no-requeue", "--output=/dev/null", *given
 
     def _all_hosts(self) -> Sequence[partitions.Hosts]:

@@ -17,7 +17,6 @@ _OPTION = re.compile(r"--([a-z][a-z-]*)(?:=(.*))?", re.ASCII | re.DOTALL)
 _REFUSED = {
     "comment job-name": "the reconciler finds its jobs by their comments and names",
     "array": "each node is a job of its own, so set count",
-    "nodes": "each node is a job on one host, so set count, and together = true for a gang",
     "wrap": "the job runs the group's command",
     "requeue": "the reconciler itself replaces a job that has ended",
     "output error input": "`cluster-reconciler logs` shows what the command prints",
@@ -75,8 +74,6 @@ def further_options(text: str) -> list[tuple[str, str | None]]:
     for word in words:
         if (found := _OPTION.fullmatch(word)) is None:
             raise ValueError('long options; write each as "--exclusive" or "--constraint=ib"')
-        if (found[1], found[2]) == ("nodes", "1"):
-            continue
         for names, reason in _REFUSED.items():
             # sbatch also takes the beginning of a name.
             if name := next((one for one in names.split() if one.startswith(found[1])), None):
@@ -94,6 +91,11 @@ def clash(options: SlurmOptions) -> str | None:
         if name in {"mem", "mem-per-cpu", "mem-per-gpu"} and options.memory:
             return f"both memory and --{name} in sbatch ask for memory"
     return None
+
+
+def runs_srun(line: str) -> bool:
+    """Whether the command line has that word."""
+    return re.search(r"(?<![\w.-])srun\s", line) is not None
 
 
 def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:

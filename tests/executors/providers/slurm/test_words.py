@@ -38,9 +38,9 @@ def test_a_group_overrides_and_clears_the_defaults_of_its_provider():
 
 
 def test_further_options_stay_text_and_a_gres_keeps_the_gpus():
-    given = """["--gres=scratch:9", "--nodes=1", "--exclusive", "--wckey='a $b'", "--time-min=5"]"""
+    given = """["--gres=scratch:9", "--nodes=2", "--exclusive", "--wckey='a $b'", "--time-min=5"]"""
     assert options(f"gpu = 2\nsbatch = {given}") == [
-        "--gres=gpu:2,scratch:9", "--exclusive", "--wckey=a $b", "--time-min=5",
+        "--gres=gpu:2,scratch:9", "--nodes=2", "--exclusive", "--wckey=a $b", "--time-min=5",
     ]  # fmt: skip
 
 
@@ -65,7 +65,6 @@ def test_times_in_both_notations():
         ('sbatch = "--constraint ib"', "long options"),
         ('sbatch = "--comm=x"', "finds its jobs by their comments"),
         ('sbatch = "--array=1-4"', "set count"),
-        ('sbatch = "--nodes=2"', "together = true"),
         ('sbatch = "--wckey=\'"', "quotes are closed"),
         ('gpu = 1\nsbatch = "--gres=gpu:2"', "both gpu and --gres"),
         ('memory = "1g"\nsbatch = "--mem-per-cpu=1G"', "both memory and --mem-per-cpu"),
@@ -232,3 +231,12 @@ def test_a_refusal_names_the_key_that_it_points_to(error, advice):
 def test_a_client_that_does_not_answer_is_named():
     with pytest.raises(ProviderError, match=r"^`squeue` has not answered"):
         Programs().run(["env", "sleep", "60"], seconds=0.01, name="squeue")
+
+
+@pytest.mark.parametrize(
+    ("command", "warnings"),
+    [("srun python train.py", 1), ("srun torchrun train.py", 0), ("python my-srun x", 0)],
+)
+def test_a_gang_whose_members_would_train_alone_under_srun_is_told(command, warnings):
+    text = FILE.format("", "count = 2\ntogether = true").replace("serve", command)
+    assert ['"--nodes=2 --nt' in str(one) for one in read(text).cautions] == [True] * warnings

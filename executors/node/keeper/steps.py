@@ -1,0 +1,88 @@
+"""Reaches the tasks that a command in a Slurm job has started with `srun`.
+
+They are children of Slurm's daemons, perhaps on other hosts.  And `srun` passes no TERM on: it
+kills its tasks at once, so they could save nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import threading
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.keeper.presence import Presence
+from cluster_reconciler.executors.node.machine import read, send_signal, stat
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Collection
+
+NOT_PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+END_S = 3.0
+"""How long `srun` may take to kill its tasks."""
+NO_FOLDER = 73
+"""The exit code of `folder_check`."""
+
+
+def is_in_job() -> bool:
+    """Whether this machine is a job of Slurm."""
+    return bool(Presence.address) and "SLURM_JOB_ID" in os.environ
+
+
+def folder_check(folder: str) -> str:
+    """A command line, if the job has other hosts.  On one that lacks the working folder, Slurm runs
+    the tasks in /tmp, and their files are lost."""
+    if not is_in_job() or (hosts := os.getenv("SLURM_JOB_NUM_NODES", "1")) == "1":
+        return ""
+    from shlex import quote  # noqa: PLC0415 - other keepers start without it
+
+    return (
+        f"srun --overlap --nodes={hosts} --ntasks={hosts} --ntasks-per-node=1 --mpi=none --chdir=/ "
+        "--input=none --output=none --error=none --quiet --job-name=cluster-reconciler "
+        f"""/bin/sh -c '[ -d "$1" ] || exit {NO_FOLDER}' sh {quote(folder)}"""
+    )
+
+
+def is_srun(pid: int) -> bool:
+    """Each also has a child of that name, which cleans up after it."""
+    return is_in_job() and read(pid, "comm") == b"srun\n"
+
+
+def signal_tasks(sruns: Collection[int], number: int) -> None:
+    """In the background, because it needs Slurm's controller."""
+    if parents := [pid for pid in sruns if not is_srun(int([*stat(pid), b"0", b"0"][1]))]:
+        threading.Thread(target=_signal, args=(parents, number), daemon=True).start()
+
+
+def signal_process(pid: int, number: int) -> None:
+    """Or its tasks."""
+    if number in NOT_PASSED_ON and is_srun(pid):
+        signal_tasks([pid], number)
+    else:
+        send_signal(pid, number)
+
+
+def _signal(sruns: list[int], number: int) -> None:
+    # The command may have changed PATH to find Slurm.
+    pairs = (one.partition(b"=") for one in read(sruns[0], "environ").split(b"\0"))
+    env = {name: value for name, _, value in pairs if name and not name.startswith(b"SCANCEL_")}
+
+    def run(*words: str) -> str:
+        done = subprocess.run(words, env=env, capture_output=True, check=False)
+        return done.stdout.decode(errors="replace")
+
+    with suppress(OSError):
+        shown = run("scontrol", "--oneliner", "show", "step", os.environ["SLURM_JOB_ID"])
+        found = re.findall(r"(?m)^StepId=(\S+) .*\bSrunHost:Pid=([^.:\s]+)\S*:(\d+)", shown)
+        here = socket.gethostname().partition(".")[0]
+        steps = {int(pid): step for step, host, pid in found if host == here and int(pid) in sruns}
+        if steps:
+            run("scancel", f"--signal={number:d}", *steps.values())
+        for pid in (
+            {*sruns} - {*steps} if "StepId=" in shown else ()
+        ):  # It still waits for its step.
+            send_signal(pid, number)
