@@ -97,6 +97,11 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """After so many failures a job has failed."""
         return 1 if self.restart == "never" else self.retries + 1
 
+    @property
+    def names_results(self) -> bool:
+        """Whether it says which files matter.  If not, any file of a job may be its result."""
+        return bool(self.without_summary(self.outputs))
+
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
         """The outputs that count as missing.  The table of results names a missing summary."""
         return tuple(path for path in missing if path != self.summary)

@@ -92,6 +92,8 @@ class Life(TypedDict):
     digest: str
     may_end: bool
     """It is a job or a setup, so its exit with 0 needs no advice."""
+    names_results: bool
+    """It has `outputs` other than its summary."""
     in_gang: bool
 
 
@@ -120,7 +122,8 @@ class Record(TypedDict):
     """The id of the machine's boot."""
     end: End | None
     may_end: bool
-    """See `Life`.  The record of an older keeper lacks it."""
+    names_results: bool
+    """See `Life`.  The record of an older keeper lacks these two."""
 
 
 class _SpecOptions(TypedDict, total=False):

@@ -163,6 +163,7 @@ def begin(folder: str, life: Life) -> End | None:
             "boot": boot_id(),
             "end": None,
             "may_end": life["may_end"],
+            "names_results": life["names_results"],
         }
         with suppress(OSError):
             os.unlink(os.path.join(folder, UNREAD_FILE))

@@ -17,7 +17,7 @@ And in `KEPT`:
 - `fence`: no life up to this number may begin.
 - `began`: its time of change tells where the latest life begins in the engine's log.
 - `owed`: "yes" while there may be outputs that nobody has fetched.  A fetch adds its globs.
-  "job" for a job without `outputs`.
+  "job" for a job without `outputs`, and "sum" while such a job owes its summary.
 - `before`: the working folder's files before the command first ran.
 
 The container is not restarted for a life, because that could change its address.  The files in
@@ -175,6 +175,7 @@ def start(
     else:
         lines += [f"[ -s {before} ] || {{ printf '\\000'; {listing(mounts)}; }} >{before}"]
         owed = "yes" if has_outputs else "job" if life["may_end"] else "no "
+        owed = "sum" if has_outputs and not life["names_results"] else owed
         lines += [f"echo '{owed}' 1<>{KEPT}/owed"]
     return f"[ -s {FOLDER}/stage ] || (umask 77\n" + "\n".join([*lines, GIVE]) + ")"
 

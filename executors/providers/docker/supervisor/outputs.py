@@ -81,7 +81,8 @@ class Outputs:
         if isinstance(answer, Fetched):
             self.missing[identity] = answer.missing
             with suppress(ProviderError):  # Without it, a later process keeps the container.
-                disk.keep({"owed": fsencode("\0".join(("no \n", *paths)))})
+                word = "job" if len(paths) == 1 and declares_nothing(disk) else "no "
+                disk.keep({"owed": fsencode("\0".join((f"{word}\n", *paths)))})
         else:
             self._disks[identity] = disk
         return answer
@@ -90,7 +91,7 @@ class Outputs:
         """Whether removing the container may lose outputs.  Raises ProviderError."""
         if identity in self.missing:
             return self.missing[identity] is None
-        return (note := disk.note("owed")) is not None and note.data.startswith(b"yes")
+        return (note := disk.note("owed")) is not None and note.data.startswith((b"yes", b"sum"))
 
     def cancel(self, identity: AttemptIdentity) -> None:
         """End the fetch, if there is one."""
@@ -231,8 +232,8 @@ class Fetch:
 
 
 def declares_nothing(disk: Disk) -> bool:
-    """Whether it is of a job without `outputs`.  Raises ProviderError."""
-    return (note := disk.note("owed")) is not None and note.data.startswith(b"job")
+    """Whether it is of a job without `outputs`, except a summary.  Raises ProviderError."""
+    return (note := disk.note("owed")) is not None and note.data.startswith((b"job", b"sum"))
 
 
 def left_behind(disk: Disk) -> list[str]:

@@ -421,7 +421,7 @@ class Leases(Generic[R]):
         """Before `remove_node`: whether the files of a job without `outputs` are on their way.
         After a takeover only its machine may know what the node was."""
         is_known = record.spec is not None or self._runner.session(record.identity) is not None
-        if record.lifecycle.outputs or (is_known and not record.lifecycle.is_job):
+        if record.lifecycle.names_results or (is_known and not record.lifecycle.is_job):
             return False
         with suppress(Exception):  # A rented machine must go, whatever happens on it.
             node = record.node if record.is_new else self._node(record, machine)

@@ -289,7 +289,10 @@ def test_a_restart_with_new_code_leaves_the_other_successes_marked(user):
 
 
 @pytest.mark.slow
-def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(user, monkeypatch):
+@pytest.mark.parametrize("summary", ["", "--summary m.json"])
+def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(
+    user, monkeypatch, summary
+):
     with Lab(user.folder / "lab", QUICK) as lab:
         host = lab.host()
         monkeypatch.setenv("HOME", str(user.folder))
@@ -297,10 +300,11 @@ def test_a_job_without_outputs_is_warned_of_and_its_files_stay_on_the_host(user,
         shutil.copy(lab.config, ".ssh/config")
         Path("project").mkdir()
         monkeypatch.chdir("project")
-        Path("train").write_text("echo weights > model.pt")
+        Path("train").write_text("echo weights > model.pt; touch m.json")
+        idle = "touch m.json" if summary else "true"
 
-        assert "kept" not in user(f"run --hosts {host.name} -- true")
-        said = user(f"run --hosts {host.name} -- sh train")
+        assert "kept" not in user(f"run --hosts {host.name} {summary} -- {idle}")
+        said = user(f"run --hosts {host.name} {summary} -- sh train")
 
         assert said.index("name its results with --outputs") < said.index("is kept as")
         assert [one.read_text() for one in host.home.glob("**/kept/*/model.pt")] == ["weights\n"]
@@ -317,6 +321,19 @@ def test_only_so_much_of_jobs_without_outputs_is_kept(user, monkeypatch, bound, 
 
     assert Path(first.partition("is kept as ")[2].partition(";")[0], "model.pt").exists()
     assert "were removed with its working folder (model.pt)" in second
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
+def test_a_summary_alone_counts_as_no_outputs(user, monkeypatch, outputs, kept):
+    monkeypatch.setattr(files, "KEPT_MAX", 2)
+    Path("code").mkdir()
+    sweep = "run -n 4 --parallel 1 --copy code --summary m.json"
+
+    said = user(f"{sweep} {outputs} -- touch model.pt log m.json")
+
+    assert len([*default_state_dir().glob("unfetched/*/model.pt")]) == kept
+    assert said.count("were removed with its working folder") == 1
 
 
 @pytest.mark.slow

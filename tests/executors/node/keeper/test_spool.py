@@ -60,6 +60,9 @@ def test_the_keeper_of_an_earlier_release_has_left_only_its_last_lines(tmp_path)
 def test_the_next_life_begins_without_the_lines_of_the_last(tmp_path):
     printer(tmp_path)("stdout", "old")
 
-    begin(str(tmp_path), {"number": 1, "digest": "d", "may_end": True, "in_gang": False})
+    begin(
+        str(tmp_path),
+        {"number": 1, "digest": "d", "may_end": True, "names_results": False, "in_gang": False},
+    )
 
     assert list(unread_output(str(tmp_path))) == []

@@ -185,7 +185,7 @@ def test_a_success_that_cannot_be_recorded_is_still_a_success(new):
 
 
 def test_a_keeper_does_not_begin_a_life_behind_the_fence(tmp_path):
-    life = {"number": 2, "digest": "d", "may_end": True, "in_gang": False}
+    life = {"number": 2, "digest": "d", "may_end": True, "names_results": False, "in_gang": False}
     record.fence(str(tmp_path), 2)
     assert record.begin(str(tmp_path), life)["cause"] == "stopped"
     assert record.begin(str(tmp_path), {**life, "number": 3}) is None

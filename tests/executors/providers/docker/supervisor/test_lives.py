@@ -158,6 +158,28 @@ def test_a_job_without_outputs_keeps_its_container_if_it_makes_files(make, engin
     assert len(engine.containers()) == kept
 
 
+@pytest.mark.parametrize(
+    ("line", "summary", "is_fetched", "kept"),
+    [
+        ("echo >model", "m", True, 1),
+        ("true", "m", True, 0),
+        ("true", "m", False, 1),
+        ("echo >model", "", True, 0),
+    ],
+)
+def test_a_summary_alone_counts_as_no_outputs(
+    make, engine, tmp_path, line, summary, is_fetched, kept
+):
+    node, job = Lives(make()), {"outputs": ("m",), "summary": summary}
+
+    assert node.live(LifeSpec(1), f"{line}; echo >m", lifecycle=job).end().is_success
+    if is_fetched:
+        node.fetch(tmp_path / "fetched", "m")
+    node.destroy()
+
+    assert len(engine.containers()) == kept
+
+
 def test_kept_containers_are_named_and_bounded_in_size(make, engine, monkeypatch):
     monkeypatch.setattr(leases, "KEPT_BYTES_MAX", 50_000)
     provider = make()

@@ -469,6 +469,21 @@ def test_a_job_without_outputs_has_its_files_rescued_for_a_time(monkeypatch, sec
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("reuse", [False, True])
+def test_a_job_with_only_a_summary_has_its_other_files_rescued(tmp_path, reuse):
+    out = tmp_path / "out"
+    job = Lifecycle("never", outputs=("m",), summary="m", outputs_to=str(out), reuse=reuse)
+    shape = workers(2, "touch m model", lifecycle=job)
+    shape = replace(shape, groups=(replace(shape.groups[0], parallel=1),))
+
+    with running(Cloud(), shape) as cluster:
+        assert cluster.wait_finished(30).counts.succeeded == 2
+
+    assert [one.name for one in default_state_dir().glob("unfetched/*/*")] == ["model"] * 2
+    assert [one.name for one in out.glob("w-*/*")] == ["m"] * 2
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("abandons", [False, True])
 def test_a_drain_ends_a_rescue_in_time_and_keeps_the_whole_files(monkeypatch, abandons):
     is_stalled, write = threading.Event(), Receiver._write
