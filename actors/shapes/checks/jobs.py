@@ -242,7 +242,8 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
     """A value in the setup is refused on every kind, so that a trial run here shows it.  On SSH
     hosts the slots limit the machines, also without `parallel`."""
-    used = re.findall(r"\$\{?(\w+)", group.of_lifecycle("setup") or "")
+    uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
+    used = re.findall(r"\w+", " ".join(uses))
     names = {name for row in group.matrix for name in row}
     if name := next((name for name in used if name in names), None):
         cause = f"with reuse, one setup serves many tasks, so it gets no ${name} from matrix"

@@ -21,6 +21,8 @@ def write(tmp_path, keys):
         (f"{REUSED}\ncount = 2\ntogether = true", "the members of a gang do not take turns"),
         ("command = 'serve'\ncount = 2\nreuse = true", "a service never leaves its machine"),
         (f"{REUSED}\nsetup = 'get $a'\nmatrix = {{ a = [1, 2] }}", "gets no $a from matrix"),
+        (f"{REUSED}\nsetup = 'get $((1 + a))'\nmatrix = {{ a = [1, 2] }}", "gets no $a from"),
+        (f"{REUSED}\nsetup = 'get ${{#a}}'\nmatrix = {{ a = [1, 2] }}", "gets no $a from"),
         (f"{REUSED}\nsetup = 'get ${{b}}'\nmatrix = [{{ a = 1 }}, {{ b = 3 }}]", "gets no $b from"),
     ],
 )
