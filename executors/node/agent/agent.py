@@ -21,7 +21,7 @@ from functools import partial
 from cluster_reconciler.executors.node.agent.bulk import Peer, serve_bulk
 from cluster_reconciler.executors.node.agent.send import send_outputs, small_outputs
 from cluster_reconciler.executors.node.agent.send_checkpoints import send_checkpoints
-from cluster_reconciler.executors.node.agent.uploads import Caches, Upload
+from cluster_reconciler.executors.node.agent.uploads import Caches, Upload, run_of
 from cluster_reconciler.executors.node.agent.usage import measure
 from cluster_reconciler.executors.node.checkpoints import probe, runs
 from cluster_reconciler.executors.node.directories import START_FILE, NodeDirectories
@@ -69,6 +69,7 @@ from cluster_reconciler.executors.node.shared_directories import (
 )
 from cluster_reconciler.executors.node.sync import in_node, serve
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
+from cluster_reconciler.executors.node.trees.shared_code import drop, share
 from cluster_reconciler.executors.node.workdirs import use_workdir
 
 TYPE_CHECKING = False
@@ -357,6 +358,19 @@ class Agent:
         """See `Caches`."""
         self._caches.hold(self._directories, request["cache"])
         return {}
+
+    def on_share_code(self, request: Message) -> None:
+        """For the agent of a login host.  See `shared_code.share`."""
+        self._in_child(request, partial(share, self._directories.root, request["run"]))
+
+    def on_drop_code(self, request: Message) -> None:
+        """The same for `shared_code.drop`."""
+
+        def in_child() -> None:
+            runs = {run_of(one["tags"]) for one in survey(self._directories).values()}
+            drop(self._directories.root, request["run"], runs)
+
+        self._in_child(request, in_child)
 
     def on_upload(self, request: Message) -> None:
         """See `Upload.take_inline`."""

@@ -1,7 +1,8 @@
 """Takes a tree of code or inputs for a node.  `remote/agent/upload.py` is the other end.
 
 The nodes of one run on a shared host have one cache, `ROOT/cache/RUN`.  Elsewhere a machine has one
-node, and the files only pass through `NODE/incoming`.
+node, and the files only pass through `NODE/incoming`.  On a shared disk the code then stays for
+the other nodes; see `trees/shared_code.py`.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.machine import is_locked
 from cluster_reconciler.executors.node.trees.cache import Cache, empty, locked
-from cluster_reconciler.executors.node.trees.delivery import deliver, in_place
-from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
+from cluster_reconciler.executors.node.trees.delivery import copy_file, deliver, in_place
+from cluster_reconciler.executors.node.trees.listing import BadStream, Source, unpacked
+from cluster_reconciler.executors.node.trees.shared_code import SharedCode
 from cluster_reconciler.executors.node.trees.stream import END, Progress, Reader, plain
 
 TYPE_CHECKING = False
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.agent.bulk import Peer
     from cluster_reconciler.executors.node.directories import NodeDirectories
-    from cluster_reconciler.executors.node.trees.listing import Entry, Source
+    from cluster_reconciler.executors.node.trees.listing import Entry
     from cluster_reconciler.executors.node.trees.stream import Receiver
 
 CACHES, INCOMING, HELD = "cache", "incoming", "held"
@@ -33,8 +35,8 @@ NEWS_S = 0.5
 
 
 class Upload:
-    """One request, with the `name` of a node, the `kind` and `version` of its tree, and `cache`.
-    Methods raise OSError."""
+    """One request, with the `name` of a node, the `kind` and `version` of its tree, `cache`, and
+    perhaps the run whose `shared_code` it uses.  Methods raise OSError."""
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:
         self._directories, self._request = directories, request
@@ -65,12 +67,19 @@ class Upload:
         reader = Reader(pieces)
         entries = unpacked(reader.section())
         with self._directories.in_use(name), locked(at):
-            files = Cache(at, entries, in_place(folder, work, kind), is_shared=bool(shared))
+            run = self._request.get("shared_code")
+            code = SharedCode(self._directories.root, run, entries) if run else None
+            present = in_place(folder, work, kind).union(code.present if code else ())
+            files = Cache(at, entries, present, is_shared=bool(shared))
             self._receive(files.receiver(self._progress), reader, write)
 
             def make(entry: Entry, source: Source, full: str) -> None:
                 self._making = full
-                files.make(entry, source, full)
+                if code and (code.is_used or entry in code.present):
+                    code.take(entry, source.path)
+                    copy_file(entry, Source(code.path_of(entry)), full)
+                else:
+                    files.make(entry, source, full)
 
             deliver(files.tree, folder, work, self._request["version"], kind, make=make)
             if not shared:

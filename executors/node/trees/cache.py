@@ -107,6 +107,14 @@ class Cache:
         self._uses[entry.key] -= 1
 
 
+def is_stored(path: str, entry: Entry) -> bool:
+    """Whether this file of a cache is whole, and nothing has written to it since."""
+    with suppress(OSError):
+        about = os.lstat(path)
+        return (about.st_size, about.st_mtime_ns) == (entry.size, _TIME_NS)
+    return False
+
+
 def _stored(entry: Entry) -> Entry:
     return Entry(entry.key, _MODE, entry.size, _TIME_NS)
 

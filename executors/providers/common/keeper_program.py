@@ -49,6 +49,7 @@ _AGENTS = (
     "trees.stream",
     "trees.delivery",
     "trees.cache",
+    "trees.shared_code",
     "sync",
     "files",
     "checkpoints",

@@ -13,6 +13,7 @@ from cluster_reconciler.executors.outages import Login
 from cluster_reconciler.executors.provider import NoNotices, Notices, ProviderError
 from cluster_reconciler.executors.providers.common.abandoned import Abandoned
 from cluster_reconciler.executors.providers.remote.agent.link import Link, Settings
+from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
 from cluster_reconciler.executors.providers.remote.pacing import CLOSED
 from cluster_reconciler.executors.providers.remote.transport.channel import Phase
 from cluster_reconciler.messages import AttemptIdentity, Disposition
@@ -37,6 +38,8 @@ class Links:
         """Called on the links' thread when a link that was up is down, or `Link.is_ending`."""
         self.warns = True
         """False: whoever hears `broke` says what is wrong, once for all links."""
+        self.shared_code: SharedCode | None = None
+        """None: the machines share no disk."""
         self.settings = settings
         self._links: dict[Address, Link] = {}
         self._users: Counter[Address] = Counter()

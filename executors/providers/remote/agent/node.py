@@ -681,7 +681,7 @@ class Node:
             tree = self._withheld.without_in_inputs(inputs_tree(of, stop=stop), of.named_inputs)
             return Cargo(INPUTS, INPUTS, "all", tree)
 
-        uploader = Uploader(self.link, self.name, self._tags, show)
+        uploader = Uploader(self.link, self.name, self._tags, show, self._links.shared_code)
         is_copied_anew = session.copy and not (life and found["code"])
         if fingerprint_in(saved) != self.code if saved else is_copied_anew:
             self.waits(Wait(f"the packing of {session.copy}"))

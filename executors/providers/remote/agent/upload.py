@@ -8,7 +8,7 @@ import asyncio
 import base64
 import math
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.node.agent.uploads import run_of
 from cluster_reconciler.executors.node.trees import listing, stream
+from cluster_reconciler.executors.node.trees.delivery import CODE
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, Source, Tree
 from cluster_reconciler.executors.provider import ProviderError, Wait
 from cluster_reconciler.executors.providers.common.reporter import copy_text
@@ -34,7 +35,7 @@ INLINE_ENTRIES_MAX, INLINE_TREE_BYTES_MAX = 5000, 10**9
 """The link hears of no progress, so the machine must be able to copy the tree quickly."""
 TRIES_MAX = 3
 """So many connections in a row may bring nothing, and so often a file may change under us."""
-SHOW_S, RETRY_S = 1.0, 0.5
+SHOW_S, RETRY_S, SHARE_S = 1.0, 0.5, 20.0
 STALLED_S = 10.0
 """After so long without progress, the status shows the time limit, which all progress renews."""
 
@@ -58,11 +59,16 @@ class Uploader:
     """Of one node.  Belongs to the links' thread."""
 
     def __init__(
-        self, link: Link, name: str, tags: Mapping[str, str], show: Callable[[Wait, bool], None]
+        self,
+        link: Link,
+        name: str,
+        tags: Mapping[str, str],
+        show: Callable[[Wait, bool], None],
+        shared: "SharedCode | None" = None,
     ) -> None:
         """`show` gets what the node waits for, and whether that has made progress."""
-        self._link, self._show = link, show
-        self._node = {"name": name, "cache": run_of({**tags}) if link.settings.shares_hosts else ""}
+        self._link, self._show, self._shared, self._run = link, show, shared, run_of({**tags})
+        self._node = {"name": name, "cache": self._run if link.settings.shares_hosts else ""}
 
     async def bring(self, make: Callable[[bool, threading.Event], Cargo]) -> str:
         """Returns the version that the node has now.  `make` runs on a thread, and again, with
@@ -71,7 +77,7 @@ class Uploader:
         while True:
             cargo = await _in_thread(partial(make, tries > 0))
             try:
-                await self._in_turn(_Upload(self._link, cargo, self._node))
+                await self._in_turn(cargo)
             except _Unreadable as unreadable:
                 error, tries = unreadable.args[0], tries + 1
                 is_changed = isinstance(error, (listing.Changed, FileNotFoundError))
@@ -82,24 +88,25 @@ class Uploader:
             else:
                 return cargo.version
 
-    async def _in_turn(self, upload: "_Upload") -> None:
-        """A machine takes one upload at a time, since the next may need the same files.  The
-        progress of the one before counts for those that wait."""
-        line = _LINES.setdefault(self._link, _Line())
+    async def _in_turn(self, cargo: Cargo) -> None:
+        """A machine takes one upload at a time, since the next may need the same files, and so does
+        a shared disk until it has the code.  The progress of the one before counts for those that
+        wait."""
+        shared = self._shared if cargo.kind == CODE else None
+        node = {**self._node, "shared_code": self._run if shared else ""}
+        upload, line = _Upload(self._link, cargo, node), _LINES.setdefault(self._link, _Line())
+        before = shared.line if shared else line
 
         async def send() -> None:
-            async with line.turn:
-                line.first = upload
-                try:
-                    await upload.run()
-                finally:
-                    line.first = None
+            if not (shared and await shared.sends_first(self._run, cargo.version, upload)):
+                async with line.turn:
+                    await line.run(upload)
 
         sending, seen = asyncio.create_task(send()), (line.first or upload).mark
         moved_at = monotonic()
         try:
             while not sending.done():
-                first = line.first or upload
+                first = line.first or (before.first if not upload.has_begun else None) or upload
                 mark = first.mark
                 moved_at = moved_at if mark == seen else monotonic()
                 limit = math.inf if monotonic() - moved_at < STALLED_S else None
@@ -116,6 +123,45 @@ class _Line:
         self.turn = asyncio.Lock()
         self.first: _Upload | None = None
 
+    async def run(self, upload: "_Upload") -> None:
+        """The caller has the `turn`."""
+        self.first = upload
+        try:
+            await upload.run()
+        finally:
+            self.first = None
+
+
+class SharedCode:
+    """The other end of `node/trees/shared_code.py`.  Belongs to the links' thread."""
+
+    def __init__(self, ask: Callable[..., Awaitable[object]]) -> None:
+        """`ask` reaches the login host."""
+        self.line, self._ask = _Line(), ask
+        self._sent: dict[str, set[str]] = {}
+        """The versions of each run."""
+
+    async def sends_first(self, run: str, version: str, upload: "_Upload") -> bool:
+        """Run the upload, unless an earlier one has brought this version to the disk."""
+        if version in self._sent.get(run, ()):
+            return False
+        async with self.line.turn:
+            if version in self._sent.setdefault(run, set()):
+                return False
+            with suppress(ProviderError, TimeoutError):  # Each node then gets its own upload.
+                await asyncio.wait_for(self._ask("share_code", run=run), SHARE_S)
+            await self.line.run(upload)
+            self._sent[run].add(version)
+            return True
+
+    async def drop(self, run: str, *, has_ended: bool) -> None:
+        """Remove it unless the run has a node.  Unless the run `has_ended`, only if this process
+        has never used it.  Raises ProviderError."""
+        if has_ended or run not in self._sent:
+            async with self.line.turn:
+                self._sent.pop(run, None)
+                await self._ask("drop_code", run=run)
+
 
 _LINES: WeakKeyDictionary[Link, _Line] = WeakKeyDictionary()
 
@@ -124,7 +170,7 @@ class _Upload:
     def __init__(self, link: Link, cargo: Cargo, node: Mapping[str, str]) -> None:
         self._link, self._cargo, self._tree = link, cargo, cargo.tree
         self._request = {**node, "kind": cargo.kind, "version": cargo.version}
-        self._progress, self._news = stream.Progress(), 0
+        self._progress, self._news, self.has_begun = stream.Progress(), 0, False
         self._lacking = float("inf")
         """The fewest bytes that the machine has asked for."""
 
@@ -138,6 +184,7 @@ class _Upload:
 
     async def run(self) -> None:
         """Raises ProviderError or _Unreadable."""
+        self.has_begun = True
         try:
             await self._link.ask("hold_cache", cache=self._request["cache"])
             if not await self._send_inline():

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine
+from cluster_reconciler.executors.node.agent.uploads import run_of
 from cluster_reconciler.executors.node.keeper.wall_time import BEAT_S
 from cluster_reconciler.executors.node.places import machine_of
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Stream
@@ -30,6 +31,7 @@ from cluster_reconciler.executors.providers.remote.agent.link import (
 )
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node, directory_of
+from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
 from cluster_reconciler.executors.providers.remote.machines.listing import Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
 from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched, RunId
@@ -109,6 +111,7 @@ class SharedDisk:
         self._records, self._listing, self._runner = records, listing, records.runner
         self._links, self._nodes = records.runner.links, records.runner.nodes
         self._host = DiskLink(self._links, address)
+        self._code = self._links.shared_code = SharedCode(self._host.ask)
         self._remains: dict[AttemptIdentity, _Remains] = defaultdict(_Remains)
         self._surveyed: set[RunId] = set()
         self._marking: dict[Node, asyncio.Task[None]] = {}
@@ -265,6 +268,13 @@ class SharedDisk:
         if not (record.is_unused or remains.is_clear):
             self._links.run(self.remove(record.identity, machine, remains.fetched))
         self._remains.pop(record.identity, None)
+        if record.spec is None:  # As for `gc`, which has no end of a run.
+            self._links.run(self._drop_code(record.identity.run_id, has_ended=False))
+
+    async def _drop_code(self, run_id: RunId, *, has_ended: bool) -> None:
+        with suppress(ProviderError, TimeoutError):  # The agent goes on, or a later run does.
+            run = run_of(self._runner.ownership.tags_of_run(run_id))
+            await asyncio.wait_for(self._code.drop(run, has_ended=has_ended), KEPT_ANSWER_S)
 
     async def remove(self, identity: AttemptIdentity, machine: str, fetched: Sequence[str]) -> None:
         """Remove the directory of a machine that is gone."""
@@ -286,11 +296,13 @@ class SharedDisk:
         return dict(self._links.run(self._host.ask("survey"))["places"])
 
     async def kept_of(self, run_id: RunId) -> list[str]:
-        """See `KeepsOutputs`.  Empty if the host does not answer soon: a run's end waits for it."""
+        """See `KeepsOutputs`.  Empty if the host does not answer soon: a run's end waits for it.
+        The run's code is removed too."""
         own = self._runner.ownership.tags_of_run(run_id).items()
         with suppress(ProviderError, TimeoutError):
             async with asyncio.timeout(KEPT_ANSWER_S):
                 kept, link = (await self._host.ask("kept"))["folders"], await self._host.link()
+            await self._drop_code(run_id, has_ended=True)
             return [f"{link.name}:{path}" for path, tags in kept.items() if own <= tags.items()]
         return []
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from cluster_reconciler.executors.node.agent.uploads import Caches
-from cluster_reconciler.executors.node.trees import cache, stream
+from cluster_reconciler.executors.node.trees import cache, shared_code, stream
 from cluster_reconciler.executors.node.trees.delivery import deliver
 from tests.kits.trees import tree_of
 
@@ -114,3 +114,16 @@ def test_a_cache_is_removed_from_a_disk_that_keeps_open_files_under_another_name
     caches.leave(directories)
 
     assert os.listdir(tmp_path) == []
+
+
+def test_shared_code_stays_while_its_run_has_a_node_or_may_be_queued(tmp_path):
+    for run in ("ended", "queued", "forgotten", "long"):
+        shared_code.share(str(tmp_path), run)
+        (tmp_path / "code" / run / "key").touch()
+    for run in ("forgotten", "long"):
+        os.utime(tmp_path / "code" / run, (0, 0))
+
+    shared_code.drop(str(tmp_path), "ended", {"long"})
+    shared_code.drop(str(tmp_path), "long", {"long"})
+
+    assert sorted(os.listdir(tmp_path / "code")) == ["long", "queued"]

@@ -1,0 +1,77 @@
+"""The code of one run on a disk that several hosts share, from which its nodes get their trees.
+
+    ROOT/code/RUN/KEY   a whole file, synced before it got that name, and never changed
+
+Locks may not reach another host, so there is none: a node receives what is lacking in a folder of
+its own, and renames it.  Only the login host makes and removes `ROOT/code/RUN`, so nothing stays on
+a disk that it does not see.  Functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.machine import names_in, opened
+from cluster_reconciler.executors.node.trees.cache import is_stored
+from cluster_reconciler.executors.node.trees.listing import room_for
+from cluster_reconciler.executors.node.trees.stream import free_bytes
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Container, Sequence
+
+    from cluster_reconciler.executors.node.trees.listing import Entry
+
+FOLDER = "code"
+FORGOTTEN_S = 7 * 24 * 3600
+"""Another run may have no node for so long, as in a queue."""
+
+
+class SharedCode:
+    """For one delivery."""
+
+    def __init__(self, root: str, run: str, entries: Sequence[Entry]) -> None:
+        self.folder = os.path.join(root, FOLDER, run)
+        # Unlike a look at one name, a listing makes NFS ask its server.
+        self.is_used = run in names_in(os.path.dirname(self.folder))
+        names = set(names_in(self.folder))
+        self.present = {
+            one for one in entries if one.key in names and is_stored(self.path_of(one), one)
+        }
+        self._keys = {one.key for one in self.present}
+        if self.is_used and (lacking := [one for one in entries if one not in self.present]):
+            self.is_used = room_for(lacking) + room_for(entries) <= free_bytes(self.folder) // 2
+
+    def path_of(self, entry: Entry) -> str:
+        """Where its content is."""
+        return f"{self.folder}/{entry.key}"
+
+    def take(self, entry: Entry, received: str) -> None:
+        """Unless it has that content."""
+        if entry.key not in self._keys and not is_stored(self.path_of(entry), entry):
+            with opened(received) as file:
+                os.fsync(file)
+            os.rename(received, self.path_of(entry))
+        self._keys.add(entry.key)
+
+
+def share(root: str, run: str) -> None:
+    """From now on the nodes of this run use it."""
+    os.makedirs(root, 0o700, exist_ok=True)
+    os.makedirs(folder := os.path.join(root, FOLDER, run), 0o700, exist_ok=True)
+    os.utime(folder)
+
+
+def drop(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
+    """Remove that of this run, and what killed reconcilers have left long ago."""
+    for run in names_in(above := os.path.join(root, FOLDER)):
+        with suppress(OSError):
+            is_forgotten = os.stat(folder := f"{above}/{run}").st_mtime < time.time() - FORGOTTEN_S
+            if (run == ended or is_forgotten) and run not in runs_with_nodes:
+                for name in os.listdir(folder):
+                    os.unlink(f"{folder}/{name}")
+                os.rmdir(folder)
+    with suppress(OSError):
+        os.rmdir(above)

@@ -1,0 +1,90 @@
+"""The jobs of a run on several hosts of a real Slurm get their code from one place on the disk."""
+
+import random
+
+import pytest
+
+from tests.kits.process.process_kit import wait_until
+from tests.kits.schedulers.alice import alice_on
+from tests.kits.schedulers.box import HOME
+
+pytestmark = pytest.mark.timeout(400)
+STATE = ".local/state/cluster-reconciler"
+NOISE = random.Random(0).randbytes(10**7)
+SWEEP = """
+name = "sweep"
+[groups.t]
+provider = "cluster"
+copy = "app"
+restart = "never"
+sbatch = "--exclusive"
+outputs = ["seen"]
+"""
+LOOK_AND_SPOIL = "{ hostname; ls; cat train.py; wc -c <weights; } >seen; echo x | tee train.py own"
+
+
+def write_app(alice):
+    (app := alice.folder / "app").mkdir()
+    (app / "weights").write_bytes(NOISE)
+    (app / "train.py").write_text("code\n")
+
+
+def stored(alice):
+    return [path.stat().st_size for path in alice.cluster.home.glob(f"{STATE}/machines/code/*/*")]
+
+
+def bytes_to_hosts(slurm):
+    lines = (slurm.on_host(host, "cat", "/proc/net/dev") for host in slurm.hosts)
+    return sum(int(one.split("eth0:")[1].split()[0]) for one in lines)
+
+
+@pytest.mark.slow
+def test_the_code_is_sent_once_and_no_task_sees_the_files_of_another(tmp_path):
+    with alice_on("slurm", tmp_path, hosts=3) as alice:
+        write_app(alice)
+        alice.write(f"{SWEEP}count = 5\ncommand = '{LOOK_AND_SPOIL}'")
+        before = bytes_to_hosts(alice.cluster)
+
+        assert alice.up().outer.wait(300) == 0
+
+        seen = [(alice.folder / f"outputs/t-{n}/seen").read_text().split() for n in range(5)]
+        assert len({host for host, *_ in seen}) > 1
+        assert {" ".join(rest) for _, *rest in seen} == {"seen train.py weights code 10000000"}
+        assert len(NOISE) < bytes_to_hosts(alice.cluster) - before < 2 * len(NOISE)
+        assert [*alice.cluster.home.glob(f"{STATE}/machines/*")] == []
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("verb", ["down", "gc cluster.toml --yes"])
+@pytest.mark.parametrize("jobs", ["run", "have ended"])
+def test_it_is_removed_after_a_kill(tmp_path, verb, jobs):
+    with alice_on("slurm", tmp_path, hosts=2) as alice:
+        write_app(alice)
+        alice.write(f"unattended = '1h'\n{SWEEP}count = 2\ncommand = 'echo up; sleep 600'")
+        up = alice.up("--logs")
+        wait_until(lambda: alice.log.read_text().count("| up") == 2, "both run", 120)
+        up.kill()
+        assert sorted(stored(alice)) == [5, len(NOISE)]
+        if jobs == "have ended":
+            alice.run("scancel", *alice.machines())
+            wait_until(lambda: not alice.machines(), "its jobs end", 120)
+        if verb != "down":
+            alice.run("rm", "-r", f"{HOME}/{STATE}/runs")
+
+        alice(verb)
+
+        assert [*alice.cluster.home.glob(f"{STATE}/machines/*")] == []
+
+
+@pytest.mark.proof
+def test_nothing_stays_on_a_disk_that_only_one_host_has(tmp_path):
+    with alice_on("slurm", tmp_path, hosts=2) as alice:
+        write_app(alice)
+        alice.write(f"{SWEEP}count = 2\ncommand = '{LOOK_AND_SPOIL}'")
+        with (alice.folder / "cluster.toml").open("a") as file:
+            file.write("state_dir = '/tmp/own'")
+
+        assert alice.up().outer.wait(300) == 0
+
+        slurm, find = alice.cluster, ("find", "/tmp/own/machines", "-mindepth", "1")
+        assert [slurm.run(*find), *(slurm.on_host(one, *find) for one in slurm.hosts)] == [""] * 3
