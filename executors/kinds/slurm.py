@@ -1,5 +1,6 @@
 """The kind `slurm`: each node is a job of a Slurm cluster."""
 
+import os
 import re
 from contextlib import suppress
 from functools import partial
@@ -15,7 +16,8 @@ from cluster_reconciler.executors.kinds.key import (
     as_text,
     declared,
 )
-from cluster_reconciler.executors.kinds.kind import GroupTable, Request, Values
+from cluster_reconciler.executors.kinds.kind import GroupTable, Request, Usage, Values
+from cluster_reconciler.executors.kinds.paths import full_path, is_rooted
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.executors.providers.common.options import OF_REMOTE
 from cluster_reconciler.executors.providers.slurm import request as asked
@@ -92,6 +94,15 @@ class _Slurm(login.SchedulerKind):
         from cluster_reconciler.executors.providers.slurm import SlurmProvider
 
         return SlurmProvider(**{**request.settings, **login.provider_arguments(request)})
+
+    def check(self, findings: Findings, usage: Usage) -> None:
+        """A mistyped `workdir` would show only after the time in the queue."""
+        super().check(findings, usage)
+        for path, group in () if usage.settings.get("login") else usage.groups.items():
+            folder = _text("workdir", group, usage.settings)
+            if is_rooted(folder) and not os.path.isdir(full_path(findings.file, folder)):
+                cause = f"its workdir {quoted(folder)} is no folder on this machine"
+                findings.caution(path, f"{cause}; correct it, unless the compute nodes have it")
 
     def check_group(
         self, findings: Findings, place: Path, group: GroupTable, settings: Values

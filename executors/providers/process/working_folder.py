@@ -13,6 +13,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.executors import code
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.named_inputs import link_in, no_code
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.keeper.logs import write_file
@@ -22,6 +23,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
 from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
+from cluster_reconciler.executors.text import quoted, some
 from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpec
 
 LINK_BYTES_MIN = 1024 * 1024
@@ -109,7 +111,23 @@ class WorkingFolder:
         with listed as receiver:
             if receiver is not None:
                 receiver.copy(tree, transfer.raise_if_cancelled)
+        if self.workdir and not as_it_is and (old := self._untouched(paths, outputs)):
+            text = "fetched to {}, although the job's last try has not written it: {}"
+            logger.warning(text, transfer.folder, some([*map(quoted, old)], 3))
         return outputs.missing
+
+    def _untouched(self, paths: Sequence[str], outputs: files.Outputs) -> list[str]:
+        """Released files may rely on their fetch, so unlike on other machines they only get a
+        warning."""
+        with suppress(OSError):
+            begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns
+            found = [one for one in outputs.entries if stat.S_ISREG(one.mode)]
+            old = {one.path for one in found if one.mtime_ns < begun}
+            matches = (
+                {one.path for one in found if files.covers(glob, one.path)} for glob in paths
+            )
+            return [glob for glob, its in zip(paths, matches, strict=True) if its and its <= old]
+        return []
 
     def _copy_as_it_is(self, folder: str, left_out: Sequence[str]) -> None:
         if folder and not self.workdir:

@@ -163,7 +163,9 @@ def test_on_slurm_only_the_short_key_chooses_a_workdir(key, folder, capsys):
 
     assert RemoteOptions.of(spec.shape.options).workdir == folder
     assert main(["validate", "cluster.toml"]) == 0
-    assert ("write workdir" in capsys.readouterr().out) == (not folder)
+    assert (
+        "is no folder on this machine" if folder else "write workdir"
+    ) in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def test_an_option_called_workdir_stays_as_it_is_for_other_kinds():
         (f'{W}workdir = "."\nprovider = "docker"\nimage = "a"', "3:1: groups.w.workdir", "write copy"),
         (f'{W}workdir = "absent"\nprovider = "slurm"', "3:1: groups.w.workdir", "a folder that exists"),
         (f'{W}workdir = "/a"\ncopy = "."\nprovider = "ssh"\n{HOSTS}', "3:1: groups.w.workdir", "remove one"),
-        (f'{W}workdir = "/a"\ninputs.a = "."\nprovider = "slurm"', "3:1: groups.w.workdir", "remove inputs"),
+        (f'{W}workdir = "/"\ninputs.a = "."\nprovider = "slurm"', "3:1: groups.w.workdir", "remove inputs"),
         (f'{W}workdir = "."\nprovider = "slurm"\n[providers.slurm]\nlogin = "hpc"', "3:1: groups.w.workdir",
             'write its path there, such as "~/project"'),
         (f'{W}shell = "bash \'"', "3:1: groups.w.shell", 'such as "bash"'),

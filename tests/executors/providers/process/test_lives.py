@@ -268,16 +268,19 @@ def test_outputs_that_were_not_fetched_are_kept(new, tmp_path, warnings, removal
     assert [one.startswith("n-0: ") and str(kept) in one for one in warnings()] == [True]
 
 
-def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path):
+def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path, warnings):
     ground, own = new(), tmp_path / "project"
     (data := own / "outputs" / "prepare-0" / "data").parent.mkdir(parents=True)
     data.write_bytes(bytes(2_000_000))
+    (own / "old").touch()
+    os.utime(own / "old", (1, 1))
     before, life = data.stat().st_ctime_ns, LifeSpec(1, inputs=(str(data.parent),))
     options = {"workdir": str(own), "enable": "workdir"}
     node = live(ground, life, f"cp {data} model.pt; ./absent", options=options)
     assert "empty folder" not in node.wait_end().reason
 
-    assert fetch(ground, node, ("model.pt",), own / "outputs" / "n-0").files == 1
+    assert fetch(ground, node, ("model.pt", "old"), own / "outputs" / "n-0").files == 2
+    assert [one.rpartition("has not written it: ")[2] for one in warnings()] == ['"old"']
     assert ground.destroy(node)
 
     assert ((own / "model.pt").stat().st_nlink, data.stat().st_ctime_ns) == (1, before)
