@@ -7,7 +7,13 @@ before them.  Defaults add nothing: older traces hold the deadlines.
 from datetime import datetime, timedelta
 
 from cluster_reconciler.decider.retry import deadline_after, later
-from cluster_reconciler.decider.state import JOIN, ManagedNode, ProgressDeadline, lifecycle_of
+from cluster_reconciler.decider.state import (
+    JOIN,
+    ManagedNode,
+    ProgressDeadline,
+    lifecycle_of,
+    starts_alone,
+)
 from cluster_reconciler.messages import BootstrapStage, RetryPolicy
 from cluster_reconciler.messages.boot import (
     DEFAULT_STOP_TIME,
@@ -17,6 +23,8 @@ from cluster_reconciler.messages.boot import (
     time_to_verify,
 )
 
+IN_QUEUE = timedelta(days=3650)
+"""A life that has begun in a queue waits there for as long as its provider says."""
 _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_FOR_SWACTOR_JOIN})
 
 
@@ -24,6 +32,8 @@ def start_allowance(node: ManagedNode) -> timedelta:
     """The time for all steps that are not known to be done: a provider need not report stages."""
     record = node.record
     boot = record.desired.boot
+    if record.swactor is None and starts_alone(node):
+        return IN_QUEUE
     if node.life is not None and node.life.is_setup:
         return lifecycle_of(node).time_to_set_up
     if (boot.ready is None and boot.verify_time is None) or record.swactor is not None:

@@ -259,6 +259,11 @@ def is_billed(node: ManagedNode) -> bool:
     return node.record.lease.metadata.is_rented
 
 
+def starts_alone(node: ManagedNode) -> bool:
+    """See `STARTS_ALONE`."""
+    return node.record.lease is not None and node.record.lease.metadata.starts_alone
+
+
 def hardware_of(node: ManagedNode) -> str:
     """See `HostEndpoint.hardware`.  Empty: it is not known."""
     endpoint = node.record.connection

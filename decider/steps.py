@@ -43,7 +43,6 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     StartBootstrap,
 )
-from cluster_reconciler.messages.boot import LITERAL
 from cluster_reconciler.messages.pools import is_pooled
 from cluster_reconciler.messages.spec_changes import COPY
 
@@ -251,11 +250,8 @@ def _session_of(node: ManagedNode) -> BootstrapSessionSpec:
     record = node.record
     assert record.lease is not None, f"{record.logical_node_id}: a bootstrap needs a lease"
     assert record.connection is not None, f"{record.logical_node_id}: a bootstrap needs an endpoint"
-    life = node.life
-    boot = record.desired.boot if life is None else _boot_of(life, record.desired.boot)
-    if values := record.desired.values:  # In `env`, they override an `env_file`.
-        texts = {name: LITERAL + text if ":" in text else text for name, text in values.items()}
-        boot = replace(boot, env=boot.env | texts)
+    life, boot = node.life, record.desired.boot_with_values
+    boot = boot if life is None else _boot_of(life, boot)
     return BootstrapSessionSpec(
         run_id=record.run_id,
         logical_node_id=record.logical_node_id,

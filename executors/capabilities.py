@@ -12,7 +12,7 @@ from cluster_reconciler.executors.fleet import AvoidsHosts, ChangesSettings, Has
 from cluster_reconciler.executors.images import RunsImages
 from cluster_reconciler.executors.inside import OpensNodes, SyncsNodes
 from cluster_reconciler.executors.machines import Prepaid, traits_of
-from cluster_reconciler.executors.outages import HasOutages, KeepsOutputs, RescuesFiles
+from cluster_reconciler.executors.outages import HasOutages, KeepsOutputs, ReadsEnds, RescuesFiles
 from cluster_reconciler.executors.provider import (
     DescribesNodes,
     FetchesOutputs,
@@ -51,6 +51,7 @@ class Capabilities(Struct, frozen=True):
     credit: Prepaid | None = None
     descriptions: DescribesNodes | None = None
     diagnosis: Diagnoses | None = None
+    ends: ReadsEnds | None = None
     exec: OpensNodes | None = None
     exit_codes: KnowsExitCodes | None = None
     finishing: FinishesJobs | None = None
@@ -116,6 +117,7 @@ class MachinesCapabilities(Struct, frozen=True):
     diagnose: bool
     account_keys: bool
     create_avoiding: bool
+    create_with_starter: bool
     credit: bool
     resume: bool
 

@@ -114,6 +114,8 @@ class Machine(Struct, frozen=True):
     `Wait.kind`."""
     price_stopped: float | None = None
     """See `Offer.price_stopped`.  None: that of its offer."""
+    exit_code: int | None = None
+    """Of its first process, if that has ended by itself."""
 
 
 class Pace(Struct, frozen=True):
@@ -168,6 +170,22 @@ class Order(Struct, frozen=True):
     """Its script may run `Traits.self_stop`.  Never set for a spot offer."""
 
 
+class Starter(Struct, frozen=True):
+    """What a scheduler's machine runs at its start, so that its job needs no reconciler."""
+
+    script: str
+    """For /bin/sh, beside the machine's first process.  Its arguments are the machine's id, and
+    then the words that have the first process run a command.  Its input is two lines: `private`,
+    and the end of the wall time in seconds since 1970, or nothing."""
+    private: str
+    """One line with secrets.  It must not be on a command line or on the shared disk."""
+    tag: str
+    """Tells these variables from others.  It is among the machine's tags."""
+
+    def __repr__(self) -> str:
+        return f"Starter({self.tag})"
+
+
 class OfferGone(ProviderError):
     """Raise this from `rent`: nothing was made, and the next offer may work.  With `needs_user`
     it is also reported, as when several offers are refused alike."""
@@ -220,6 +238,21 @@ class Avoids(Protocol):
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
         """As `Machines.create`, but on none of these hosts, unless there is no other."""
+
+
+class StartsAlone(Protocol):
+    """Optional for a `Machines` with `Traits.lists_ends` and `Traits.shared_disk`, whose machines
+    have the first process of `executors/node/batch`."""
+
+    def create_with_starter(
+        self,
+        name: str,
+        tags: Mapping[str, str],
+        shape: DesiredNodeShape,
+        hosts: Collection[str],
+        starter: Starter,
+    ) -> str:
+        """As `Avoids.create_avoiding`, where `hosts` may be empty."""
 
 
 class Resumes(Protocol):

@@ -5,7 +5,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from cluster_reconciler.messages import AttemptIdentity, RunId
+from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, LifeEnd, RunId
 
 DECLARE_GONE = "hosts gone"
 """The subcommand that ends the wait for a host."""
@@ -47,6 +47,16 @@ class GivenUp(Struct, frozen=True):
     """The folder of the host's node directories.  Empty: the host had not answered that process."""
     name: str
     tags: dict[str, str]
+
+
+@runtime_checkable
+class ReadsEnds(Protocol):
+    """Optional for a provider whose machines record their commands' ends on a shared disk."""
+
+    def read_ends(
+        self, leases: Mapping[AttemptIdentity, LeaseFacts]
+    ) -> Mapping[AttemptIdentity, LifeEnd]:
+        """Of those that have ended.  It changes nothing, and needs no lock of the run."""
 
 
 @runtime_checkable

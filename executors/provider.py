@@ -463,6 +463,8 @@ class Wait(Struct, frozen=True, gc=False):
     """It waits for capacity that others use.  Its timeline shows that time as queued."""
     kind: WaitKind | None = None
     """None: `what` is one of the texts that stood for a kind before, or else the kind is OTHER."""
+    starts_alone: bool = False
+    """When this wait ends, its command starts, also if no reconciler runs."""
 
 
 def scheduler_wait(what: str, kind: WaitKind | None, *, unreachable: bool = False) -> Wait:

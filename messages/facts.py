@@ -16,7 +16,14 @@ from cluster_reconciler.messages.ids import (
     RunId,
     SwactorId,
 )
-from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED_AT, as_price
+from cluster_reconciler.messages.money import (
+    IS_FREE,
+    KEEPS_DISK,
+    PRICE,
+    RENTED_AT,
+    STARTS_ALONE,
+    as_price,
+)
 from cluster_reconciler.messages.shape import LogicalNodeSpec
 
 
@@ -112,6 +119,11 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
     def is_free(self) -> bool:
         """Whether the machine is borrowed at no cost, as from a shared cluster."""
         return IS_FREE in self.texts
+
+    @property
+    def starts_alone(self) -> bool:
+        """See `STARTS_ALONE`."""
+        return STARTS_ALONE in self.texts
 
     @property
     def rented_at(self) -> datetime | None:

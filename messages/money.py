@@ -19,6 +19,9 @@ IS_FREE = "is_free"
 KEEPS_DISK = "keeps_disk"
 """The key that a lease has if its machine stops, and is never given up, while it holds a job's
 result.  Its value is the hourly price of the stopped machine, or empty if that is unknown."""
+STARTS_ALONE = "starts_alone"
+"""The key that a lease has if its machine can begin a life without a reconciler.  It has an
+endpoint while it is still queued, and its `setup` is a part of each life that needs it."""
 MAX_PRICE = "max_price"
 """The key of `DesiredNodeShape.options` that has the highest price of one machine."""
 

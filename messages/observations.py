@@ -3,9 +3,9 @@
 from datetime import timedelta
 from typing import TYPE_CHECKING, final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
-from cluster_reconciler.messages.facts import BootstrapStage
+from cluster_reconciler.messages.facts import BootstrapStage, Endpoint
 from cluster_reconciler.messages.ids import BootstrapSessionId, OperationId, SwactorId
 from cluster_reconciler.messages.lives import LifeEnd
 from cluster_reconciler.messages.outcomes import EffectError, OperationOutcome
@@ -37,6 +37,8 @@ class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
     last_stderr_seq: int | None = None
     marker: str | None = None
     """Details from the node, such as the check that failed."""
+    endpoint: Endpoint | UnsetType = UNSET
+    """Where its machine has turned out to be, if that was still queued at the start."""
 
 
 @final

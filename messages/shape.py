@@ -20,7 +20,7 @@ from cluster_reconciler.messages.addresses import (
     references_among,
     why_unknown,
 )
-from cluster_reconciler.messages.boot import TIMES, expected_time, faults_of
+from cluster_reconciler.messages.boot import LITERAL, TIMES, expected_time, faults_of
 from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
 from cluster_reconciler.messages.conflicts import conflicts_in
@@ -211,6 +211,14 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
     swarm_join: SwarmJoinSpec = SwarmJoinSpec()
     values: Row = {}
     """Its row of the group's `matrix`."""
+
+    @property
+    def boot_with_values(self) -> BootSpec:
+        """With its `values` as variables.  In `env`, they override an `env_file`."""
+        if not self.values:
+            return self.boot
+        texts = {name: LITERAL + one if ":" in one else one for name, one in self.values.items()}
+        return replace(self.boot, env=self.boot.env | texts)
 
 
 class ProviderLimits(Struct, frozen=True, gc=False):

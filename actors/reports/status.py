@@ -173,6 +173,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """It holds a machine for the tasks of a group with `reuse`, and is neither job nor service."""
     runs_on: LogicalNodeId | None = None
     """Of such a task: the node whose machine it has now."""
+    starts_alone: bool = False
+    """It waits in a scheduler's queue, and its command starts there without a reconciler."""
 
 
 class StatusCounts(Struct, frozen=True, gc=False):

@@ -143,6 +143,7 @@ def _view(node: NodeStatus) -> NodeView:
         machine=node.lease_id,
         waits_for=waits_for(node) or None,
         wait_kind=node.wait_kind,
+        starts_alone=node.starts_alone,
         until=node.until,
         error=node.verdict or (cause_of(node.last_error) if node.last_error else None),
         last_failure=cause_of(failure.reason) if failure else None,

@@ -11,6 +11,7 @@ deadline, so a copy has no time limit while it makes progress.
 
 from datetime import datetime
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.allowances import join_progress
@@ -21,7 +22,9 @@ from cluster_reconciler.decider.state import (
     SWACTOR_JOINED,
     ManagedNode,
     RetryState,
+    hardware_of,
     is_live,
+    starts_alone,
 )
 from cluster_reconciler.messages import (
     BootstrapClosed,
@@ -113,6 +116,7 @@ def says_nothing_new(facts: BootstrapFacts, seen: BootstrapObserved) -> bool:
     """Whether the report adds nothing to the known facts."""
     return (
         seen.stage is not _COPYING
+        and seen.endpoint is UNSET
         and not _moves_stage(facts, seen.stage)
         and not _is_later(facts.last_stdout_seq, seen.last_stdout_seq)
         and not _is_later(facts.last_stderr_seq, seen.last_stderr_seq)
@@ -173,6 +177,9 @@ def _fold_stage(
 ) -> ManagedNode:
     facts = node.record.bootstrap
     assert facts is not None, f"{node.record.logical_node_id}: a session without facts"
+    if seen.endpoint is not UNSET and node.life is not None and starts_alone(node):
+        placed = replace(node, record=replace(node.record, connection=seen.endpoint))
+        node = replace(placed, life=replace(node.life, host=hardware_of(placed)))
     is_later_stage = _is_strictly_later(facts, seen.stage)
     if _is_later(facts.last_stdout_seq, seen.last_stdout_seq):
         facts = replace(facts, last_stdout_seq=seen.last_stdout_seq)

@@ -236,7 +236,9 @@ def _check_lease(
     else:
         assert now.lease == was.lease, f"{node_id}: its lease changed to {now.lease}"
         if was.connection is not None:
-            assert now.connection == was.connection, f"{node_id}: its endpoint changed"
+            is_alone = was.lease is not None and was.lease.metadata.starts_alone
+            is_placed = is_alone and kind is OperationKind.START_BOOTSTRAP  # By a kept report.
+            assert is_placed or now.connection == was.connection, f"{node_id}: its endpoint changed"
         elif now.connection is not None:
             found = kind is OperationKind.LOOKUP_ENDPOINT
             assert found, f"{node_id}: an endpoint came with the answer of {kind}"

@@ -27,6 +27,7 @@ from cluster_reconciler.decider.state import (
     is_live,
     is_unread,
     lifecycle_of,
+    starts_alone,
 )
 from cluster_reconciler.decider.steps import due, holds_nothing
 from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
@@ -138,7 +139,8 @@ def _success_holds(node: ManagedNode, spec: LogicalNodeSpec) -> bool:
 
 def needs_setup(node: ManagedNode, life: Life) -> bool:
     """Whether the next life on this machine is the setup."""
-    return lifecycle_of(node).setup not in {"", life.set_up} and not is_pooled(node.record.desired)
+    is_due = lifecycle_of(node).setup not in {"", life.set_up}
+    return is_due and not (is_pooled(node.record.desired) or starts_alone(node))
 
 
 def must_move(node: ManagedNode, life: Life) -> bool:

@@ -16,6 +16,7 @@ import stat
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_anew
+from cluster_reconciler.executors.node.keeper.presence import PLACE as PLACE  # noqa: PLC0414
 from cluster_reconciler.executors.node.machine import names_in, read_file, read_record
 from cluster_reconciler.executors.node.trees.delivery import CODE
 from cluster_reconciler.executors.node.trees.listing import BadStream, unpacked
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.trees.listing import Entry
 
-PLACE, SETUP_FILE = "task-", "setup.json"
+SETUP_FILE = "setup.json"
 _CODE_RECORDS = f"{CODE}.list", f"{CODE}.entries", f"{CODE}.name"
 """They describe the working folder, so they go with it from task to task."""
 _BYTECODE = "__pycache__"

@@ -62,6 +62,14 @@ class BeforeStop(TypedDict):
     """Its limit, which is a part of the stop time."""
 
 
+class Setup(TypedDict):
+    """A group's `setup` as the first part of a life.  It is skipped once it has succeeded."""
+
+    command: str
+    digest: str
+    seconds: float
+
+
 class GiveBack(TypedDict):
     """When a machine whose folder outlasts it ends without a reconciler; see
     `keeper/presence.py`."""
@@ -144,6 +152,7 @@ class _SpecOptions(TypedDict, total=False):
     may_expire: bool
     """Its machine may have a wall time; see `keeper/wall_time.py`."""
     is_setup: bool
+    setup: Setup
     fetch_timeout: float
     """It has outputs, which its machine keeps for so long; see `keeper/presence.py`."""
     give_back: GiveBack
@@ -195,6 +204,8 @@ class Hello(TypedDict):
 class _StateOptions(TypedDict, total=False):
     end: End
     """Of a life, from the stage "stopping" on.  That stage is left out if nothing is left to do."""
+    sets_up: bool
+    """`Spec.setup` runs."""
 
 
 class State(_StateOptions):

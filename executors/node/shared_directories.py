@@ -26,7 +26,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Sequence
 
-    from cluster_reconciler.executors.node.protocol import Place
+    from cluster_reconciler.executors.node.protocol import End, Place
 
 MACHINES = "machines"
 SKEW_S = 2.0
@@ -108,6 +108,12 @@ def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> 
         "is_expired": bool(end and left is not None and end["at"] >= time.time() + left - SKEW_S),
         "has_progress": has_new_outputs(folder, directories.work(name), outputs),
     }
+
+
+def recorded_ends(directories: NodeDirectories, names: Sequence[str]) -> dict[str, End]:
+    """Of these nodes' latest lives, as far as they have ended."""
+    records = ((name, read_life(directories.folder(name))) for name in names)
+    return {name: record["end"] for name, record in records if record and record["end"]}
 
 
 def last_output(directories: NodeDirectories, name: str, position: int) -> dict[str, Any]:

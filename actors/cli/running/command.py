@@ -5,7 +5,7 @@
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from textwrap import wrap
@@ -69,7 +69,7 @@ def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Returns 1 if it needs a reconciler and has none."""
     run, words = _run_and_words(options, output, most=1, results=True)
     redraws = options.watch and output.stdout_is_terminal and not options.json
-    found, shown = run.status(*words), None
+    found, shown = _status_of(run, words), None
     while True:
         is_node = bool(words) and [node.node for node in found.nodes] == words
         of_node = partial(tables.node_lines, verbose=options.verbose > 0)
@@ -100,10 +100,19 @@ def status(options: Options, output: Output) -> int:
         _check_reader(output)
         time.sleep(WATCH_S)
         try:
-            found, shown = run.status(*words), news
+            found, shown = _status_of(run, words), news
         except RequestRefused as ended:
             output.tell(str(ended))
             return DONE
+
+
+def _status_of(run: Run, words: Sequence[str]) -> RunStatus:
+    found = run.status(*words)
+    if found.run.state != "unattended" or not found.run.finishes_jobs:
+        return found
+    from cluster_reconciler.actors.service.resume.waiting_results import with_waiting_results
+
+    return with_waiting_results(run._run.folder, found)
 
 
 @reported

@@ -204,6 +204,8 @@ class NodeView(Struct, frozen=True, gc=False):
     """It holds a machine for the tasks of a group with `reuse`, and is neither job nor service."""
     runs_on: str | None = None
     """Of such a task: the node whose machine it has now."""
+    starts_alone: bool = False
+    """It waits in a scheduler's queue, and its command starts there without a reconciler."""
 
     @property
     def is_service(self) -> bool:

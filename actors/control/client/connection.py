@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import handed_over
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.uncoded import is_not_understood
 
 HELLO_S, ANSWER_S = 5.0, 75.0
@@ -188,8 +189,21 @@ class Connection:
     def why_alone(self) -> str:
         """The message for a run without a reconciler."""
         run = self.folder.info()
-        parts = self._way_back(run), billing_text(run.spend), self._outputs_left()
+        parts = self._way_back(run), self._queued(), billing_text(run.spend), self._outputs_left()
         return "; ".join(filter(None, parts))
+
+    def _queued(self) -> str:
+        """What those do that were in a scheduler's queue when the reconciler left."""
+        nodes = () if self.folder.is_ending() else self.folder.queued_nodes()
+        parts = []
+        if alone := [node.node for node in nodes if node.starts_alone]:
+            parts.append(f"queued jobs ({some(alone)}) start by themselves")
+        if others := [node.node for node in nodes if not node.starts_alone]:
+            parts.append(
+                f"queued nodes ({some(others)}) do not start their commands until a reconciler is "
+                "back, and a machine that gets its turn idles for 5 to 15 minutes and then ends"
+            )
+        return "; ".join(parts)
 
     def _outputs_left(self) -> str:
         record = self.folder.record()

@@ -22,7 +22,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.costs import stored_spend
 from cluster_reconciler.actors.control.api.jobs import with_counts
-from cluster_reconciler.actors.control.api.reports import RunInfo, RunState, RunStatus, SpendView
+from cluster_reconciler.actors.control.api.reports import (
+    NodeView,
+    RunInfo,
+    RunState,
+    RunStatus,
+    SpendView,
+)
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.control.run_dir.projects import (
     declared_name,
@@ -35,6 +41,7 @@ from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.synced import sync_folder
+from cluster_reconciler.messages.codes import WaitKind
 
 VERSION = 3
 """The latest of `run.json`.  From 2 on it stands inside a cover: see `_covered`.  3 has
@@ -402,6 +409,11 @@ class RunFolder:
             found = with_moves(found)
         run = replace(run, wanted=found.run.wanted, spend=run.spend or found.run.spend)
         return replace(found, run=with_counts(run, found.nodes))
+
+    def queued_nodes(self) -> list[NodeView]:
+        """Those that had a machine in a scheduler's queue, by the status that was stored last."""
+        nodes = last.nodes if (last := self._status_in("status.json")) else ()
+        return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
 
     def last_status(self) -> RunStatus:
         """The status as it was stored last.  No node counts as running, because nobody knows."""

@@ -85,6 +85,7 @@ class ProviderNotices:
                 wait_kind=wait.kind,
                 until=until,
                 unreachable=wait.unreachable,
+                starts_alone=wait.starts_alone,
             )
 
         return replace(status, nodes=tuple(map(shown, status.nodes)))

@@ -50,6 +50,7 @@ def queue_at_night(loaded: LoadedShape, record: Record, status: RunStatus) -> st
         node.node
         for node in status.nodes
         if node.is_job and node.wait_kind in {WaitKind.AFTER, WaitKind.PARALLEL, *FOR_CAPACITY}
+        if not node.starts_alone
     ]
     entries = (loaded.providers[group.provider] for group in loaded.shape.groups)
     is_remote = any(_is_elsewhere(entry, record) for entry in entries)

@@ -15,12 +15,22 @@ from __future__ import annotations
 import json
 import os
 import time
+from binascii import a2b_base64
 from contextlib import nullcontext, suppress
 from functools import partial
 
 from cluster_reconciler.executors.node.agent.bulk import Peer, serve_bulk
 from cluster_reconciler.executors.node.agent.send import send_outputs, small_outputs
 from cluster_reconciler.executors.node.agent.send_checkpoints import send_checkpoints
+from cluster_reconciler.executors.node.agent.stored_start import (
+    bypass,
+    corrected,
+    has_begun,
+    is_starting,
+    prepare_keeper,
+    store,
+    withdraw,
+)
 from cluster_reconciler.executors.node.agent.uploads import Caches, Upload, run_of
 from cluster_reconciler.executors.node.agent.usage import measure
 from cluster_reconciler.executors.node.checkpoints import probe, runs
@@ -31,7 +41,6 @@ from cluster_reconciler.executors.node.files import (
     has_unfetched,
     note_amended,
     note_fetched,
-    note_start,
     owes_outputs,
     own_outputs,
     strays,
@@ -49,22 +58,22 @@ from cluster_reconciler.executors.node.keeper.life import (
 from cluster_reconciler.executors.node.keeper.logs import encoded, replace_file
 from cluster_reconciler.executors.node.keeper.main import fork, warm_up
 from cluster_reconciler.executors.node.keeper.main import main as keeper_main
-from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER, SHARED_FILE, Presence
+from cluster_reconciler.executors.node.keeper.presence import SHARED_FILE, Presence
 from cluster_reconciler.executors.node.keeper.timer import find_timer, owe, renew, seconds_off
 from cluster_reconciler.executors.node.keeper.wall_time import plan_stop, stop_in
 from cluster_reconciler.executors.node.loop import FOREVER, NEVER, Loop
 from cluster_reconciler.executors.node.machine import (
-    OF_THE_LOGIN,
     boot_id,
     close_inherited,
     read_record,
     workdir_of,
 )
-from cluster_reconciler.executors.node.places import begin_turn, forget_setup, machine_of
+from cluster_reconciler.executors.node.places import begin_turn, machine_of
 from cluster_reconciler.executors.node.shared_directories import (
     SharedDirectories,
     last_output,
     outcome,
+    recorded_ends,
     survey,
 )
 from cluster_reconciler.executors.node.sync import in_node, serve
@@ -258,7 +267,7 @@ class Agent:
         """
         name, directories, life = request["name"], self._directories, request.get("life")
         folder, verdict, has_ended = directories.folder(name), None, False
-        is_busy = life is not None and directories.has_keeper(name)
+        is_busy = life is not None and (is_starting(folder) or directories.has_keeper(name))
         keeper, start = directories.connect(name), directories.read(name, START_FILE)
         with keeper or nullcontext():
             fits = start.get("digest") in {None, request["digest"]}
@@ -304,21 +313,49 @@ class Agent:
 
     def on_start(self, request: Message) -> None:
         """Start a keeper.  The answer comes when it can be reached, and so can be stopped."""
-        name, spec = request["name"], request["spec"]
-        login = {key: text for key, text in os.environ.items() if not key.startswith(OF_THE_LOGIN)}
-        spec.update(folder=self._directories.folder(name), env={**login, **spec["env"]})
-        self._directories.write(name, START_FILE, request["start"])
-        logs = [path for paths in spec["sources"].values() for path in paths]
-        note_start(spec["folder"], request["outputs"], is_setup=request["is_setup"], logs=logs)
-        if request["is_setup"]:
-            forget_setup(spec["folder"])
-        if request.get("result_waits") and not request["is_setup"]:
-            owe(request["result_waits"])
-        spec["is_setup"] = request["is_setup"]
-        OF_KEEPER.has_outputs = partial(has_unfetched, spec["folder"], self._directories.work(name))
+        name, spec = request["name"], prepare_keeper(self._directories, request)
         keeper = self._relay(name, fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
+
+    def on_prepare_start(self, request: Message) -> None:
+        """For the agent of a login host, as are the next three.  Make the directory of a machine
+        that is queued, and say what it has."""
+        self._in_worker(request)
+
+    def do_prepare_start(self, request: Message) -> Message:
+        """See `on_prepare_start`."""
+        name, folder = request["name"], self._directories.folder(request["name"])
+        if has_begun(folder):
+            return {"has_begun": True}
+        self._directories.claim(name, request["tags"], None)
+        self._directories.release(name)
+        return {"has_begun": False, "code": delivered(folder), "inputs": delivered(folder, INPUTS)}
+
+    def on_store_start(self, request: Message) -> None:
+        """See `stored_start.store`."""
+        self._in_worker(request)
+
+    def do_store_start(self, request: Message) -> Message:
+        """See `on_store_start`."""
+        start = encoded({**request["request"], "root": self._directories.root})
+        store(self._directories.folder(request["name"]), a2b_base64(request["program"]) + start)
+        return {}
+
+    def on_withdraw(self, request: Message) -> None:
+        """See `stored_start.withdraw`."""
+        folder = self._directories.folder(request["name"])
+        self._in_child(request, lambda: withdraw(folder, request["life"]))
+
+    def on_bypass(self, request: Message) -> None:
+        """See `stored_start.bypass`."""
+        folder = self._directories.folder(request["name"])
+        self._in_child(request, lambda: {"was_stored": bypass(folder)})
+
+    def on_exit(self, request: Message) -> Message:
+        """The machine is to end with this `code`, as soon as this agent has."""
+        self._presence.give_back(0.0, request["code"])
+        return {"exits": bool(Presence.address)}
 
     def on_stop_in(self, request: Message) -> Message:
         """See `wall_time.plan_stop`."""
@@ -328,7 +365,15 @@ class Agent:
     def on_outcome(self, request: Message) -> None:
         """See `shared_directories.outcome`."""
         name, outputs = request["name"], request["outputs"]
-        self._in_child(request, lambda: outcome(self._directories, name, outputs))
+        folder = self._directories.folder(name)
+        self._in_child(
+            request, lambda: corrected(folder, outcome(self._directories, name, outputs))
+        )
+
+    def on_ends(self, request: Message) -> None:
+        """See `shared_directories.recorded_ends`."""
+        names = request["names"]
+        self._in_child(request, lambda: {"ends": recorded_ends(self._directories, names)})
 
     def on_mark_shared(self, request: Message) -> None:
         """For the agent of a login host.  See `presence.SHARED_FILE`."""

@@ -14,6 +14,7 @@ a random end, so nobody can take it first.  Each packet begins with a letter:
               i SECONDS    it is idle; wait at most so long, or without a number as at its start.
                            Paths may follow, each after a 0 byte: the time runs once they exist
               w TEXT       its last words, until the next k
+              z CODE       its exit code if it ends by itself, unless that is 0; until the next k
     from it   the command's exit code, in digits; after r and k, `e`: the machine ends
 
 A third argument says that its container is started again after a failure.  It then exits with 0,
@@ -59,7 +60,7 @@ class FirstProcess:
         self.idle_at, self.more, self.words, self.code = self.left_at, 0.0, b"", UNATTENDED
         self.awaited: list[bytes] = []
         self.told: set[int] = set()
-        self.is_ending = False
+        self.is_ending, self.result = False, 0
 
     def serve(self) -> int:
         """Returns the exit code."""
@@ -89,7 +90,7 @@ class FirstProcess:
         if os.getpid() == 1 and os.access("/dev/termination-log", os.W_OK):
             os.write(os.open("/dev/termination-log", os.O_WRONLY), self.words)
         os.write(2, self.words)
-        return 0 if self.note else TERMINATED if self.is_ending else self.code
+        return 0 if self.note else TERMINATED if self.is_ending else self.result or self.code
 
     def end(self, *_: object) -> None:
         """Handles a signal."""
@@ -132,7 +133,7 @@ class FirstProcess:
                 self.roles[peer] = b"r"
             elif data[:1] == b"k":
                 self.roles[peer], self.most = b"k", float("inf")
-                self.words, self.code = b"", UNATTENDED
+                self.words, self.code, self.result = b"", UNATTENDED, 0
             elif data[:1] == b"h":
                 self.more = float(data[1:])
             elif data[:1] == b"i":
@@ -141,6 +142,8 @@ class FirstProcess:
                 self.code = GIVEN_BACK if seconds else UNATTENDED
             elif data[:1] == b"w":
                 self.words = data[1:]
+            elif data[:1] == b"z":
+                self.result = int(data[1:])
             if self.note:
                 self.note_wait()
         finally:

@@ -49,6 +49,7 @@ from cluster_reconciler.executors.node.machine import (
     how_it_ended,
     interface_of,
     read,
+    read_file,
     send_signal,
 )
 from cluster_reconciler.executors.node.reasons import (
@@ -65,9 +66,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Callable, NoReturn
 
-    from cluster_reconciler.executors.node.protocol import Cause, End, Spec, Stage, State
+    from cluster_reconciler.executors.node.protocol import Cause, End, Setup, Spec, Stage, State
 
-STATE_FILE = "state.json"
+STATE_FILE, SET_UP_FILE = "state.json", "set-up"
 SAVE_AGAIN_S = 5.0
 SAVE_SOON_S = 2.0
 """For the stage "running" of a service, which is mostly ready before."""
@@ -81,6 +82,8 @@ SYNC_S = 3.0
 GRACE_S = 5.0
 """How long the processes that a job's command has started may outlast it."""
 LOOK_S = 0.1
+FILE_TICK_S = 0.02
+"""Files get the time of a coarse clock.  Those of the setup must be older than the command."""
 
 
 class Over(Exception):
@@ -127,6 +130,8 @@ class Keeper:
         self._command: Command | None = None
         self._of_verify: set[int] = set()
         """The processes that `verify` has left running."""
+        self._setup: Command | None = None
+        """Until it has succeeded."""
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -137,6 +142,8 @@ class Keeper:
             OF_KEEPER.keep_outputs(self._spec["fetch_timeout"])
         try:
             self._prepare()
+            if "setup" in self._spec:
+                self._set_up(self._spec["setup"])
             self._verify()
             self._start()
             self._await_readiness()
@@ -176,6 +183,26 @@ class Keeper:
         address = shell.env.get("CLUSTER_RECONCILER_ADDRESS")
         if needs_interface and address and (interface := interface_of(address)):
             shell.env["GLOO_SOCKET_IFNAME"] = interface
+
+    def _set_up(self, setup: Setup) -> None:
+        if read_file(SET_UP_FILE) != setup["digest"].encode():
+            self._setup = self._run(setup["command"], self._logs.source)
+            self._enter("verifying")
+            if not self._wait(self._setup.has_ended, setup["seconds"]):
+                late = time_limit_passed(setup["seconds"], is_setup=True)
+                raise Over("time_limit", self._setup.with_details(late))
+            if self._setup.code != 0:
+                self._command = self._setup  # Its exit is that of the life.
+                raise Over("exit", self._exit_reason(self._setup))
+            self._terminate_all()
+            self._loop.run_until(self._processes.have_ended, self._spec["stop_time"])
+            self._processes.kill()
+            self._setup.drain()
+            self._setup = None
+            replace_file(SET_UP_FILE, setup["digest"].encode())
+            time.sleep(FILE_TICK_S)
+        with suppress(OSError):  # A full disk is the command's to report.
+            OF_KEEPER.after_setup()
 
     def _verify(self) -> None:
         limit = self._spec["verify_time"]
@@ -316,6 +343,8 @@ class Keeper:
             if over.cause != "exit":  # Otherwise other processes may have printed since the exit.
                 self._reason = self._shell.mask.text(reason)
         ran = command.ran() if command else None
+        if self._setup is not None and self._reason and cause in {"exit", "time_limit"}:
+            self._reason = f"`setup` {self._reason}"
         self._end = new_end(number, cause, self._reason or STOPPED, code, ran)
         if command is not None:  # Not the end of the grace: a gang blames the earliest failure.
             self._end["at"] -= time.monotonic() - command.begun - command.ran()
@@ -483,6 +512,8 @@ class Keeper:
             "reason": self._reason,
             "clean": self._clean,
         }
+        if self._setup is not None and self._stage == "verifying":
+            state["sets_up"] = True
         if self._end is not None:
             state["end"] = aged(self._end)
         return state

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.node.machine import how_it_ended
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable
+    from typing import Callable, Sequence
 
     from cluster_reconciler.executors.node.protocol import End, GiveBack, Spec
 
@@ -27,6 +27,8 @@ MACHINE_ENDS = "its machine is being ended"
 """The reason of a life that is lost in this way.  The scheduler's listing knows why."""
 NOTICE_S = 0.3
 """Slurm signals all processes of a job, so a keeper may know before the first process says so."""
+PLACE = "task-"
+"""Begins the name of a task's folder; see `places.py`."""
 SHARED_FILE = "shared"
 """In a node's folder.  The login host has made it, so the folder outlasts the machine."""
 LAST_WORDS = "its command's end: "
@@ -43,6 +45,8 @@ class Presence:
         self._first: socket.socket | None = None
         self.has_outputs: Callable[[], bool] = bool
         """Whether the node's folder has outputs that are not fetched.  The agent sets it."""
+        self.after_setup: Callable[[], object] = bool
+        """Notes that the command begins, after `Spec.setup`.  The agent sets it."""
 
     def reconciler_has_come(self, loop: Loop, timeout: float, tell: Callable[[], object]) -> None:
         """For an agent.  `tell` is called when the machine is being ended."""
@@ -97,7 +101,13 @@ class Presence:
             root, mark = os.path.dirname(folder), f"ended.{end['life']}"
             replace_file(os.path.join(folder, mark), b"")
             paths = [os.path.join(root, one, mark) for one in terms["gang"] if end["code"] == 0]
-        self._say(b"\0".join([b"i%f" % terms["seconds"], *map(os.fsencode, paths)]))
+        is_task = os.path.basename(folder).startswith(PLACE)  # Its machine is not its own.
+        self.give_back(terms["seconds"], 0 if is_task else machine_code(end), paths)
+
+    def give_back(self, seconds: float, code: int, awaited: Sequence[str] = ()) -> None:
+        """The machine ends with this exit code, so long after these paths exist and it is alone."""
+        self._say(b"z%d" % code)  # First, because it may end at once.
+        self._say(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))
 
     def why_stopped(self, number: int) -> str:
         """The reason for a keeper whose loop has this stop signal."""
@@ -120,6 +130,12 @@ class Presence:
                 self._first = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 self._first.connect("\0" + self.address)
             self._first.send(packet)
+
+
+def machine_code(end: End | None) -> int:
+    """The exit code of a machine that ends with its command.  0 only after a success."""
+    code = -signal.SIGTERM if end is None or end["code"] is None else end["code"]
+    return code if code >= 0 else 128 - code
 
 
 OF_KEEPER = Presence()

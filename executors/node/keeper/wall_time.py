@@ -16,6 +16,8 @@ from cluster_reconciler.executors.node.machine import read_file
 STOP_FILE, BEAT_FILE = "stop_at", "beat"
 REASON = "was stopped before its machine's wall time"
 LOOK_S, BEAT_S = 1.0, 10.0
+FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
+"""The part of a machine's time that is kept for the fetch of its outputs."""
 THAW_S = 15.0
 """After a longer pause, as of a suspended job, a reconciler gets so long to move the stop."""
 
@@ -40,6 +42,12 @@ class WallTime:
             self.is_near = left is not None and left <= 0
             self._look_at = now + (LOOK_S if left is None or left <= 0 else min(left, LOOK_S))
         return min(self._look_at, self._beat_at) - now
+
+
+def last_stop(length: float, stop_time: float) -> float:
+    """How many of a machine's seconds its command gets.  That is at least half of them."""
+    fetch = min(max(FETCH_SHARE * length, FETCH_MIN_S), FETCH_MAX_S)
+    return length - min(stop_time + fetch, length / 2)
 
 
 def stop_in(folder: str) -> float | None:

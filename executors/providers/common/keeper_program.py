@@ -57,6 +57,7 @@ _AGENTS = (
     "workdirs",
     "directories",
     "shared_directories",
+    "agent.stored_start",
     "exec.records",
     "exec.tunnels",
     "gpus.nvidia_smi",
@@ -145,6 +146,13 @@ def agent_program() -> bytes:
         if key is None or sys.version_info.releaselevel == "final"
     }
     return _with_loader(marshal.dumps(forms, 4))
+
+
+@cache
+def stored_start_program() -> bytes:
+    """The same for a start that waits on a shared disk.  The machine's Python is not known."""
+    names = *MODULES, *_AGENTS[: _AGENTS.index("agent.stored_start") + 1]
+    return _with_loader(marshal.dumps({None: zlib.compress(_marshalled(names, compiled=False))}, 4))
 
 
 @cache

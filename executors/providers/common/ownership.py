@@ -20,6 +20,8 @@ OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
     f"cluster-reconciler-{word}" for word in ("owner", "run", "node", "attempt", "digest", "name")
 )
 """The keys of the tags.  Some clouds allow no dot and no slash in them."""
+STARTER = "cluster-reconciler-starter"
+"""The key for `Starter.tag`."""
 
 
 class Ownership:

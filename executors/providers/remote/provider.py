@@ -357,6 +357,14 @@ class MachinesProvider:
         disk = self._leases.disk
         return [*rescued_of(run_id), *(self._links.run(disk.kept_of(run_id)) if disk else ())]
 
+    def read_ends(
+        self, leases: Mapping[AttemptIdentity, LeaseFacts]
+    ) -> Mapping[AttemptIdentity, LifeEnd]:
+        """See `ReadsEnds`."""
+        if not self.reads_ended_machines or (disk := self._leases.disk) is None:
+            return {}
+        return self._links.run(disk.ends({one: leases[one].lease_id for one in leases}))
+
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
         """See `Rents`."""
         if not self._machines.traits.sells:

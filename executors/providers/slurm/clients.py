@@ -15,6 +15,9 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import Disposition
 
+Variable = tuple[str, str]
+"""A name, and a value of one line that may be a secret."""
+
 FULL_S, AWAY_S = 30.0, 10.0
 """Until the next `sbatch`, when Slurm takes no further job, and when it does not answer."""
 
@@ -86,12 +89,15 @@ class Clients:
         place = (self.login.host, self.login.port, self.login.user) if self.login else chosen
         return sha256(repr(place).encode()).hexdigest()[:12]
 
-    def run(self, *words: str, script: str = "") -> Finished:
+    def run(self, *words: str, script: str = "", variable: Variable | None = None) -> Finished:
         """Any exit code of the command is returned.  Times are printed as seconds since 1970."""
-        env = self._env
-        done = self._programs.run((*env, *words), input=script, name=words[0])
+        env, line = self._env, words
+        if variable is not None:  # Through its input, because others can read a command line.
+            name, script = variable[0], f"{variable[1]}\n{script}"
+            line = "/bin/sh", "-c", f'IFS= read -r {name}; export {name}; exec "$@"', "sh", *words
+        done = self._programs.run((*env, *line), input=script, name=words[0])
         if done.code == 127 and self.login and self._read_profile() != env:
-            done = self._programs.run((*self._env, *words), input=script, name=words[0])
+            done = self._programs.run((*self._env, *line), input=script, name=words[0])
         if done.code == 127:
             advice = (
                 "check `login`, or add Slurm to the PATH in ~/.bash_profile there"
@@ -121,10 +127,10 @@ class Clients:
         except ProviderError as error:
             raise _as_wait(error) from None
 
-    def submit(self, options: Sequence[str], script: str) -> str:
+    def submit(self, options: Sequence[str], script: str, variable: Variable | None = None) -> str:
         """Returns the job's id."""
         try:
-            done = self.run("sbatch", "--parsable", *options, script=script)
+            done = self.run("sbatch", "--parsable", *options, script=script, variable=variable)
         except NotRun as error:
             raise _as_wait(error) from None
         if ids := re.findall(r"(?m)^(\d+)(?:;\S+)?$", done.stdout):

@@ -151,11 +151,20 @@ class Job(NamedTuple):
         """Whether Python has ended with an error that nobody has seen."""
         return self.code_and_signal == (1, 0) and not self.note
 
+    @property
+    def own_code(self) -> int | None:
+        """Of its batch script, unless Slurm has ended that."""
+        is_own = self.state in {"COMPLETED", "FAILED"} or self.reason == "NonZeroExitCode"
+        code, signal = self.code_and_signal
+        return code if is_own and not signal else None
+
     def machine(self, address: Address, misfit: str = "") -> Machine:
         """`address` is used if the job runs.  `misfit`: the exact cause, if that is known."""
         machine = partial(Machine, self.id, self.name, self.tags)
         if cause := self._cause():
-            return machine(alive=False, cause=cause, is_over=self.is_over)
+            host = self.host if self.start.isdecimal() and self.host != "n/a" else ""
+            over, code = self.is_over, self.own_code
+            return machine(alive=False, cause=cause, is_over=over, host=host, exit_code=code)
         if self.state in {"RUNNING", "SIGNALING", "RESIZING"}:
             return machine(address=address, host=self.host, time_left=self._left())
         never = misfit or _words(_NEVER, self.reason) if self.state == "PENDING" else None

@@ -12,7 +12,14 @@ from time import monotonic
 from typing import Any
 
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.machines import CommandAddress, Machine, Pace, Throttled, Traits
+from cluster_reconciler.executors.machines import (
+    CommandAddress,
+    Machine,
+    Pace,
+    Starter,
+    Throttled,
+    Traits,
+)
 from cluster_reconciler.executors.node.batch.first_process import UNATTENDED
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.first_process import (
@@ -30,6 +37,7 @@ from cluster_reconciler.executors.providers.slurm.records import Records
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
     excluding,
+    exporting,
     further_options,
     sbatch_options,
     seconds_on_clock,
@@ -45,7 +53,7 @@ _FIRST = "job"
 
 _SCRIPT = """#!/bin/sh
 cd 2>/dev/null
-first() {{ exec {first}; }}
+first() {{ {starter}exec {first}; }}
 {shortcut}
 said=$({trial} 2>&1)
 code=$?
@@ -57,6 +65,15 @@ exit $code
 """Slurm sends TERM only to this process, so the first process replaces it.  The job has no output
 file, which would be litter and needs a folder.  Instead a first process with timeout 0 is tried,
 and if that fails, its last words go into the comment, where each listing finds them."""
+_PRIVATE = "CLUSTER_RECONCILER_PRIVATE"
+"""Slurm keeps a job's variables from other users, and most sites keep them out of the accounts."""
+_STARTER = """
+private=${private}; unset {private}
+ends=${{SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" -O EndTime)}}
+[ "$private" ] && printf '%s\\n' "$private" "$ends" |
+  /bin/sh -c {script} sh "$SLURM_JOB_ID" {handover} &
+"""
+"""Before 23.02 Slurm does not set the end.  `printf` is built in, so `ps` shows no secret."""
 _SHORTCUT = """case $({version} 2>&1) in
 *"Python 3."[89].* | *"Python 3."[1-9][0-9].*) first ;;
 esac"""
@@ -110,31 +127,56 @@ class SlurmMachines:
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
         """See `Avoids`.  Slurm refuses to exclude all hosts that fit, or an unknown one."""
+        return self.create_with_starter(name, tags, shape, hosts, None)
+
+    def create_with_starter(
+        self,
+        name: str,
+        tags: Mapping[str, str],
+        shape: DesiredNodeShape,
+        hosts: Collection[str],
+        starter: Starter | None,
+    ) -> str:
+        """See `StartsAlone`."""
         words = self._sbatch_words(SlurmOptions.of(shape.options))
         try:
-            return self._submit(name, tags, excluding(words, hosts))
+            if hosts:
+                return self._submit(name, tags, excluding(words, hosts), starter)
         except ProviderError as error:
             if isinstance(error, Throttled) or error.error.disposition is not Disposition.DEFINITE:
                 raise
-        return self._submit(name, tags, words)
+        return self._submit(name, tags, words, starter)
 
-    def _submit(self, name: str, tags: Mapping[str, str], words: Sequence[str]) -> str:
+    def _submit(
+        self,
+        name: str,
+        tags: Mapping[str, str],
+        words: Sequence[str],
+        starter: Starter | None = None,
+    ) -> str:
         comment = json.dumps(dict(tags), separators=(",", ":"))
-        script = self._script(comment)
+        script = self._script(comment, starter)
+        variable = (_PRIVATE, starter.private) if starter else None
+        words = exporting(words, _PRIVATE) if starter else words
         name = self._prefix + name
         options = f"--job-name={name}", f"--comment={comment}", *words
         with self._lock:
             record = self._records.begin(name, tags)
-        job = self._clients.submit(options, script)
+        job = self._clients.submit(options, script, variable)
         with self._lock:
             self._records.confirm(record, job)
             self._submitted.add(job)
         return job
 
-    def _script(self, comment: str) -> str:
+    def _script(self, comment: str, starter: Starter | None) -> str:
+        handover = shlex.join(handover_words(self._python, _FIRST))
+        begins = starter and _STARTER.format(
+            private=_PRIVATE, script=shlex.quote(starter.script), handover=handover
+        )
         version = shlex.join(("/bin/sh", "-c", f"exec {self._python} -V"))
         return _SCRIPT.format(
             first=shlex.join(first_command(self._python, _FIRST, self._timeout)),
+            starter=begins or "",
             shortcut="" if self._needs_trial else _SHORTCUT.format(version=version),
             trial=shlex.join(first_command(self._python, "trial", 0)),
             unattended=UNATTENDED,

@@ -104,6 +104,13 @@ def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:
     return [*words, f"--exclude={','.join([*own[-1:], *hosts])}"]
 
 
+def exporting(words: Sequence[str], variable: str) -> list[str]:
+    """These options of `sbatch`, such that the job gets this variable also with `--export`."""
+    own = [value for word in words for value in re.findall(r"^--export=(.+)", word)]
+    names = [one for one in own[-1:] if one.upper() not in {"NONE", "NIL"}]
+    return [*words, f"--export={','.join([*names, variable])}"] if own else [*words]
+
+
 def sbatch_options(options: SlurmOptions, gpu_type: str = "", feature: str = "") -> list[str]:
     """Only what the user has given is sent, because sites forbid options.
 

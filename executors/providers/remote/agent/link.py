@@ -389,7 +389,10 @@ class Link:
 
 
 _WORK = {
-    **dict.fromkeys(("claim", "list"), "the nodes' folder (state_dir) cannot be used"),
+    **dict.fromkeys(
+        ("claim", "list", "prepare_start", "store_start"),
+        "the nodes' folder (state_dir) cannot be used",
+    ),
     **dict.fromkeys(("upload", "hold_cache"), "the folder cannot be copied"),
     **dict.fromkeys(("start", "attach", "use_workdir"), "the command cannot be started"),
     **dict.fromkeys(("stop", "remove"), "the command cannot be stopped"),

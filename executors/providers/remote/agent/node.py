@@ -1,6 +1,7 @@
 """One node on a machine: starts it or attaches to it, follows it through outages, and ends it."""
 
 import asyncio
+import json
 import math
 import os
 import threading
@@ -112,6 +113,16 @@ class Session(KeeperReports):
         self._backlog: int | None = None
         """How much output has arrived since its end is known to follow that."""
         self._show_at = 0.0
+
+    def add_setup(self) -> None:
+        """Its keeper runs the group's `setup` first, unless that has succeeded in its folder."""
+        if (job := self.asked.boot.lifecycle) and job.setup:
+            digest, seconds = digest_of(Lifecycle(setup=job.setup)), job.time_to_set_up
+            self.spec["setup"] = {
+                "command": job.setup,
+                "digest": digest,
+                "seconds": seconds.total_seconds(),
+            }
 
     def take_state(self, state: State) -> None:
         """See `KeeperReports`."""
@@ -537,6 +548,8 @@ class Node:
             self.timeout.keeper_has_answered()
             had_ended = self.session.end is not None
             self.session.take(report)
+            if report["t"] == "state" and "setup" in self.session.spec:
+                self.waits(Wait("its setup") if report.get("sets_up") else None)
             if wait := self.session.wait_for_log(report):
                 self.waits(wait)
             elif self.session.end is not None and not had_ended:
@@ -617,20 +630,51 @@ class Node:
         return session.is_due(found)
 
     async def _begin(self, session: Session, found: Message) -> None:
-        link, spec, life = self.link, session.spec, session.asked.life
         # Again, because a slot without a keeper is free while the connection is broken.
         if (slot := found["slot"]) is None and (slot := await self.claim()) is None:
             session.fail("another run has taken its place")
             return
         if self.gpus is not None:
-            spec["env"].update(await self.gpus.for_start())
+            session.spec["env"].update(await self.gpus.for_start())
         await self._bring_files(session, found)
-        own = {"CLUSTER_RECONCILER_SLOT": str(slot), **link.variables()}
-        spec = {**spec, "env": own | spec["env"], "orphan_after": link.settings.orphan_after}
+        await self._plan_stop()
+        own = {"CLUSTER_RECONCILER_SLOT": str(slot), **self.link.variables()}
+        request = self._start_request(session, own | session.spec["env"])
+        async with self._starting:
+            self._may_run = True
+            session.starts += 1
+            await self.link.ask("start", **request, hello=self._hello(session))
+            self._is_unused = False
+
+    async def store_start(self, session: Session, program: str) -> None:
+        """On a login host: bring its files, and leave the start for its machine, without the
+        variables of `env`.  See `node/agent/stored_start.py`."""
+        found = await self.link.ask("prepare_start", name=self.name, tags=self._tags)
+        if found["has_begun"]:
+            return
+        self.code = fingerprint_in(found["code"])
+        if "workdir" not in session.spec:  # The machine looks at that, when its turn has come.
+            await self._bring_files(session, found)
+        session.add_setup()
+        session.spec["give_back"] = {"seconds": 0.0, "gang": []}
+        env = {
+            name: text
+            for name, text in session.spec["env"].items()
+            if name not in session.context.env
+        }
+        request = self._start_request(session, {"CLUSTER_RECONCILER_SLOT": "0", **env})
+        secrets, request["spec"]["secrets"] = session.spec["secrets"], []
+        text = json.dumps(request)
+        if any(json.dumps(secret)[1:-1] in text for secret in secrets):
+            raise ProviderError("its command or `setup` has a secret; pass that in `env`")
+        await self.link.ask("store_start", name=self.name, program=program, request=request)
+
+    def _start_request(self, session: Session, env: dict[str, str]) -> Message:
+        link, life = self.link, session.asked.life
+        spec: Spec = {**session.spec, "env": env, "orphan_after": link.settings.orphan_after}
         spec["hold"], spec["may_expire"] = self.timeout.hold_of(session.asked), not self._is_shared
         if (lifecycle := session.asked.boot.lifecycle) and "fetch_timeout" in spec:
             spec["fetch_timeout"] = self._outputs_wait(lifecycle)
-        await self._plan_stop()
         start = {
             "key": session.key,
             "digest": session.digest,
@@ -638,20 +682,14 @@ class Node:
             "stop_time": spec["stop_time"],
             "protocol": VERSION,
         }
-        async with self._starting:
-            self._may_run = True
-            session.starts += 1
-            await link.ask(
-                "start",
-                name=self.name,
-                spec=spec,
-                start=start,
-                hello=self._hello(session),
-                is_setup=life is not None and life.is_setup,
-                outputs=lifecycle.outputs if lifecycle else (),
-                result_waits=self.result_waits,
-            )
-            self._is_unused = False
+        return {
+            "name": self.name,
+            "spec": spec,
+            "start": start,
+            "is_setup": life is not None and life.is_setup,
+            "outputs": lifecycle.outputs if lifecycle else (),
+            "result_waits": self.result_waits,
+        }
 
     async def _bring_files(self, session: Session, found: Message) -> None:
         """The code and the inputs, unless its folder has them."""

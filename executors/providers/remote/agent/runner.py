@@ -141,12 +141,11 @@ class Runner:
     ) -> Node:
         """Make its node.  Without `earlier_orphan_after` this process has made the machine, so
         nothing runs there yet.  `configure` is called on the links' thread."""
-        links, withheld = self.links, self._withheld
+        links, is_inherited = self.links, earlier_orphan_after is not None
 
         async def make() -> Node:
             link, name = links.take(address), self.ownership.name(identity)
-            tags, is_inherited = self.tags(identity, spec), earlier_orphan_after is not None
-            node = Node(links, link, identity, name, tags, withheld, is_inherited=is_inherited)
+            node = self.new_node(identity, spec, link, name, is_inherited=is_inherited)
             if earlier_orphan_after is not None:
                 node.timeout.inherit(spec, earlier_orphan_after)
             configure(node)
@@ -157,6 +156,21 @@ class Runner:
             return node
 
         return links.run(make())
+
+    def new_node(
+        self,
+        identity: AttemptIdentity,
+        spec: LogicalNodeSpec | None,
+        link: Link,
+        name: str,
+        *,
+        is_inherited: bool = False,
+    ) -> Node:
+        """One that is not among `nodes`.  For the links' thread."""
+        tags = self.tags(identity, spec)
+        return Node(
+            self.links, link, identity, name, tags, self._withheld, is_inherited=is_inherited
+        )
 
     def endpoint(self, node: Node, hardware: str | None) -> EndpointLookup | None:
         """None if its machine does not answer."""
@@ -260,20 +274,30 @@ class Runner:
         """Start the node, or attach to it if an earlier process has started it."""
         if node is None:
             raise ProviderError("its machine has no address any more")
-        options, context = self._options_of(spec), replace(context, identity=node.user)
-        join_after = join_after_of(options.join_after)
-        for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
-        if options.workdir:
-            for_keeper["workdir"] = os.path.normpath(options.workdir)
-            for_keeper["in_place"] = in_place(options.workdir, session, node.user)
-        folder = (session.life and session.life.copy) or options.copy
-        copy = full_path(folder) if folder else ""
+        new = self.new_session(spec, session, replace(context, identity=node.user), node.link.name)
         if spec is not None:
             warning = self._loopback_warning(spec, session, node.link)
             self.links.notices.warn(f"addresses of {spec.logical_node_id}", warning)
         if self._rescues.pop(node.identity, None):  # It belongs to the life before.
             self.fetches.cancel(node.identity)
-        self.links.run(node.start(Session(context, node.link.name, session, for_keeper, copy)))
+        self.links.run(node.start(new))
+
+    def new_session(
+        self,
+        spec: LogicalNodeSpec | None,
+        session: BootstrapSessionSpec,
+        context: BootstrapContext,
+        host: str,
+    ) -> Session:
+        """With what its keeper is told.  Raises ProviderError."""
+        options = self._options_of(spec)
+        join_after = join_after_of(options.join_after)
+        for_keeper = node_spec(session, context, run_name=self.run_name, join_after=join_after)
+        if options.workdir:
+            for_keeper["workdir"] = os.path.normpath(options.workdir)
+            for_keeper["in_place"] = in_place(options.workdir, session, context.identity)
+        folder = (session.life and session.life.copy) or options.copy
+        return Session(context, host, session, for_keeper, full_path(folder) if folder else "")
 
     def _loopback_warning(
         self, spec: LogicalNodeSpec, session: BootstrapSessionSpec, link: Link

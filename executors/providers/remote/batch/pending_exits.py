@@ -89,13 +89,18 @@ class PendingExit:
                 for report in held.reports:
                     report()
 
-    def lose(self, reason: str, *, answers: bool) -> bool:
-        """Report the loss of the machine in place of any end.  False: it has had no session."""
+    def lose(
+        self, reason: str, *, answers: bool, tell: Callable[[BootstrapContext, str], None] | None
+    ) -> bool:
+        """Report the loss of the machine in place of any end.  False: it has had no session.
+        `tell` reports it instead if the end of the command is not known."""
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True
             if held is not None or (answers and self._is_running):
                 self._ending_since = held.since if held else monotonic()
-            if self._context is not None:
+            if self._context is not None and self._is_running and tell is not None:
+                tell(self._context, reason)
+            elif self._context is not None:
                 self._context.lost(reason)
             return self._context is not None
 

@@ -10,13 +10,20 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 
 from msgspec import field
 
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.machines import Machine
-from cluster_reconciler.executors.provider import HearsLosses, ProviderError, Wait, scheduler_wait
+from cluster_reconciler.executors.provider import (
+    BootstrapContext,
+    HearsLosses,
+    ProviderError,
+    Wait,
+    scheduler_wait,
+)
 from cluster_reconciler.executors.providers.common.keeper_program import agent_program
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.agent.node import Node
@@ -46,6 +53,7 @@ FETCH_FIRST_S = 2.0
 SILENT_S = 5.0
 """A shorter silence of a machine gets no warning."""
 NEXT_LISTING = scheduler_wait("its next listing (poll_interval)", WaitKind.SCHEDULER)
+UNLISTED = scheduler_wait("a listing that has its machine", WaitKind.SCHEDULER)
 WORTH_S = 2.0
 """A shorter wait gets no line."""
 AGAIN_S = 600.0
@@ -70,6 +78,8 @@ class QueueRecord(LeaseRecord):
     """Its node, if a stop has found that silent during an outage of the server."""
     is_quiet: bool = False
     """With `is_ending`: certainly no command runs there."""
+    exit_code: int | None = None
+    """Of its latest command, if that has exited by itself."""
     exit: PendingExit = field(default_factory=PendingExit)
 
     @property
@@ -137,6 +147,9 @@ class QueuePoller:
         self.listing = QueueListing(self._machines, runner.ownership, self._take)
         self.listing.is_watched = self._is_watched
         self.on_listing: Callable[[Listed], None] = lambda _listed: None
+        self.on_judged: Callable[[QueueRecord], None] = lambda _record: None
+        self.tell_end: Callable[[QueueRecord, BootstrapContext, str], None] | None = None
+        """See `PendingExit.lose`."""
         self.news = QueueNews(runner.kind, runner.links)
         self.listed = threading.Condition()
         """Notified after each listing."""
@@ -272,6 +285,7 @@ class QueuePoller:
             if (found := listed.find(record.identity, record.machine)) is not None:
                 self._note(record, found)
             self._judge(record, listed, found)
+            self.on_judged(record)
         if self.listing.calls(listed.run_id).error:  # That of the listing before.
             self._links.run(self._links.try_now())
         with self.listed:
@@ -322,7 +336,8 @@ class QueuePoller:
             return
         is_news, record.cause, record.has_died = not record.has_died, reason, True
         notices = self._links.notices
-        is_untold = is_news and not record.exit.lose(reason, answers=record.answers)
+        tell = self.tell_end and partial(self.tell_end, record)
+        is_untold = is_news and not record.exit.lose(reason, answers=record.answers, tell=tell)
         # Until the first login a look-up tells it.
         if is_untold and record.has_had_login and isinstance(notices, HearsLosses):
             notices.lost(record.identity, reason)

@@ -5,7 +5,7 @@ which `QueuePoller` keeps recent, and says when to ask again.
 """
 
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -24,10 +24,12 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.agent.runner import Lookup, Runner
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     NEXT_LISTING,
+    UNLISTED,
     QueuePoller,
     QueueRecord,
     wait_in_queue,
 )
+from cluster_reconciler.executors.providers.remote.batch.stored_starts import StoredStarts
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
@@ -39,6 +41,7 @@ from cluster_reconciler.messages import (
     Disposition,
     EndCause,
     EndpointLookup,
+    HostEndpoint,
     LeaseAbsent,
     LeaseCreated,
     LifeEnd,
@@ -48,7 +51,6 @@ from cluster_reconciler.messages import (
 )
 
 AWAY = scheduler_wait("an answer of its server", WaitKind.SCHEDULER)
-UNLISTED = scheduler_wait("a listing that has its machine", WaitKind.SCHEDULER)
 AWAY_PAUSE = timedelta(seconds=2)
 DESTROY_AGAIN_S = 10.0
 CONFIRM_S, CONFIRM_MOST = 1.5, 16
@@ -70,6 +72,11 @@ class Scheduler:
         poller.on_listing = partial(leases.take, may_be_lifted=True)
         runner.links.broke, runner.links.warns = poller.wake, False
         self.fetch, self.take_back = leases.fetch, leases.take_back
+        self._stored: StoredStarts | None = None
+        if leases.disk is not None and machines.can.create_with_starter:
+            self._stored = stored = StoredStarts(leases, leases.disk)
+            leases.orders.starter, leases.configure = stored.starter, stored.configure
+            poller.on_judged, poller.tell_end = stored.follow, stored.tell_end
 
     def _waits(self, identity: AttemptIdentity, wait: Wait) -> None:
         self._runner.links.notices.waits(identity, wait)
@@ -149,12 +156,28 @@ class Scheduler:
         if (record := self.records.get(identity)) is None:
             record = self.records.new(identity, machine=machine)
             return self.leases.look_up(record, machine) or self._without_login(record)
+        if self._begins_unreached(record, machine):
+            record.was_looked_up = True
+            return EndpointLookup(HostEndpoint("", self.records.name_of(machine)))
         try:
             return self._look_up(record, machine)
         except ProviderError as error:
             if not record.cause or not self.leases.expiry.has_succeeded(record, machine):
                 raise
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
+
+    def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
+        """Whether its life is to begin, or to be followed, through the shared disk."""
+        if self._stored is None or record.has_had_login or self._stored.has_session(record):
+            return False
+        if record.cause:
+            return self._stored.has_news(record, machine)
+        if record.starts_alone and record.listed is None and not self._listing.is_slow:
+            self._poller.meet(record.identity.run_id)
+        if (found := record.listed) is None:  # Only a listing tells that it will never start.
+            return bool(record.starts_alone) and self._listing.is_slow
+        is_early = found.is_queued or record.is_new
+        return bool(record.starts_alone) and is_early and found.alive and not found.never_starts
 
     def _look_up(self, record: QueueRecord, machine: str) -> Lookup:
         if record.cause:  # A machine that is being ended gets no command, although it answers.
@@ -209,17 +232,31 @@ class Scheduler:
         # The guard must be on the stored record, also if no other call has come before.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
         heard = partial(self._poller.hears_end, record)
-        self.leases.start(session, record.exit.guard(context, heard))
+        guarded, record.exit_code = record.exit.guard(context, heard), None
+        if self._stored is None or not self._stored.start(record, session, guarded):
+            self.leases.start(session, guarded)
+        elif record.cause:
+            self._stored.tell_end(record, context, record.cause)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Without a shared disk, the listing may know the end."""
         record = self.records.of(identity)
         with self.leases.noting_outage(identity):
+            if self._stored is not None and self._stored.stop(record, machine, life):
+                return None
             end = self._stop(record, machine, life) or listed_end(record)
+            record.exit_code = self._exit_code(identity, end)
             if end is None and (node := self._cut_off_by_server(record)) is not None:
                 cause = f"its result cannot be read: {node.link.trouble()}"
                 raise ProviderError(cause, retry_after=0)
             return end
+
+    def _exit_code(self, identity: AttemptIdentity, end: LifeEnd | None) -> int | None:
+        if identity in self._runner.places.tasks:  # A pool's machine has done its work anyway.
+            return 0
+        session = self._runner.session(identity)
+        is_setup = session is not None and session.spec.get("is_setup", False)
+        return None if end is None or (is_setup and end.is_success) else end.exit_code
 
     def _stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
         """An end that the machine has caused is named after the machine's."""
@@ -266,7 +303,12 @@ class Scheduler:
         if not record.is_ending:
             if self.leases.rescues(record, machine):
                 return False
+            exits = self._lets_exit(record)
             record.is_quiet = self.leases.remove_node(record, machine)
+            if exits:  # It is destroyed only if that does not happen.
+                with self._poller.changing(identity):
+                    record.destroyed_at = monotonic()
+                    record.destroy_again_at = monotonic() + DESTROY_AGAIN_S
         self.leases.destroy_extra_machines(record)
         record.machine = machine
         if not (self._poller.has_ended(record) or self._request_end(record, machine)):
@@ -277,12 +319,25 @@ class Scheduler:
         self._poller.news.waits(identity, None)
         self.leases.orders.refusals.retry_longest_waiting()
         record.waits(None)
+        if self._stored is not None:
+            self._stored.forget(identity)
         return self.leases.finish(record, machine)
+
+    def _lets_exit(self, record: QueueRecord) -> bool:
+        """Whether the machine ends by itself, with the exit code of its command, once its link is
+        closed.  The scheduler's own record and mail then say how the job has fared."""
+        code, node = record.exit_code, record.node
+        if self.leases.disk is None or code is None or node is None:
+            return False
+        with suppress(ProviderError):
+            asked = node.link.ask_within(CONFIRM_S, "exit", code=code)
+            return bool(self._runner.links.run(asked)["exits"])
+        return False
 
     def _request_end(self, record: QueueRecord, machine: str) -> bool:
         """Whether the machine counts as gone."""
         if monotonic() < record.destroy_again_at:
-            return False
+            return self._listing.is_slow and self._is_as_good_as_gone(record)
         poller, run_id, is_first = self._poller, record.identity.run_id, record.destroyed_at is None
         try:
             with poller.changing(record.identity) if is_first else nullcontext():
@@ -296,11 +351,14 @@ class Scheduler:
         record.destroy_again_at = monotonic() + DESTROY_AGAIN_S
         has_ended = partial(poller.has_ended, record)
         if self._listing.is_slow:
-            # Nothing runs there, and the scheduler has promised its end.  A wait for the listing
-            # would only hold up `down`, or the node's replacement, for minutes.
-            is_unheard = record.has_died and not record.exit.was_told_to_end()
-            return has_ended() or (record.is_quiet and not (is_unheard and record.has_had_login))
+            return has_ended() or self._is_as_good_as_gone(record)
         if is_first and len(self.records) <= CONFIRM_MOST and self._listing.is_near(run_id):
             with poller.listed:
                 poller.listed.wait_for(has_ended, CONFIRM_S)
         return has_ended()
+
+    def _is_as_good_as_gone(self, record: QueueRecord) -> bool:
+        """Nothing runs there, and its end is promised.  A wait for a slow listing would only hold
+        up `down`, or the node's replacement, for minutes."""
+        is_unheard = record.has_died and not record.exit.was_told_to_end()
+        return record.is_quiet and not (is_unheard and record.has_had_login)

@@ -17,6 +17,7 @@ from cluster_reconciler.executors.machines import (
     Machine,
     Machines,
     Order,
+    Starter,
     Throttled,
     Traits,
     traits_of,
@@ -70,9 +71,13 @@ class CheckedMachines:
         tags: Mapping[str, str],
         shape: DesiredNodeShape,
         avoided: Collection[str] = (),
+        starter: Starter | None = None,
     ) -> str:
         """See `Machines`.  A scheduler's refusal may concern only this shape; see `Refusals`."""
         with self.pacers["create"].turn(CREATE_TIMEOUT_S, is_shared=not self.traits.lists_ends):
+            if starter is not None:
+                asked = name, dict(tags), shape, sorted(avoided), starter
+                return self._id("create_with_starter", self._call("create_with_starter", *asked))
             if avoided and self.can.create_avoiding:
                 found = self._call("create_avoiding", name, dict(tags), shape, sorted(avoided))
                 return self._id("create_avoiding", found)

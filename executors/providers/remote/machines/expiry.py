@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.node.keeper.presence import machine_code
 from cluster_reconciler.executors.node.keeper.wall_time import REASON
 from cluster_reconciler.executors.node.places import PLACE
 from cluster_reconciler.executors.provider import ProviderError
@@ -80,6 +81,9 @@ class Expiry:
             return await self._expired(record, end, found)
         if (listed := record.listed) is not None and listed.alive and not record.has_died:
             return end  # It is only silent.
+        is_own_end = listed is None or listed.exit_code == machine_code(found["end"])
+        if is_own_end and end.cause is not EndCause.LOST:
+            return replace(end, is_last=True)  # The machine has only followed its command.
         why = f"{self._records.name_of(machine)} has ended"
         if listed is not None and not listed.alive:
             why = self._records.why_stopped(listed)

@@ -73,6 +73,8 @@ class Leases(Generic[R]):
         """See `Node.excuse`."""
         self.is_being_ended: Callable[[R], bool] = lambda _record: False
         """Whether the service has given notice of the machine's end."""
+        self.configure: Callable[[R, str, Node], None] = lambda _record, _machine, _node: None
+        """Gets each new node, on the links' thread."""
         self._machines, self._runner, self._links = machines, runner, runner.links
         # A plug-in without traits may have been written for five tags, and a limit on their length.
         self.name_tag = name_tag(runner.run_name) if machines.has_traits else {}
@@ -245,7 +247,7 @@ class Leases(Generic[R]):
                     record.machine, record.was_seen = record.machine or machine, True
                     self.records.setdefault(identity, record)
                     configure = partial(self._configure, record, record.machine)
-                    earlier = None if record.is_new else 0.0
+                    earlier = None if record.is_new and not record.has_stored_start else 0.0
                     node = self._runner.add(identity, record.spec, address, earlier, configure)
                     self.timers.keep(node, record, record.spec)
             return record.node
@@ -257,6 +259,7 @@ class Leases(Generic[R]):
         node.on_attach.append(self.expiry.wall_times.plan)
         if self.disk is not None:
             self.disk.configure(record, machine, node)
+        self.configure(record, machine, node)
 
     def _last_address(self, record: R, machine: str) -> Address | None:
         """For a machine of an earlier process of which the service knows nothing now."""

@@ -2,16 +2,17 @@
 
 import math
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from time import monotonic
 
 from msgspec import Struct
 
 from cluster_reconciler.executors.fleet import Avoided
-from cluster_reconciler.executors.machines import OfferGone, Order, Throttled
+from cluster_reconciler.executors.machines import OfferGone, Order, Starter, Throttled
 from cluster_reconciler.executors.provider import ProviderError, Wait, scheduler_wait
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
+from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import TIMEOUT_S
 from cluster_reconciler.executors.providers.remote.machines.market import RETRY_S, Market
 from cluster_reconciler.executors.providers.remote.machines.records import (
@@ -178,6 +179,7 @@ class Orders:
     def __init__(self, records: Records[R], timers: Timers) -> None:
         machines, links, self._held = records.machines, records.runner.links, records.held
         self.avoided: Avoided = lambda _node: frozenset()
+        self.starter: Callable[[AttemptIdentity, LogicalNodeSpec], Starter | None] | None = None
         self.market = Market(machines)
         self._machines, self._links, self._timers = machines, links, timers
         self._lock = threading.Lock()
@@ -260,14 +262,16 @@ class Orders:
         identity, name = record.identity, record.runner.ownership.name(record.identity)
         offer, machines, has_begun = self._granted.pop(identity), self._machines, False
         try:
-            order = None
+            order, starter = None, self.starter(identity, spec) if self.starter else None
+            record.starter_tag = starter.tag if starter else ""
+            tags = {**tags, STARTER: starter.tag} if starter else tags
             if offer is not None:
                 record.keeps_disk = keeps = self._timers.keeps_disk(spec) and not offer.is_spot
                 script = self._timers.script_for(spec, keeps_disk=keeps)
                 order = Order(name, tags, spec.shape, offer, script, keeps)
             record.bill, record.settled_at = Bill(offer, datetime.now(UTC)), math.inf
             record.is_new = record.is_unconfirmed = has_begun = True
-            asked = name, tags, spec.shape, self.avoided(identity.node)
+            asked = name, tags, spec.shape, self.avoided(identity.node), starter
             made = machines.rent(order) if order else machines.create(*asked)
             record.machine, record.is_unconfirmed = made, False
         except ProviderError as error:

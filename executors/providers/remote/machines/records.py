@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import Wait
+from cluster_reconciler.executors.providers.common.ownership import STARTER
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.agent.runner import Runner
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import CheckedMachines
@@ -25,7 +26,7 @@ from cluster_reconciler.messages import (
     RateObserved,
     RunId,
 )
-from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED_AT
+from cluster_reconciler.messages.money import IS_FREE, KEEPS_DISK, PRICE, RENTED_AT, STARTS_ALONE
 
 
 class Bill(Struct):
@@ -106,6 +107,11 @@ class LeaseRecord(Struct):
     was_resumed: bool = False
     """This object has asked for its start after a stop."""
 
+    starter_tag: str = ""
+    """That of the `Starter` with which this object has ordered it."""
+    has_stored_start: bool = False
+    """Its folder on the shared disk may have one, so a command may run before any login."""
+
     was_looked_up: bool = False
     has_had_login: bool = False
     has_died: bool = False
@@ -144,7 +150,12 @@ class LeaseRecord(Struct):
     @property
     def is_unused(self) -> bool:
         """This object has ordered it, and has never logged in."""
-        return self.is_new and not self.has_had_login
+        return self.is_new and not (self.has_had_login or self.has_stored_start)
+
+    @property
+    def starts_alone(self) -> str:
+        """The tag of its `Starter`.  Empty: it has none."""
+        return self.starter_tag or (self.listed.tags.get(STARTER, "") if self.listed else "")
 
     def is_due(self, began: float) -> bool:
         """Whether a listing that began at this time should have it."""
@@ -192,6 +203,8 @@ class Records(dict[AttemptIdentity, R]):
         """With what it costs."""
         is_free = self.machines.traits.is_free
         metadata = {IS_FREE: "true"} if is_free else record.bill.metadata(record.listed)
+        if record.starts_alone:
+            metadata[STARTS_ALONE] = "true"
         if record.keeps_disk:
             metadata[KEEPS_DISK] = str(record.bill.stopped_price(record.listed) or "")
         return LeaseFacts(self.runner.kind, machine, provider_metadata=metadata)

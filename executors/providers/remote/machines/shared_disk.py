@@ -6,8 +6,8 @@ before its outputs are fetched; `node/keeper/presence.py` decides when.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -22,6 +22,7 @@ from cluster_reconciler.executors.node.keeper.wall_time import BEAT_S
 from cluster_reconciler.executors.node.places import machine_of
 from cluster_reconciler.executors.provider import LeaseState, ListedLease, ProviderError, Stream
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
+from cluster_reconciler.executors.providers.common.reporter import life_end
 from cluster_reconciler.executors.providers.remote.agent.download import Download
 from cluster_reconciler.executors.providers.remote.agent.link import (
     Link,
@@ -34,7 +35,14 @@ from cluster_reconciler.executors.providers.remote.agent.node import Node, direc
 from cluster_reconciler.executors.providers.remote.agent.upload import SharedCode
 from cluster_reconciler.executors.providers.remote.machines.listing import Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, Records
-from cluster_reconciler.messages import AttemptIdentity, FetchAnswer, Fetched, NotFetched, RunId
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    FetchAnswer,
+    Fetched,
+    LifeEnd,
+    NotFetched,
+    RunId,
+)
 from cluster_reconciler.messages.addresses import group_of
 
 LOGIN_S, ANSWER_S = 15.0, 90.0
@@ -72,14 +80,21 @@ class DiskLink:
 
     async def ask(self, what: str, **fields: object) -> Message:
         """The answer of the agent there."""
+        async with self.used() as link:
+            try:
+                async with asyncio.timeout(ANSWER_S):
+                    return await link.ask(what, **fields)
+            except TimeoutError:
+                slow = f"{link.name}: the disk of state_dir has not answered for {ANSWER_S:g} s"
+                raise ProviderError(slow) from None
+
+    @asynccontextmanager
+    async def used(self) -> AsyncIterator[Link]:
+        """The `link`, which stays for however long it is used."""
         link = await self.link()
         self._users += 1
         try:
-            async with asyncio.timeout(ANSWER_S):
-                return await link.ask(what, **fields)
-        except TimeoutError:
-            slow = f"{link.name}: the disk of state_dir has not answered for {ANSWER_S:g} s"
-            raise ProviderError(slow) from None
+            yield link
         finally:
             self._users -= 1
 
@@ -121,6 +136,24 @@ class SharedDisk:
         own = f"{self._runner.ownership.name(identity)}.{quote(machine, safe='')}"
         return directory_of(own, identity, self._runner.places.tasks.get(identity, identity))
 
+    async def ask(self, what: str, record: LeaseRecord, machine: str, **fields: object) -> Message:
+        """The login host's answer about its directory."""
+        return await self._host.ask(what, name=self._name(record.identity, machine), **fields)
+
+    # -- before the machine runs ------------------------------------------------------------------
+
+    def folder_before_id(self, identity: AttemptIdentity) -> str:
+        """The path of its directory, which the machine's id completes.  Raises ProviderError."""
+        return f"{self._links.run(self._host.link()).machine['root']}/{self._name(identity, '')}"
+
+    @asynccontextmanager
+    async def on_login_host(self, record: LeaseRecord, machine: str) -> AsyncIterator[Node]:
+        """Its node as the login host sees it, which has only the files."""
+        self._remains.pop(record.identity, None)
+        async with self._host.used() as link:
+            name = self._name(record.identity, machine)
+            yield self._runner.new_node(record.identity, record.spec, link, name)
+
     # -- while the machine runs -------------------------------------------------------------------
 
     def configure(self, record: LeaseRecord, machine: str, node: Node) -> None:
@@ -138,7 +171,8 @@ class SharedDisk:
         if session.asked.life is not None and record.lifecycle.together:
             gang, members = (identity.run_id, group_of(identity.node)), self._nodes.copy().items()
             others = [one.name for key, one in members if (key.run_id, group_of(key.node)) == gang]
-        session.spec["give_back"] = {"seconds": GIVE_BACK_S, "gang": others}
+        seconds = 0.0 if node.timeout.finishes(record.lifecycle) else GIVE_BACK_S
+        session.spec["give_back"] = {"seconds": seconds, "gang": others}
 
     async def _mark_shared(self, node: Node) -> None:
         """Only if the login host has the node's directory may the machine end before a fetch."""
@@ -160,7 +194,9 @@ class SharedDisk:
         """Its node is about to be dropped."""
         if (node := record.node) is not None:
             self._marking.pop(node, None)
-            self._remains[record.identity].is_clear = node.is_removed
+            self._remains[record.identity].is_clear = (
+                node.is_removed and not record.has_stored_start
+            )
             if node.session is not None and not node.is_removed:
                 self._links.run(self.pass_on_lines(record.identity, _machine_in(node.name)))
 
@@ -173,6 +209,12 @@ class SharedDisk:
         if (node := self._nodes.get(identity)) is not None and node.link.up.is_set():
             return await node.link.ask("outcome", name=node.name, outputs=outputs)
         return await self._host.ask("outcome", name=self._name(identity, machine), outputs=outputs)
+
+    async def ends(self, machines: Mapping[AttemptIdentity, str]) -> dict[AttemptIdentity, LifeEnd]:
+        """Those that keepers have recorded."""
+        names = {self._name(identity, machine): identity for identity, machine in machines.items()}
+        found = (await self._host.ask("ends", names=[*names]))["ends"]
+        return {names[name]: life_end(end) for name, end in found.items()}
 
     async def until_unused(self, identity: AttemptIdentity, machine: str) -> None:
         """Raises ProviderError if its command goes on."""

@@ -9,14 +9,13 @@ from typing import Any
 
 from msgspec import Struct
 
+from cluster_reconciler.executors.node.keeper.wall_time import last_stop
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.machines.listing import Listed, Listing
 from cluster_reconciler.executors.providers.remote.machines.records import Records
 from cluster_reconciler.messages import AttemptIdentity, Lifecycle, RunId
 from cluster_reconciler.messages.addresses import group_of
 
-FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
-"""The part of a machine's time that is kept for the fetch of its outputs."""
 SPREAD_SHARE = 0.2
 """The services of a group are replaced within this part of their time."""
 JITTER_S = 2.0
@@ -42,9 +41,8 @@ class Allocation(Struct, frozen=True):
 
     @property
     def last_stop(self) -> float:
-        """The latest time to stop the command.  That gets at least half of the term."""
-        fetch = min(max(FETCH_SHARE * self.length, FETCH_MIN_S), FETCH_MAX_S)
-        return self.ends - min(self.stop_time + fetch, self.length / 2)
+        """The latest time to stop the command."""
+        return min(self.began, self.ends) + last_stop(self.length, self.stop_time)
 
 
 def spread(terms: Mapping[Node, Allocation], count: int) -> dict[Node, float]:

@@ -1,0 +1,70 @@
+"""The ends of jobs that have finished alone, read from a shared disk.  This changes nothing."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.reports.reasons import cause_of
+from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service.resume.earlier_run import stored_in
+from cluster_reconciler.executors.capabilities import Capabilities
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages import AttemptIdentity, LifeEnd
+from cluster_reconciler.messages.pools import is_pooled
+
+
+def with_waiting_results(folder: RunFolder, status: RunStatus) -> RunStatus:
+    """For a run without a reconciler.  A job gets its `result` only once its outputs are here."""
+    try:
+        ends = dict(_ends(folder))
+    except ProviderError as error:
+        warning = f"the results on the shared disk cannot be read: {error}"
+        return replace(status, warnings=(*status.warnings, warning))
+    nodes = tuple(
+        _with_end(one, ends[one.node]) if one.node in ends else one for one in status.nodes
+    )
+    good = [one.node for one in nodes if one.node in ends and ends[one.node].is_success]
+    bad = [one.node for one in nodes if one.node in ends and not ends[one.node].is_success]
+    told = (
+        f"{word}: {some(names)}" for word, names in (("succeeded", good), ("failed", bad)) if names
+    )
+    news = [f"results that wait on the shared disk, {text}" for text in told]
+    return replace(status, nodes=nodes, warnings=(*status.warnings, *news))
+
+
+def _ends(folder: RunFolder) -> Iterator[tuple[str, LifeEnd]]:
+    record, stored = folder.record(), stored_in(folder)
+    if record is None or stored is None or (loaded := run_identity.as_started(record)) is None:
+        return
+    for name in loaded.providers:
+        lives = {
+            AttemptIdentity(stored.shape.run_id, one.node, one.attempt): (
+                one.lease,
+                one.life.number,
+            )
+            for one in stored.attempts
+            if one.lease and one.lease.metadata.is_free and one.life and one.life.runs
+            if (spec := stored.spec_of(one)).provider == name and not is_pooled(spec)
+            if spec.boot.lifecycle and spec.boot.lifecycle.is_job and not one.life.is_setup
+        }
+        if not lives:
+            continue
+        with closing(loaded.make_provider(name)) as provider:
+            if (reader := Capabilities.of(provider).ends) is not None:
+                found = reader.read_ends({who: lease for who, (lease, _) in lives.items()})
+                yield from ((n.node, end) for n, end in found.items() if end.life == lives[n][1])
+
+
+def _with_end(node: NodeView, end: LifeEnd) -> NodeView:
+    return replace(
+        node,
+        state="finishing" if end.is_success else "failed",
+        error=None if end.is_success else cause_of(end.reason),
+        exit_code=end.exit_code,
+        duration=None if end.ran is None else end.ran.total_seconds(),
+        starts_alone=False,
+    )

@@ -1,0 +1,178 @@
+"""A start that waits in a node's folder on a shared disk, for a machine that is still queued.
+
+    FOLDER/stored-start           the program whose `main` is below, and the request for the start
+    FOLDER/stored-start.taken     the same, once the machine has renamed it
+    FOLDER/stored-start.bypassed  a reconciler has reached the machine, which may have another disk
+
+The machine takes the file, or else a reconciler withdraws it.  Each is one atomic step, also on
+NFS, so no lock is needed between the hosts.  The node's variables are not in the file, because
+they have secrets.  The scheduler brings them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+
+from cluster_reconciler.executors.node.directories import RECORD_FILE, START_FILE, NodeDirectories
+from cluster_reconciler.executors.node.files import has_unfetched, note_start
+from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
+from cluster_reconciler.executors.node.keeper.life import (
+    LIFE_FILE,
+    begin,
+    fence,
+    finish,
+    new_end,
+    read_life,
+)
+from cluster_reconciler.executors.node.keeper.logs import replace_file, write_anew
+from cluster_reconciler.executors.node.keeper.main import keep
+from cluster_reconciler.executors.node.keeper.presence import (
+    OF_KEEPER,
+    SHARED_FILE,
+    VARIABLE,
+    Presence,
+    machine_code,
+)
+from cluster_reconciler.executors.node.keeper.timer import owe
+from cluster_reconciler.executors.node.keeper.wall_time import last_stop, plan_stop
+from cluster_reconciler.executors.node.machine import OF_THE_LOGIN, boot_id
+from cluster_reconciler.executors.node.places import forget_setup
+from cluster_reconciler.executors.node.workdirs import use_workdir
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any, NoReturn
+
+    from cluster_reconciler.executors.node.protocol import Spec
+
+STORED = "stored-start"
+TAKEN, BYPASSED = f"{STORED}.taken", f"{STORED}.bypassed"
+STARTING_S = 60.0
+"""After so long, a start that was taken and has not begun its life is believed to have failed."""
+
+
+def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spec:
+    """All that precedes the keeper of any start, stored or not.  Returns its whole spec."""
+    name, spec, is_setup = request["name"], request["spec"], request["is_setup"]
+    login = {key: text for key, text in os.environ.items() if not key.startswith(OF_THE_LOGIN)}
+    folder = directories.folder(name)
+    spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)
+    directories.write(name, START_FILE, request["start"])
+    logs = [path for paths in spec["sources"].values() for path in paths]
+    note = partial(note_start, folder, request["outputs"], logs=logs)
+    note(is_setup=is_setup or "setup" in spec)
+    if is_setup:
+        forget_setup(folder)
+    elif request.get("result_waits"):
+        owe(request["result_waits"])
+    OF_KEEPER.after_setup = note
+    OF_KEEPER.has_outputs = partial(has_unfetched, folder, directories.work(name))
+    return spec  # type: ignore[no-any-return]
+
+
+def store(folder: str, data: bytes) -> None:
+    """Leave this start, unless the machine has begun.  Raises OSError."""
+    if not has_begun(folder):
+        write_anew(os.path.join(folder, SHARED_FILE), b"")
+        write_anew(os.path.join(folder, STORED), data, sync=True)
+
+
+def has_begun(folder: str) -> bool:
+    """Whether its machine has done anything there, or may have."""
+    return any(os.path.lexists(os.path.join(folder, one)) for one in (TAKEN, BYPASSED, LIFE_FILE))
+
+
+def _unlink(folder: str) -> bool:
+    with suppress(FileNotFoundError):
+        os.unlink(os.path.join(folder, STORED))
+        return True
+    return False
+
+
+def withdraw(folder: str, life: int) -> dict[str, Any]:
+    """No life up to this one starts afterwards.  `is_unused`: none has ever begun there.
+    Otherwise `life` and `digest` are those of the latest."""
+    fence(folder, life)
+    _unlink(folder)
+    record = read_life(folder)
+    found = {"life": record["number"], "digest": record["digest"]} if record else {}
+    is_claimed = os.path.exists(os.path.join(folder, RECORD_FILE))
+    return {"is_unused": is_claimed and not has_begun(folder), **found}
+
+
+def bypass(folder: str) -> bool:
+    """On the login host, once a reconciler has attached to the machine.  True: the start is still
+    stored, so the machine does not see this folder."""
+    replace_file(os.path.join(folder, BYPASSED), b"")
+    return _unlink(folder)
+
+
+def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
+    """`shared_directories.outcome`, for a folder that may be older than its machine."""
+
+    def has(name: str) -> bool:
+        return os.path.lexists(os.path.join(folder, name))
+
+    is_elsewhere = has(BYPASSED) and not (has(TAKEN) or has(LIFE_FILE))
+    return {
+        **outcome,
+        "exists": outcome["exists"] and not is_elsewhere,
+        "is_quiet": outcome["is_quiet"] and (has(STATE_FILE) or not has(TAKEN)),
+        "has_stored_start": has(STORED) or has(TAKEN),
+    }
+
+
+def is_starting(folder: str) -> bool:
+    """On the machine, for a reconciler that is about to start the life itself."""
+    if _unlink(folder):
+        _begin_allocation(folder)
+    with suppress(FileNotFoundError):
+        age = time.time() - os.stat(os.path.join(folder, TAKEN)).st_ctime
+        return age < STARTING_S and not os.path.lexists(os.path.join(folder, LIFE_FILE))
+    return False
+
+
+def _begin_allocation(folder: str) -> None:
+    """The age of this file is that of the machine, which must not include the time in the queue."""
+    with suppress(OSError):
+        os.utime(os.path.join(folder, RECORD_FILE))
+
+
+def main() -> NoReturn:
+    """Keep the node.  Standard input has the request, then its `env` and `secrets`, and then the
+    end of the machine's wall time in seconds since 1970, each as one line."""
+    request, private, ends = sys.stdin.buffer.read().split(b"\n")[:3]
+    request, private = json.loads(request), json.loads(private)
+    directories, spec = NodeDirectories(None), request["spec"]
+    directories.root = request["root"]
+    folder = directories.folder(request["name"])
+    if directories.has_lived(request["name"]):
+        os._exit(0)
+    _begin_allocation(folder)
+    with suppress(ValueError):  # It has none.
+        plan_stop(folder, last_stop(float(ends) - time.time(), spec["stop_time"]))
+    address = {"CLUSTER_RECONCILER_ADDRESS": socket.gethostname()}
+    spec.update(env={**address, **spec["env"], **private["env"]}, secrets=private["secrets"])
+    request["start"]["boot"] = boot_id()
+    Presence.address = os.environ.pop(VARIABLE, "")
+    nobody = os.open(os.devnull, os.O_RDWR)
+    for stream in (0, 1):
+        os.dup2(nobody, stream)
+    try:
+        if "workdir" in spec:
+            use_workdir(folder, spec["workdir"], spec["in_place"])
+        spec = prepare_keeper(directories, request)
+    except OSError as error:
+        end = new_end(spec["life"]["number"], "start", f"the command cannot be started: {error}")
+        if begin(folder, spec["life"]) is None:
+            finish(folder, end)
+        OF_KEEPER.give_back(0.0, machine_code(end))
+    else:
+        keep(spec, b"")
+    os._exit(0)

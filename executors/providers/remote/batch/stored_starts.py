@@ -1,0 +1,305 @@
+"""Lets a queued job start and end without a reconciler.
+
+Its life begins while its machine is still queued: the login host's agent brings its files into its
+folder on the shared disk, and leaves the start there; see `node/agent/stored_start.py`.  So the
+state says that it may run before it does, as for any life.  Its session then waits.  It attaches
+when the machine is listed as running, and reads the end from the disk if the machine is over.
+"""
+
+import asyncio
+import base64
+import json
+import shlex
+from contextlib import suppress
+from functools import partial
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.machines import Starter, Throttled
+from cluster_reconciler.executors.node.agent.stored_start import STORED, TAKEN
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError, Wait
+from cluster_reconciler.executors.providers.common.keeper_program import (
+    python_line,
+    stored_start_program,
+)
+from cluster_reconciler.executors.providers.digest import digest_of, life_digest
+from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
+from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
+    UNLISTED,
+    QueueRecord,
+    wait_in_queue,
+)
+from cluster_reconciler.executors.providers.remote.machines.leases import Leases
+from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
+from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.redaction.secret_references import (
+    ReferenceUnresolved,
+    parts_to_hide,
+    resolve_env,
+)
+from cluster_reconciler.executors.redaction.secret_words import secrets_of
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootSpec,
+    BootstrapObserved,
+    BootstrapSessionSpec,
+    BootstrapStage,
+    CommandEnded,
+    EndCause,
+    HostEndpoint,
+    LifeEnd,
+    LogicalNodeSpec,
+    WaitKind,
+)
+from cluster_reconciler.messages.addresses import references_in
+from cluster_reconciler.messages.lives import ANY_LIFE
+from cluster_reconciler.messages.pools import is_pool
+
+PRIVATE_BYTES_MAX = 100_000
+"""Linux allows one variable 128 kB."""
+AWAY_S = 10.0
+
+_STARTER = """folder={folder}$1
+until mv "$folder/{stored}" "$folder/{taken}" 2>/dev/null; do
+  [ -e "$folder/{life}" ] && exit
+  sleep 1
+done
+cat "$folder/{taken}" - | {{ shift; "$@" /bin/sh -c {python}; }}"""
+
+
+class Awaiting(Struct):
+    """A session whose machine has not been reached yet."""
+
+    asked: BootstrapSessionSpec
+    context: BootstrapContext
+    storing: asyncio.Task[None] | None = None
+    is_stored: bool = False
+
+
+class StoredStarts:
+    """For any thread, but one at a time for each attempt."""
+
+    def __init__(self, leases: Leases[QueueRecord], disk: SharedDisk) -> None:
+        self._leases, self._disk, self._runner = leases, disk, leases.records.runner
+        self._links = self._runner.links
+        self._awaiting: dict[AttemptIdentity, Awaiting] = {}
+        self._latest: dict[AttemptIdentity, BootstrapSessionSpec] = {}
+        """The latest session of each attempt, however it has started."""
+
+    def starter(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Starter | None:
+        """For the order of its machine.  None: its start needs a reconciler.  Raises Throttled."""
+        boot, settings = spec.boot_with_values, self._links.settings
+        if not settings.finishes_jobs or is_pool(spec) or not _may_start(boot):
+            return None
+        try:
+            env = resolve_env(boot.env, boot.env_file)
+        except ReferenceUnresolved:
+            return None  # The start says so.
+        private = json.dumps(
+            {"env": {**env}, "secrets": sorted(parts_to_hide(secrets_of(boot, env)))}
+        )
+        if len(private) > PRIVATE_BYTES_MAX:
+            return None
+        try:
+            folder = self._disk.folder_before_id(identity)
+        except ProviderError as error:
+            raise Throttled(str(error), retry_after=AWAY_S) from error
+        python = shlex.quote(python_line(settings.python))
+        names = {"stored": STORED, "taken": TAKEN, "life": LIFE_FILE}
+        script = _STARTER.format(folder=shlex.quote(folder), python=python, **names)
+        return Starter(script, private, _digest_of_variables(boot))
+
+    def has_session(self, record: QueueRecord) -> bool:
+        """Whether this process has started one."""
+        return record.identity in self._latest
+
+    def has_news(self, record: QueueRecord, machine: str) -> bool:
+        """Whether a session can tell how a machine has fared that was over before this process."""
+        if not record.lifecycle.is_job:
+            return False
+        with suppress(ProviderError):
+            found = self._links.run(self._disk.outcome(record.identity, machine))
+            record.has_stored_start |= found["has_stored_start"]
+        return record.has_stored_start
+
+    # -- the session ------------------------------------------------------------------------------
+
+    def start(
+        self, record: QueueRecord, asked: BootstrapSessionSpec, context: BootstrapContext
+    ) -> bool:
+        """False: its machine has been reached, or is none of these."""
+        self._latest[record.identity] = asked
+        if record.has_had_login or record.answers or not _is_alone(record):
+            return False
+        record.has_stored_start = True
+        self._awaiting[record.identity] = waits = Awaiting(asked, context)
+        if not record.cause:
+            session = self._runner.new_session(record.spec, asked, context, "")
+
+            async def begin() -> None:
+                waits.storing = asyncio.create_task(self._store(record, waits, session))
+
+            self._links.run(begin())
+        return True
+
+    async def _store(self, record: QueueRecord, waits: Awaiting, session: Session) -> None:
+        identity, asked, life = record.identity, waits.asked, session.life or ANY_LIFE
+        record.waits(Wait("the storing of its start on the shared disk"))
+        is_fit = record.starts_alone == _digest_of_variables(asked.boot) and _may_start(asked.boot)
+        if not is_fit and life != ANY_LIFE:
+            why = "its queued job was submitted with another `env`, or for another kind of group"
+            session.end_life(LifeEnd(life, EndCause.STOPPED, why, is_last=True))
+            return
+        try:
+            if life != ANY_LIFE:  # That is whatever an earlier process has stored.
+                async with self._disk.on_login_host(record, asked.lease_id) as node:
+                    program = await asyncio.to_thread(stored_start_program)
+                    await node.store_start(session, base64.b64encode(program).decode())
+            waits.is_stored = True
+        except ProviderError as error:
+            logger.warning("{} starts only while a reconciler runs: {}", identity.node, error)
+        waits.storing = None
+        in_background("stored start", partial(self.follow, record))
+
+    def follow(self, record: QueueRecord) -> None:
+        """After each listing: show its wait, or attach."""
+        waits, found = self._awaiting.get(record.identity), record.listed
+        if waits is None or waits.storing is not None or record.cause:
+            return
+        if found is not None and found.alive and found.address is not None:
+            in_background("attach", partial(self._attach, record, waits))
+        elif found is not None and found.never_starts:
+            why = found.waiting or found.cause
+            what = f"a change, since its machine cannot start: {why}"
+            record.waits(Wait(what, kind=WaitKind.NEVER_STARTS))
+        else:
+            wait = wait_in_queue(found) if found and found.is_queued else UNLISTED
+            record.waits(replace(wait, starts_alone=waits.is_stored))
+
+    def _attach(self, record: QueueRecord, waits: Awaiting) -> None:
+        with record.lock, suppress(ProviderError):  # The next listing tries again.
+            if self._awaiting.get(record.identity) is waits:
+                record.waits(None)
+                self._leases.start(waits.asked, waits.context)
+                del self._awaiting[record.identity]
+
+    def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
+        """For a new node, on the links' thread."""
+
+        def has_attached() -> None:
+            if (session := node.session) is None:
+                return
+            if record.starts_alone:
+                session.add_setup()
+            if record.has_stored_start and not record.has_had_login:
+                record.has_had_login, link = True, node.link
+                place = HostEndpoint(link.peer_host, link.name, hardware=record.host or None)
+                _tell_endpoint(session.context, place)
+                in_background("bypass", partial(self._bypass, record, machine))
+
+        node.on_attach.append(has_attached)
+
+    def _bypass(self, record: QueueRecord, machine: str) -> None:
+        with suppress(ProviderError):
+            if self._links.run(self._disk.ask("bypass", record, machine))["was_stored"]:
+                self._links.notices.warn(
+                    f"stored starts at {self._runner.kind}",
+                    f"the jobs of provider {self._runner.kind} do not see the state_dir of the "
+                    "login host, so a queued one starts its command only while a reconciler runs; "
+                    "set state_dir to a folder that they share",
+                )
+
+    # -- the end ----------------------------------------------------------------------------------
+
+    def stop(self, record: QueueRecord, machine: str, life: int) -> bool:
+        """Whether nothing has begun, and this life never will.  Raises ProviderError."""
+        with record.lock:
+            waits = self._awaiting.pop(record.identity, None)
+        if waits is not None:
+            self._links.run(_cancel(waits))
+            record.waits(None)
+        if record.has_had_login or not _is_alone(record):
+            return False
+        record.has_stored_start = True
+        try:
+            found = self._links.run(self._disk.ask("withdraw", record, machine, life=life))
+        except ProviderError as error:
+            raise ProviderError(f"its start cannot be withdrawn: {error}", retry_after=0) from error
+        return bool(found["is_unused"])
+
+    def tell_end(self, record: QueueRecord, context: BootstrapContext, reason: str) -> None:
+        """Its machine is over, for this reason.  That is a loss only if the disk knows no more."""
+        asked = self._latest.get(record.identity)
+        if asked is None or record.answers or not _is_alone(record):
+            context.lost(reason)
+        else:
+            in_background("stored end", partial(self._read_end, record, asked, context, reason))
+
+    def _read_end(
+        self,
+        record: QueueRecord,
+        asked: BootstrapSessionSpec,
+        context: BootstrapContext,
+        reason: str,
+    ) -> None:
+        end = None
+        with suppress(ProviderError):  # The stop asks again.
+            end = self._links.run(self._end_on_disk(record, asked, reason))
+        record.waits(None)
+        if end is None:
+            context.lost(reason)
+            return
+        if record.host and not record.has_had_login:
+            _tell_endpoint(context, HostEndpoint(record.host, hardware=record.host))
+        context.report(CommandEnded(context.session_id, end))
+
+    async def _end_on_disk(
+        self, record: QueueRecord, asked: BootstrapSessionSpec, reason: str
+    ) -> LifeEnd | None:
+        life, machine = asked.life.number if asked.life else ANY_LIFE, asked.lease_id
+        if (waits := self._awaiting.get(record.identity)) is not None:
+            await _cancel(waits)
+        found = await self._disk.ask("withdraw", record, machine, life=life)
+        if found["is_unused"]:
+            return LifeEnd(life, EndCause.START, reason, is_unfit=True)
+        if found.get("life", life) < life:
+            return LifeEnd(life, EndCause.STOPPED, reason, is_last=True)
+        if found.get("digest") != life_digest(asked):
+            return None
+        end = await self._leases.expiry.end_on_disk(self._disk, record, machine)
+        # The stop adds that its machine is used up.  Said here, it would acquit a bad host.
+        return replace(end, is_last=False) if end and end.cause is EndCause.EXIT else end
+
+    def forget(self, identity: AttemptIdentity) -> None:
+        """Its machine is gone."""
+        self._latest.pop(identity, None)
+        self._awaiting.pop(identity, None)
+
+
+def _is_alone(record: QueueRecord) -> bool:
+    return bool(record.starts_alone or record.has_stored_start)
+
+
+def _may_start(boot: BootSpec) -> bool:
+    """Members of a gang, and nodes that name others, need addresses that are not known yet."""
+    job = boot.lifecycle
+    return job is not None and job.is_job and not (job.together or any(references_in(boot.env)))
+
+
+async def _cancel(waits: Awaiting) -> None:
+    if (task := waits.storing) is not None:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+def _tell_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
+    stage = BootstrapStage.SSH_READY
+    context.report(BootstrapObserved(context.session_id, stage, endpoint=endpoint))
+
+
+def _digest_of_variables(boot: BootSpec) -> str:
+    """Of what the shape says, and not of the secrets that it names."""
+    return digest_of(BootSpec(env=boot.env, env_file=boot.env_file))

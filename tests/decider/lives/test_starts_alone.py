@@ -1,0 +1,71 @@
+"""A life that begins while its machine is queued, and has the `setup` as a part."""
+
+import pytest
+
+from cluster_reconciler.actors.testing.cluster import SteppingCluster
+from cluster_reconciler.actors.testing.words import NO_JITTER, shape
+from cluster_reconciler.decider.addresses import host_of
+from cluster_reconciler.messages import (
+    BootstrapObserved,
+    BootstrapStage,
+    BootstrapStarted,
+    HostEndpoint,
+    LeaseCreated,
+    LeaseFacts,
+)
+from cluster_reconciler.messages.money import STARTS_ALONE
+from tests.kits.decider.lives_kit import job
+
+PLACED = BootstrapObserved(
+    7, BootstrapStage.SSH_READY, endpoint=HostEndpoint("10.0.0.2", hardware="n2")
+)
+
+
+def starting(metadata):
+    cluster = SteppingCluster(shape(job(setup="install")), retry=NO_JITTER)
+    [create] = cluster.drive()
+    lease = LeaseFacts(create.command.spec.provider, "48", provider_metadata=metadata)
+    cluster.succeed(create, LeaseCreated(lease, HostEndpoint("")))
+    [start] = cluster.drive()
+    return cluster, start
+
+
+@pytest.mark.parametrize(("metadata", "first"), [({STARTS_ALONE: "true"}, "run"), ({}, "install")])
+def test_its_first_life_is_the_command(metadata, first):
+    _, start = starting(metadata)
+
+    assert start.command.session.boot.start_swactor_command == first
+
+
+def test_it_may_stay_queued_for_weeks():
+    cluster, start = starting({STARTS_ALONE: "true"})
+    cluster.succeed(start, BootstrapStarted(7))
+
+    effects = cluster.advance(30 * 86_400)
+
+    assert (effects, cluster.state.nodes["g-0"].life.runs) == ([], True)
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_its_host_is_learnt_from_its_session(is_early):
+    cluster, start = starting({STARTS_ALONE: "true"})
+
+    if is_early:
+        cluster.observe("g-0", 1, PLACED)
+    cluster.succeed(start, BootstrapStarted(7))
+    if not is_early:
+        cluster.observe("g-0", 1, PLACED)
+    cluster.drive()
+
+    node = cluster.state.nodes["g-0"]
+    assert (host_of(node.record), node.life.host) == ("10.0.0.2", "n2")
+
+
+def test_the_endpoint_of_another_machine_never_changes():
+    cluster, start = starting({})
+    cluster.succeed(start, BootstrapStarted(7))
+
+    cluster.observe("g-0", 1, PLACED)
+    cluster.drive()
+
+    assert cluster.state.nodes["g-0"].record.connection == HostEndpoint("")

@@ -1,0 +1,320 @@
+"""With `unattended = "finish"`, a job in Slurm's queue needs no reconciler."""
+
+import json
+
+import pytest
+
+from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.schedulers.alice import Alice
+from tests.kits.schedulers.box import HOME
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+proof = pytest.mark.proof
+
+SECRET = "hf_4fJk29xQz81LmPw0"
+HELD = 'sbatch = "--hold"'
+
+
+@pytest.fixture
+def alice(running_slurm):
+    with Alice(running_slurm) as made:
+        made.words.append(f"TOKEN={SECRET}")
+        yield made
+    running_slurm.clear()
+
+
+def write(alice, group, top='unattended = "finish"'):
+    alice.write(f'name = "t"\n{top}\n[groups.job]\nprovider = "cluster"\n{group}')
+
+
+def stored(alice):
+    """The nodes that start alone, by the status that outlasts the reconciler."""
+    files = paths_under(alice.cluster.home, "status.json")
+    return [n for one in files for n in json.loads(one.read_text())["nodes"] if n["starts_alone"]]
+
+
+def submit(alice, count=1):
+    up = alice.up()
+    wait_until(lambda: len(stored(alice)) == count, "the starts are stored", 60)
+    return up
+
+
+def submit_and_leave(alice, count=1):
+    """Returns the ids of the jobs, which are held."""
+    submit(alice, count).kill()
+    return alice.machines()
+
+
+def run_to_the_end(alice, jobs):
+    """Returns Slurm's states and exit codes."""
+    alice.cluster.admin("scontrol", "release", ",".join(jobs))
+    wait_until(lambda: not alice.machines(), "the jobs have ended", 100)
+    return ends(alice, jobs)
+
+
+def ends(alice, jobs):
+    shown = (alice.cluster.admin("scontrol", "-o", "show", "job", job) for job in jobs)
+    fields = (dict(word.partition("=")[::2] for word in text.split()) for text in shown)
+    return [(one["JobState"], one["ExitCode"]) for one in fields]
+
+
+def runs(alice):
+    path = alice.cluster.home / "runs"
+    return path.read_text().split() if path.exists() else []
+
+
+def results(alice, code=0):
+    alice("wait", code=code)
+    return alice.nodes()
+
+
+def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
+    # given two tasks in the queue, and no reconciler
+    (alice.folder / "train.sh").write_text('echo "lr $lr, token $KEY"; cat made >model; exit $code')
+    write(
+        alice,
+        f"""{HELD}
+        matrix = [{{ lr = "a:b", code = 0 }}, {{ lr = "c d", code = 3 }}]
+        copy = "."
+        env.KEY = "env:TOKEN"
+        setup = "echo setup >>~/runs; printf %s $KEY | wc -c >made"
+        command = "echo command >>~/runs; sh train.sh"
+        restart = "never"
+        outputs = ["model"]
+        """,
+    )
+    jobs = submit_and_leave(alice, 2)
+    assert "queued jobs (job-0, job-1) start by themselves" in alice("status", code=1)
+
+    # when
+    told_by_slurm = run_to_the_end(alice, jobs)
+
+    # then
+    assert sorted(told_by_slurm) == [("COMPLETED", "0:0"), ("FAILED", "3:0")]
+    files = [one for one in paths_under(alice.cluster.home, "*") if one.is_file()]
+    assert [one for one in files if SECRET.encode() in one.read_bytes()] == []
+    assert [(n["state"], n["exit_code"]) for n in alice.nodes()] == [
+        ("finishing", 0),
+        ("failed", 3),
+    ]
+    first, second = results(alice, code=5)
+    assert (first["result"], first["last_failure"]) == ("succeeded", None)
+    assert (second["result"], second["exit_code"]) == ("failed", 3)
+    assert "batch script" not in second["error"]
+    assert (alice.folder / "outputs/job-0/model").read_text() == f"{len(SECRET)}\n"
+    assert alice("logs job-0").startswith("lr a:b, token ")
+    assert SECRET not in alice("logs job-0")
+    assert (sorted(runs(alice)), alice.left()) == (["command"] * 2 + ["setup"] * 2, [])
+
+
+@pytest.mark.parametrize("top", [pytest.param('unattended = "finish"', marks=proof), ""])
+def test_slurm_records_the_exit_code_of_a_job_that_a_reconciler_follows(alice, top):
+    # given
+    write(
+        alice,
+        'count = 2\ncommand = "exit $((CLUSTER_RECONCILER_INDEX * 3))"\nrestart = "never"',
+        top,
+    )
+    earlier = alice.cluster.jobs("all")
+
+    # when
+    alice("up", code=5)
+
+    # then
+    jobs = alice.cluster.jobs("all").keys() - earlier.keys()
+    assert sorted(ends(alice, jobs)) == [("COMPLETED", "0:0"), ("FAILED", "3:0")]
+
+
+@proof
+@pytest.mark.parametrize("export", ["ALL", "NONE"])
+def test_a_failed_setup_is_the_result_and_the_command_does_not_run(alice, export):
+    # given
+    write(
+        alice,
+        f"""sbatch = "--hold --export={export}"
+        setup = "echo no such package >&2; exit 7"
+        command = "echo command >>~/runs"
+        restart = "never"
+        """,
+    )
+
+    # when
+    told_by_slurm = run_to_the_end(alice, submit_and_leave(alice))
+
+    # then
+    [node] = results(alice, code=5)
+    assert (told_by_slurm, node["exit_code"]) == ([("FAILED", "7:0")], 7)
+    assert node["error"].startswith("`setup` exited with code 7")
+    assert "no such package" in node["error"]
+    assert (runs(alice), alice.left()) == ([], [])
+
+
+@proof
+def test_a_takeover_attaches_to_a_job_that_has_started_by_itself(alice):
+    # given
+    command = "echo command >>~/runs; echo early; until [ -e ~/go ]; do sleep 0.1; done; echo late"
+    write(alice, f'{HELD}\nsetup = "echo setup >>~/runs"\ncommand = "{command}"\nrestart = "never"')
+    [job] = submit_and_leave(alice)
+    alice.cluster.admin("scontrol", "release", job)
+    wait_until(lambda: "command" in runs(alice), "it runs", 60)
+
+    # when
+    up = alice.up()
+    wait_until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it is attached", 60)
+    (alice.cluster.home / "go").touch()
+
+    # then
+    assert up.outer.wait(60) == 0
+    assert (runs(alice), alice("logs job-0")) == (["setup", "command"], "early\nlate\n")
+    assert (ends(alice, [job]), alice.left()) == ([("COMPLETED", "0:0")], [])
+
+
+@proof
+def test_a_retry_on_the_same_machine_does_not_repeat_the_setup(alice):
+    # given
+    command = "echo command >>~/runs; sleep 3; [ $CLUSTER_RECONCILER_TRY = 2 ]"
+    write(
+        alice,
+        f"""setup = "echo setup >>~/runs; echo 1 >made-by-setup"
+        command = "{command}"
+        restart = "on-failure"
+        """,
+    )
+
+    # when
+    alice("up")
+
+    # then the file of the setup does not count as a result that must be kept
+    assert (runs(alice), alice.left()) == (["setup", "command", "command"], [])
+
+
+@proof
+@pytest.mark.parametrize(("edit", "stays"), [("echo new$X", True), ("echo $X", False)])
+def test_an_edit_replaces_the_stored_start(alice, edit, stays):
+    # given
+    group = HELD + '\ncommand = "{} >>~/runs"\nenv.X = "{}"\nrestart = "never"'
+    write(alice, group.format("echo old", ""))
+    up = submit(alice)
+    [before] = alice.machines()
+
+    # when the command changes, or also `env`, which Slurm has got with the job
+    write(alice, group.format(edit, "" if stays else "new"))
+    alice("apply --yes --no-wait")
+
+    def is_stored():
+        starts = paths_under(alice.cluster.home, "stored-start")
+        return any(edit.encode() in one.read_bytes() for one in starts)
+
+    wait_until(is_stored, "the new start is stored", 60)
+    up.kill()
+    [after] = alice.machines()
+    run_to_the_end(alice, [after])
+
+    # then
+    assert (runs(alice), after == before) == (["new"], stays)
+    assert [node["result"] for node in results(alice)] == ["succeeded"]
+
+
+@proof
+def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
+    # given
+    write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
+    [first] = submit_and_leave(alice)
+    alice.cluster.admin("scancel", first)
+
+    # when
+    up = alice.up()
+    wait_until(lambda: alice.machines() not in ([], [first]), "it is submitted again", 60)
+    run_to_the_end(alice, alice.machines())
+
+    # then
+    assert (up.outer.wait(60), runs(alice), alice.left()) == (0, ["command"], [])
+
+
+@proof
+def test_down_withdraws_a_stored_start(alice):
+    # given
+    write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"\noutputs = ["m"]')
+    submit_and_leave(alice)
+
+    # when
+    alice("down")
+
+    # then
+    assert (runs(alice), alice.left()) == ([], [])
+
+
+@proof
+def test_a_lost_state_file_repeats_nothing(alice):
+    # given
+    write(
+        alice,
+        f'{HELD}\ncommand = "echo command | tee -a m >>~/runs"\nrestart = "never"\noutputs = ["m"]',
+    )
+    run_to_the_end(alice, submit_and_leave(alice))
+    for path in paths_under(alice.cluster.home, "store.json*"):
+        alice.run("rm", "-r", f"{HOME}/{path.relative_to(alice.cluster.home)}")
+
+    # when
+    alice("up --timeout 60")
+
+    # then
+    assert (alice.folder / "outputs/job-0/m").read_text() == "command\n"
+    assert (runs(alice), alice.left()) == (["command"], [])
+
+
+@proof
+def test_a_job_that_has_started_alone_stops_before_its_wall_time(alice):
+    # given
+    command = "trap 'echo saved >checkpoint; exit' TERM; sleep 600 & wait"
+    write(
+        alice,
+        f'{HELD}\ntime = "1m"\ncommand = "{command}"\nrestart = "never"\noutputs = ["checkpoint"]',
+    )
+
+    # when
+    told_by_slurm = run_to_the_end(alice, submit_and_leave(alice))
+
+    # then
+    [node] = results(alice, code=5)
+    assert told_by_slurm == [("FAILED", "143:0")]
+    assert "wall time" in node["error"]
+    assert (alice.folder / "outputs/job-0/checkpoint").read_text() == "saved\n"
+
+
+@proof
+def test_without_finish_the_status_says_that_a_queued_job_needs_a_reconciler(alice):
+    # given
+    write(alice, f'{HELD}\ncommand = "true"\nrestart = "never"', 'unattended = "72h"')
+    up = alice.up()
+    files = lambda: paths_under(alice.cluster.home, "status.json")
+    wait_until(lambda: any('"queue"' in one.read_text() for one in files()), "it is queued", 60)
+
+    # when
+    up.kill()
+
+    # then
+    assert "queued nodes (job-0) do not start their commands until" in alice("status", code=1)
+
+
+@proof
+@pytest.mark.parametrize("is_there", [True, False])
+def test_its_workdir_is_looked_at_when_its_turn_comes(alice, is_there):
+    # given an output that appears while the job is queued
+    alice.run("mkdir", "lab")
+    group = 'workdir = "lab"\ncommand = "echo new >b"\nrestart = "never"\noutputs = ["a", "b"]'
+    write(alice, f"{HELD}\n{group}")
+    jobs = submit_and_leave(alice)
+    alice.run("sh", "-c", "echo other >lab/a" if is_there else "mv lab away")
+
+    # when
+    [(state, _)] = run_to_the_end(alice, jobs)
+
+    # then
+    if is_there:
+        assert (state, results(alice)[0]["missing_outputs"]) == ("COMPLETED", ["a"])
+        assert (alice.folder / "lab/b").read_text() == "new\n"
+    else:
+        alice.run("mv", "away", "lab")
+        assert state == "FAILED"
+        assert "no folder that it can enter" in results(alice, code=5)[0]["error"]
