@@ -41,6 +41,8 @@ def plan(options: Options, output: Output) -> int:
     output.data("\n".join(lines))
     if old is None and new.loaded is not None:
         _tell_if_up(new.loaded, output)
+        if new.loaded.shape.rows:
+            _tell_if_begun(new.loaded, output)
     return report.exit_code
 
 
@@ -55,6 +57,18 @@ def _tell_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
             compare = hint(folder, "apply --dry-run", loaded.file)
             cause = f"run {folder.info().name} is up, but this plan starts from nothing"
             output.tell(f"{cause}; {compare} compares the file with the run")
+
+
+def _tell_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
+    """The same for a sweep of which an ended run has done a part."""
+    from cluster_reconciler.actors.control.api.jobs import rerun_command
+    from cluster_reconciler.actors.control.run_dir.projects import full_name
+    from cluster_reconciler.actors.service.resume.earlier_run import jobs_in, left_to_run
+
+    left, jobs = left_to_run(loaded), len(jobs_in(loaded.shape))
+    if left is not None and left < jobs:
+        again = f"{rerun_command(full_name(loaded.file))} would run {left} of these {jobs} jobs"
+        output.tell(f"this plan starts from nothing, as `up` does; {again}")
 
 
 def _lines(report: plans.PlanReport) -> Iterator[str]:

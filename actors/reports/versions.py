@@ -37,13 +37,17 @@ class Versions:
         return found
 
     def _digest(self, boot: BootSpec, image: str) -> str:
-        """Of what decides a result.  Limits, checks and resources do not."""
         if (key := (id(boot), image)) not in self._digests:
-            lifecycle = boot.lifecycle or Lifecycle()
-            named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
-            parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
-            self._digests[key] = boot, sha256(ascii(parts).encode()).hexdigest()[:16]
+            self._digests[key] = boot, command_digest(boot, image)
         return self._digests[key][1]
+
+
+def command_digest(boot: BootSpec, image: str) -> str:
+    """Of what decides a result.  Limits, checks and resources do not."""
+    lifecycle = boot.lifecycle or Lifecycle()
+    named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
+    parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
+    return sha256(ascii(parts).encode()).hexdigest()[:16]
 
 
 def _fingerprint(snapshot: str) -> str:

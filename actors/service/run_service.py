@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.costs import view_of
-from cluster_reconciler.actors.control.api.jobs import is_cut_short, with_rows_of
+from cluster_reconciler.actors.control.api.jobs import is_cut_short
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.selection import hint, start_hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
@@ -223,8 +223,8 @@ class RunService:
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
         if earlier is not None:
-            start = replace(start, shape=with_rows_of(earlier[1], start.shape))
-            earlier_run.carry_over(*earlier, run.folder, start.shape)
+            shape = earlier_run.carry_over(*earlier, run.folder, start.shape, self._say)
+            start = replace(start, shape=shape)
         return file, start
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:

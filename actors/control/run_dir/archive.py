@@ -32,6 +32,7 @@ _KEPT = {
     "reconciler.log",
     "reconciler.log.1",
     "untold",
+    "continuation",
 }
 
 

@@ -345,6 +345,14 @@ class RunFolder:
         """From now on, a start runs all jobs anew."""
         self._unlink("untold")
 
+    def is_continuation(self) -> bool:
+        """Whether `up --failed` has begun this run with the results of another."""
+        return os.path.exists(self.path / "continuation")
+
+    def mark_continuation(self) -> None:
+        """The mark moves to the archive."""
+        self._touch("continuation")
+
     def info(self) -> RunInfo:
         """What can be told without the reconciler's answer."""
         run = self._stored_info()

@@ -8,7 +8,7 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from graphlib import TopologicalSorter
@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.actors.control.api.costs import spent_text
-from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of
+from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, with_rows_of
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus, SpendView
 from cluster_reconciler.actors.control.client.connection import ANSWER_S, Connection
 from cluster_reconciler.actors.control.client.selection import hint, way_to_continue
@@ -31,15 +31,18 @@ from cluster_reconciler.actors.control.errors import (
 )
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import Record, RunFolder, is_command, runs_dir
+from cluster_reconciler.actors.control.run_dir.journal import output_folder
 from cluster_reconciler.actors.control.run_dir.moved_outputs import home_of, place_of
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service.resume.spared import with_spared
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.matrix import identity_of
@@ -74,7 +77,7 @@ def complete_ending(
         run_identity.refuse_other_run(loaded, folder, named)
         again = hint(folder, "restart --failed")
         raise RequestRefused(f"the run is still up; {again} runs its failed jobs again")
-    if record is None and not reruns and (last := _last_run(loaded, folder)):
+    if record is None and not reruns and (last := next(_ended_runs(loaded, folder), None)):
         results = last.results() if last.is_untold() else None
         if results is None or not results.finished or folder.store.exists():
             if not folder.store.exists():
@@ -93,10 +96,10 @@ def complete_ending(
     return None if reruns else results
 
 
-def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, RunStatus]:
-    """The latest run of this file that has ended, and its results.  Raises RequestRefused."""
-    results = last.results() if (last := _last_run(loaded, folder)) else None
-    if last is None or results is None or not jobs_of(results):
+def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[list[RunFolder], RunStatus]:
+    """The ended runs of this file, the latest first, and its results.  Raises RequestRefused."""
+    results = runs[0].results() if (runs := [*_ended_runs(loaded, folder)]) else None
+    if results is None or not jobs_of(results):
         raise RequestRefused(
             f"--failed: no results of an earlier run of {loaded.file} are kept; "
             "without --failed all jobs run"
@@ -111,7 +114,7 @@ def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[RunFolder, Run
             f"--failed goes on counting from the last run, with {spent_text(spend)}; "
             "raise budget.total"
         )
-    return last, results
+    return runs, results
 
 
 def _warn_of_repeated_work(last: RunFolder, say: Callable[[str], None]) -> None:
@@ -132,13 +135,38 @@ def _warn_of_repeated_rows(
     if done and wanted - had.keys():
         say(
             f"warning: this start repeats {counted(done, 'task')} of the last run; "
-            "`up --failed` runs only what is new or has not succeeded"
+            "`up --failed` runs only what is new or has not succeeded, also if you end this start"
         )
 
 
-def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: ClusterShape) -> None:
-    """Let a new run begin with the results, spend and logs of the last.  `shape` must be
-    `with_rows_of` the results.  Raises RequestRefused."""
+def left_to_run(loaded: LoadedShape) -> int | None:
+    """How many jobs `up --failed` would run.  None: it would continue no run."""
+    with suppress(ProviderError, ControlError):
+        if not (folder := run_identity.folder_of(loaded)).store.exists():
+            runs, results = last_results(loaded, folder)
+            results, _ = with_spared(runs, results, loaded.shape)
+            shape = with_rows_of(results, loaded.shape)
+            return len(jobs_in(shape) - _done(results, shape))
+    return None
+
+
+def jobs_in(shape: ClusterShape) -> set[str]:
+    """Their names."""
+    groups = (one for one in shape.groups if one.boot.lifecycle and one.boot.lifecycle.is_job)
+    return {node for group in groups for node in shape.tasks_of(group)}
+
+
+def carry_over(
+    runs: Sequence[RunFolder],
+    last: RunStatus,
+    folder: RunFolder,
+    shape: ClusterShape,
+    say: Callable[[str], None],
+) -> ClusterShape:
+    """Let a new run begin with the results, spend and logs of `last_results`.  Returns the shape in
+    which their tasks keep their names.  Raises RequestRefused."""
+    results, spared = with_spared(runs, last, shape)
+    shape = with_rows_of(results, shape)
     done, earlier = _done(results, shape), (*results.nodes, *results.removed)
     jobs = {
         node.node: EarlierJob(
@@ -175,8 +203,15 @@ def carry_over(last: RunFolder, results: RunStatus, folder: RunFolder, shape: Cl
     except OSError as error:
         cause = f"{folder.store} cannot be written: {error.strerror}"
         raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
-    with suppress(OSError):  # Missing logs are no reason to refuse the run.
-        shutil.copytree(last.path / "output", folder.path / "output", dirs_exist_ok=True)
+    folder.mark_continuation()
+    for job in earlier:
+        with suppress(OSError):  # Missing logs are no reason to refuse the run.
+            logs = output_folder(spared.get(job.node, runs[0]).path, job.node)
+            shutil.copytree(logs, output_folder(folder.path, job.node), dirs_exist_ok=True)
+    if kept := [node for node in spared if node in done]:
+        jobs_kept = f"the success of {counted(len(kept), 'job')}"
+        say(printable(f"--failed keeps {jobs_kept} from before the last run: {some(kept, 3)}"))
+    return shape
 
 
 def _copy_of(job: NodeView) -> str:
@@ -216,15 +251,14 @@ def mark_told(results: RunStatus) -> None:
             past.mark_told()
 
 
-def _last_run(loaded: LoadedShape, folder: RunFolder) -> RunFolder | None:
+def _ended_runs(loaded: LoadedShape, folder: RunFolder) -> Iterator[RunFolder]:
     for past in ended_runs():
         if id_of(past) == folder.path.name and (record := past.record()):
             is_named = bool(loaded.name) and loaded.name == record.name
             # An archived record has no `files`.
             is_its = is_named or full_name(loaded.file) in {record.file, record.first_file}
             if is_its and not run_identity.is_of_another_project(loaded.file, past):
-                return past
-    return None
+                yield past
 
 
 def finish_down(

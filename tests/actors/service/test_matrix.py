@@ -53,6 +53,38 @@ def test_up_failed_runs_what_is_new_and_gives_each_task_only_its_own_files(user)
     assert "repeats 1 task of the last run" in user("up")
 
 
+def start_by_mistake(user, values, line, more=""):
+    """A plain start of a grown grid, which is ended when it has come to the task a."""
+    write_grid(user, values, line, more)
+    Path("hold").touch()
+    assert "--failed" in user("up -d")
+    wait_until(Path("held").exists, "a runs again")
+    user("down")
+    Path("hold").unlink()
+
+
+def holding(user):
+    wait = f"rm saved; touch {user.folder}/held; sleep 100"
+    return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
+
+
+def test_up_failed_keeps_the_successes_that_a_mistaken_start_has_not_replaced(user):
+    # given a finished grid, and a plain start that has numbered its rows anew
+    write_grid(user, "abc", holding(user), "parallel = 1")
+    user("up")
+    start_by_mistake(user, "cadb", holding(user), "parallel = 1")
+    assert "would run 2 of these 4 jobs" in user("plan cluster.toml")
+
+    # when
+    said = user("up --failed")
+
+    # then b stays.  The folder of a has been taken by c
+    assert "keeps the success of 1 job from before the last run: t-1" in said
+    assert starts() == [*"aaabccd"]
+    assert results(user) == {x: [x] for x in "abcd"}
+    assert "said b" in (logs := user("logs t-1 --all")) and "said a" not in logs
+
+
 def test_a_later_step_follows_the_rows(user):
     best = "[groups.best]\nafter = ['t']\nrestart = 'never'\ncopy = '.'\noutputs = ['all']\n"
     best += "command = 'cat outputs/t-*/saved > all'"

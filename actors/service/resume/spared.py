@@ -1,0 +1,111 @@
+"""The successes that `up --failed` takes from the runs before the last one.
+
+A plain `up` begins all jobs anew, also if the run before has done a part of them.  If that was a
+mistake and is ended, those successes hold until a job has left something in their place.  A plain
+`up` after a run that had done all is taken as meant, because data may have changed unseen.
+"""
+
+from collections.abc import Iterable, Sequence
+from graphlib import TopologicalSorter
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.moved_outputs import home_of, place_of
+from cluster_reconciler.actors.reports.versions import command_digest
+from cluster_reconciler.actors.runtime.snapshots import has_snapshots, left_out_of
+from cluster_reconciler.executors import code
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers import started_files
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages.matrix import Row, identity_of
+from cluster_reconciler.messages.spec_changes import COPY
+
+_Task = str | tuple[str, frozenset[tuple[str, str]]]
+"""A job's name, or for a `matrix` its group and values: a plain `up` numbers the rows anew."""
+
+
+def with_spared(
+    runs: Sequence[RunFolder], results: RunStatus, shape: ClusterShape
+) -> tuple[RunStatus, dict[str, RunFolder]]:
+    """The results of the first of these runs, with such successes of the ones before it; and the
+    run of each.  A success keeps its name, which is that of its folder, so a job that had this name
+    or these values is taken out."""
+    taken: set[_Task] = set()
+    sources: dict[str, RunFolder] = {}
+    later = results
+    for run, before in pairwise(runs):
+        if run.is_continuation() or (earlier := before.results()) is None:
+            break
+        successes = [job for job in jobs_of(earlier) if job.state == "succeeded"]
+        if {*map(_task, jobs_of(later))} <= {*map(_task, successes)}:
+            break
+        taken |= _claims(
+            job
+            for job in (*later.nodes, *later.removed)
+            if job.result in {"succeeded", "failed"} or job.outputs or job.checkpoint
+        )
+        kept = [
+            job
+            for job in _same_work(earlier, shape)
+            if taken.isdisjoint(_claims([job])) and (place_of(job) or "") == home_of(job)
+        ]
+        claimed = _claims(kept)
+        nodes, removed = (
+            tuple(job for job in some if claimed.isdisjoint(_claims([job])))
+            for some in (results.nodes, results.removed)
+        )
+        results, later = replace(results, nodes=(*nodes, *kept), removed=removed), earlier
+        sources |= {job.node: before for job in kept}
+    return results, sources
+
+
+def _same_work(earlier: RunStatus, shape: ClusterShape) -> list[NodeView]:
+    """Its successes that the shape would only repeat.  The work of a job includes that of the steps
+    before it, and without a `matrix` the size of its group."""
+    groups = {group.group_id: group for group in shape.groups}
+    found: list[NodeView] = []
+    whole: set[str] = set()
+    for name in TopologicalSorter({name: one.after for name, one in groups.items()}).static_order():
+        group, jobs = groups[name], [job for job in jobs_of(earlier) if job.group == name]
+        wanted = {_task_of(node, name, row) for node, row in shape.tasks_of(group).items()}
+        is_alike = wanted == {*map(_task, jobs)}
+        if not (whole.issuperset(group.after) and (is_alike or group.matrix)):
+            continue
+        version = _version(group, shape)
+        same = [
+            job
+            for job in jobs
+            if job.state == "succeeded" and (job.code, job.command_digest) == version
+        ]
+        found += (job for job in same if _task(job) in wanted)
+        if is_alike and same == jobs:
+            whole.add(name)
+    return found
+
+
+def _version(group: RunNodeGroupSpec, shape: ClusterShape) -> tuple[str | None, str] | None:
+    """None: its folder cannot be read, which the start reports."""
+    fingerprint = None
+    if has_snapshots(group):
+        started_files.recall()
+        try:
+            fingerprint = code.fingerprint(group.shape.options[COPY], left_out_of(group, shape))
+        except ProviderError:
+            return None
+    return fingerprint, command_digest(group.boot, group.shape.image)
+
+
+def _claims(jobs: Iterable[NodeView]) -> set[_Task]:
+    return {one for job in jobs for one in (job.node, _task(job))}
+
+
+def _task(job: NodeView) -> _Task:
+    return _task_of(job.node, job.group, job.values)
+
+
+def _task_of(node: str, group: str, values: Row) -> _Task:
+    return (group, identity_of(values)) if values else node

@@ -1,0 +1,87 @@
+"""Which successes of the runs before the last one `up --failed` keeps."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.reports.versions import command_digest
+from cluster_reconciler.actors.service.resume.spared import with_spared
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.executors import code
+
+
+@pytest.fixture
+def shape(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("code").mkdir()
+    job = "command = 'go'\nrestart = 'never'\ncopy = 'code'\n"
+    Path("c.toml").write_text(
+        f"[groups.t]\n{job}matrix.x = ['a', 'b', 'c']\n[groups.best]\n{job}after = ['t']"
+    )
+    return load("c.toml").loaded.shape
+
+
+def job(name, x="", **fields):
+    values, group = {"x": x} if x else {}, name.partition("-")[0]
+    return NodeView(name, group, "process", "stopped", 1, is_job=True, values=values, **fields)
+
+
+def success(shape, name, x="", **fields):
+    group = shape.groups[0]
+    digest = command_digest(group.boot, group.shape.image)
+    done = job(name, x, result="succeeded", code=code.fingerprint("code"), command_digest=digest)
+    return replace(done, state="succeeded", **fields)
+
+
+def begun(**fields):
+    return [job("t-0", "a", **fields), job("t-1", "b"), job("t-2", "c"), job("best-0")]
+
+
+def spared(shape, *runs, continues=False):
+    """The runs are lists of jobs, the oldest first."""
+    folders = []
+    for number, jobs in enumerate(runs):
+        status = RunStatus(RunInfo("r", "r", "", "ended", None), datetime.now(UTC), nodes=(*jobs,))
+        folders.insert(0, RunFolder(Path(f"run-{number}")))
+        folders[0].path.mkdir()
+        folders[0].write("results.json", msgspec.json.encode(status))
+    if continues:
+        folders[0].mark_continuation()
+    return sorted(with_spared(folders, status, shape)[1])
+
+
+def test_tasks_stay_through_two_mistakes_but_the_step_after_them_does_not(shape):
+    first = [success(shape, "t-0", "a"), success(shape, "t-1", "b"), success(shape, "best-0")]
+
+    assert spared(shape, first, begun(), begun()) == ["t-0", "t-1"]
+
+
+@pytest.mark.parametrize(
+    "other", [{"code": "old"}, {"command_digest": "old"}, {"outputs": "/gone/t-0"}]
+)
+def test_other_work_and_lost_outputs_do_not_count(shape, other):
+    first = [success(shape, "t-0", "a", **other), success(shape, "t-1", "b")]
+
+    assert spared(shape, first, begun()) == ["t-1"]
+
+
+@pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
+def test_what_a_later_start_has_left_replaces_a_success(shape, left):
+    first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
+
+    assert spared(shape, first, begun(**left), begun()) == ["t-1"]
+
+
+def test_the_repeat_of_a_complete_run_is_meant(shape):
+    first = [success(shape, one.node, one.values.get("x")) for one in begun()]
+
+    assert spared(shape, first, begun()) == []
+
+
+def test_a_run_that_has_continued_another_has_the_last_word(shape):
+    assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
