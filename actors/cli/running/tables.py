@@ -267,7 +267,9 @@ def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[st
         if following or its_attempt != attempt:
             heading = f"output of an earlier start (attempt {its_attempt}, start {life + 1})"
         if repeats:
-            heading += f", the same in {counted(repeats, 'start')} before"
+            is_all_seen = repeats < number or len(output) < LAST_LINES
+            least = "" if is_all_seen else "at least "
+            heading += f", the same in {least}{counted(repeats, 'start')} before"
         yield f"{heading}:"
         yield from (f"  {harmless(text)}" for text in texts)
         repeats = 0

@@ -18,9 +18,11 @@ def shown(*starts):
 
 
 def test_starts_that_print_the_same_are_shown_once():
-    assert shown("abcd", "abcd", "abcd") == [
-        "last output, the same in 2 starts before:", "  a", "  b", "  c", "  d",
-    ]  # fmt: skip
+    assert shown("ab", "ab", "ab") == ["last output, the same in 2 starts before:", "  a", "  b"]
+
+
+def test_the_count_admits_that_only_the_last_lines_are_known():
+    assert shown(*["abcd"] * 4)[0] == "last output, the same in at least 2 starts before:"
 
 
 def test_starts_that_differ_have_headings_that_differ():
