@@ -98,7 +98,9 @@ class Options(argparse.Namespace):
     abandon_outputs: bool
     force: bool
 
-    sort: str | None  # results
+    sort: list[str] | None  # results
+    columns: list[str] | None
+    mean_over: list[str] | None
     descending: bool
     csv: bool
 
@@ -340,8 +342,11 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
 
 def _add_results(parser: Parser) -> None:
     add = parser.add_argument
-    add("--sort", metavar="COLUMN", help="sort by this column, the smallest first")
+    more = partial(add, action="append")
+    more("--sort", metavar="COLUMN", help="sort by it, the smallest first; repeat to break ties")
     add("--descending", action="store_true", help="with --sort: the largest first")
+    more("--columns", metavar="A,B", help="show only these numbers; wildcards work")
+    more("--mean-over", metavar="SETTING", help="merge rows that differ only in it, such as seed")
     add("--csv", action="store_true", help="print the table as CSV")
 
 

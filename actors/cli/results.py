@@ -4,12 +4,15 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
+from pathlib import Path
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.output import aligned
 from cluster_reconciler.actors.control.api.costs import why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import jobs_of, short_path, tally, why_unsuccessful
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.client.selection import hint
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.text import some
@@ -85,6 +88,15 @@ def _cells(row: Sequence[NodeView]) -> tuple[str, ...]:
 def duration_text(seconds: float) -> str:
     """To a tenth of a second for a short job, and else to a second."""
     return f"{seconds:.1f}s" if seconds < 10 else format_duration(timedelta(seconds=round(seconds)))
+
+
+def comparison_hints(status: RunStatus) -> list[str]:
+    """What follows the table of a sweep."""
+    has_numbers = any(group.summary for group in status.groups)
+    if not (status.run.succeeded and (has_numbers or any(node.values for node in status.nodes))):
+        return []
+    what = "their numbers; add --sort COLUMN to rank them" if has_numbers else "their settings"
+    return [printable(f"{hint(RunFolder(Path(status.run.folder)), 'results')} shows {what}")]
 
 
 def rerun_hint(command: str) -> str:

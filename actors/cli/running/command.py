@@ -165,7 +165,13 @@ def results(options: Options, output: Output) -> int:
     if options.descending and options.sort is None:
         raise RequestRefused("--descending needs a column; add --sort COLUMN")
     run, names = _run_and_words(options, output, results=True)
-    table = run.results(*names, sort=options.sort, descending=options.descending)
+    columns, over = (
+        [name for one in given or () for name in one.split(",")]
+        for given in (options.columns, options.mean_over)
+    )
+    table = run.results(
+        *names, sort=options.sort, descending=options.descending, columns=columns, mean_over=over
+    )
     output.tell(*table.warnings)
     if options.json:
         output.data(as_json(table.without_nan()))

@@ -76,7 +76,7 @@ def tell_error(error: Exception, options: Options, output: Output, only: int | N
 def _tell_results(status: RunStatus, output: Output) -> None:
     table = [results.result_text(status)] if status.run.jobs else []
     output.data("\n".join([*table, *tables.cost_lines(status.run)]))
-    output.tell(*tables.warm_lines(status))
+    output.tell(*results.comparison_hints(status), *tables.warm_lines(status))
 
 
 def _tell_rerun(status: RunStatus, output: Output) -> None:

@@ -14,7 +14,7 @@ _FORMULA_STARTS = ("=", "+", "-", "@")
 
 def as_text(table: ResultTable) -> str:
     """With rounded numbers, and without a cost or a note if no job has one."""
-    unused = {name for name in ("cost", "note") if all(row[name] is None for row in table.rows)}
+    unused = {name for name in ("cost", "note") if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]
     cells = [[_shown(name, row[name]) for name in columns] for row in table.rows]
     return aligned([*map(printable, columns)], cells)

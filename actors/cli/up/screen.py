@@ -19,7 +19,7 @@ from rich.cells import cell_len
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, node_lines
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless
-from cluster_reconciler.actors.cli.results import rerun_hint, result_text
+from cluster_reconciler.actors.cli.results import comparison_hints, rerun_hint, result_text
 from cluster_reconciler.actors.control.api.costs import (
     cost_line,
     is_priced,
@@ -228,6 +228,8 @@ class UpScreen(RunListener):
         options = self._options
         if not options.json and not (options.quiet and not why_unsuccessful(status)):
             (self._prose if self._is_command else self._data).write(result_text(status))
+            for line in comparison_hints(status):
+                self.say(line)
 
     def loaded(self, loading: Loading) -> None:
         """Print the faults of the file, or its run.  `run` has told the warnings of its file."""

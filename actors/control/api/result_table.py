@@ -1,10 +1,14 @@
 """The table that `results` prints and the dashboard shows."""
 
 import re
+from fnmatch import fnmatchcase
+from itertools import starmap
 from math import isfinite
 
 from msgspec import Struct
 from msgspec.structs import replace
+
+from cluster_reconciler.messages.addresses import group_of
 
 Cell = str | bool | int | float | None
 
@@ -28,15 +32,55 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     warnings: tuple[str, ...] = ()
     """Why the rows may be out of date."""
 
-    def sorted_by(self, column: str, *, descending: bool = False) -> "ResultTable":
-        """In either direction, numbers come first, then texts, NaN and infinities, and empty cells.
-        A column that it lacks changes nothing."""
-        if column not in self.columns:
-            return self
-        if column == "node":  # The status has trial-2 before trial-10.
-            return replace(self, rows=self.rows[:: -1 if descending else 1])
-        rows = sorted(self.rows, key=lambda row: _rank(row[column]), reverse=descending)
-        return replace(self, rows=tuple(sorted(rows, key=lambda row: _rank(row[column])[0])))
+    def sorted_by(self, *columns: str, descending: bool = False) -> "ResultTable":
+        """A later column decides among equal rows.  In either direction, numbers come first, then
+        texts, NaN and infinities, and empty cells.  A column that it lacks changes nothing."""
+        order = [*range(len(self.rows))]
+        for column in (one for one in reversed(columns) if one in self.columns):
+            if column == "node":  # The status has trial-2 before trial-10.
+                order.sort(reverse=descending)
+                continue
+            ranks = [_rank(row[column]) for row in self.rows]
+            order.sort(key=ranks.__getitem__, reverse=descending)
+            order.sort(key=[kind for kind, _ in ranks].__getitem__)
+        return replace(self, rows=tuple(self.rows[index] for index in order))
+
+    def mean_over(self, *settings: str) -> "ResultTable":
+        """One row for the jobs of a group that differ only in these settings, with the means of
+        those that have succeeded.  `node` names the group, and `state` counts them."""
+        others = tuple(name for name in self.settings if name not in settings)
+        columns = tuple(name for name in self.columns if name not in settings)
+        alike: dict[tuple[Cell, ...], list[dict[str, Cell]]] = {}
+        for row in self.rows:
+            key = group_of(str(row["node"])), *(row[name] for name in others)
+            alike.setdefault(key, []).append(row)
+
+        def merged(key: tuple[Cell, ...], rows: list[dict[str, Cell]]) -> dict[str, Cell]:
+            done = [row for row in rows if row["state"] == "succeeded"]
+            notes = dict.fromkeys(str(row["note"]) for row in done if row["note"])
+            return {
+                **{name: _mean([row[name] for row in done]) for name in columns},
+                **dict(zip(("node", *others), key, strict=True)),
+                "state": f"{len(done)} of {len(rows)} succeeded",
+                "note": "; ".join(notes) or None,
+            }
+
+        rows = tuple(starmap(merged, alike.items()))
+        return replace(self, columns=columns, settings=others, rows=rows)
+
+    def matching(self, pattern: str) -> list[str]:
+        """The column of this name, or else those that match it as a glob."""
+        if pattern in self.columns:
+            return [pattern]
+        return [name for name in self.columns if fnmatchcase(name, pattern)]
+
+    def narrowed(self, *patterns: str) -> "ResultTable":
+        """With only these columns, and those that tell what a row is and whether it counts."""
+        chosen = (name for one in patterns for name in self.matching(one) if name != "note")
+        columns = (*dict.fromkeys(("node", *self.settings, "state", *chosen)), "note")
+        numbers = tuple(name for name in columns if name in self.numbers)
+        rows = tuple({name: row[name] for name in columns} for row in self.rows)
+        return replace(self, columns=columns, numbers=numbers, rows=rows)
 
     def without_nan(self) -> "ResultTable":
         """For JSON, which has no such numbers.  They become the texts that `float` reads."""
@@ -57,6 +101,15 @@ def is_number(text: str) -> bool:
 def is_same(setting: str, cell: Cell) -> bool:
     """Whether the cell only repeats the setting, as 0.001 does "1e-3"."""
     return setting == str(cell) or (type(cell) is float and _rank(setting) == (0, cell))
+
+
+def _mean(cells: list[Cell]) -> Cell:
+    """Of the cells that are not empty.  A text stays only if all agree."""
+    given = [cell for cell in cells if cell is not None]
+    if len({*given}) < 2:
+        return given[0] if given else None
+    numbers = [float(cell) for cell in given if type(cell) in {int, float}]
+    return sum(numbers) / len(numbers) if len(numbers) == len(given) else None
 
 
 def _rank(cell: Cell) -> tuple[int, float | str]:

@@ -127,10 +127,18 @@ class Run:
         return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
 
     def results(
-        self, *names: str, sort: str | None = None, descending: bool = False
+        self,
+        *names: str,
+        sort: str | Sequence[str] | None = None,
+        descending: bool = False,
+        columns: str | Sequence[str] = (),
+        mean_over: str | Sequence[str] = (),
     ) -> ResultTable:
         """The table of these jobs or groups.  By default: of those with a matrix or a summary, or
-        else of all jobs.  `sort`: the name of a column."""
+        else of all jobs.  The options take one name or several; see `ResultTable` for them."""
+        sort, columns, mean_over = (
+            [one] if isinstance(one, str) else list(one or ()) for one in (sort, columns, mean_over)
+        )
         status = self.status(details=False)
         groups = [group.group for group in status.groups]
         for name in names:
@@ -146,10 +154,17 @@ class Run:
             table = replace(table, warnings=status.warnings)
         # Until the first summary has arrived, nobody knows the names of its numbers.
         is_early = not (table.numbers or status.finished) and any(g.summary for g in status.groups)
-        if sort is not None and sort not in table.columns and not is_early:
+        if unknown := [name for name in mean_over if name not in table.settings]:
+            known = some(table.settings, 30) or "none, since no group has a matrix"
+            raise RequestRefused(f"there is no setting {unknown[0]}; the settings are: {known}")
+        table = table.mean_over(*mean_over) if mean_over else table
+        unknown = [name for name in sort if name not in table.columns]
+        unknown += [pattern for pattern in columns if not table.matching(pattern)]
+        if unknown and not is_early:
             known = some(table.columns, 30)
-            raise RequestRefused(f"there is no column {sort}; the columns are: {known}")
-        return table.sorted_by(sort or "", descending=descending)
+            raise RequestRefused(f"there is no column {unknown[0]}; the columns are: {known}")
+        table = table.sorted_by(*sort, descending=descending)
+        return table.narrowed(*columns) if columns else table
 
     def logs(
         self,

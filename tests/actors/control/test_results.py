@@ -132,6 +132,66 @@ def test_numbers_sort_first_in_both_directions(descending, losses, rates):
         assert nodes == [f"t-{index}" for index in order]
 
 
+def grid(*losses):
+    """Two seeds for each rate.  None stands for a job that has failed."""
+    return table_of(*(
+        job(n, json.dumps({"loss": loss or 99, "val_a": 1, "val_b": "same", "by": str(n)}),
+            state="succeeded" if loss else "failed", lr=str(n // 2), seed=str(n % 2))
+        for n, loss in enumerate(losses)
+    ))  # fmt: skip
+
+
+def test_later_keys_decide_among_equal_rows():
+    table = grid(2, 1, 1, 3)
+
+    assert column(table.sorted_by("seed", "loss"), "node") == ["t-2", "t-0", "t-1", "t-3"]
+    assert column(table.sorted_by("seed", "loss", descending=True), "loss") == [3, 1, 2, 1]
+    assert table.sorted_by("node", "loss") == table
+
+
+def test_a_mean_counts_only_successes_and_hides_no_divergence():
+    table = grid(1, 2, 4, None, 1, math.nan, None, None).mean_over("seed").without_nan()
+
+    assert (table.settings, "seed" in table.columns) == (("lr",), False)
+    assert [[row[name] for name in ("lr", "state", "loss", "by")] for row in table.rows] == [
+        ["0", "2 of 2 succeeded", 1.5, None],
+        ["1", "1 of 2 succeeded", 4, "2"],
+        ["2", "2 of 2 succeeded", "NaN", None],
+        ["3", "0 of 2 succeeded", None, None],
+    ]
+
+
+def test_chosen_columns_stand_between_the_settings_and_the_note():
+    table = grid(1, 2).narrowed("val_*", "duration", "lr", "val_a")
+
+    assert as_csv(table).split("\n")[:2] == [
+        "node,lr,seed,state,val_a,val_b,duration,note",
+        "t-0,0,0,succeeded,1,same,1.5,",
+    ]
+    assert table.numbers == ("val_a", "val_b")
+    assert as_text(table).split("\n")[0].split()[-1] == "duration"
+
+
+@pytest.mark.slow
+def test_a_sweep_names_the_command_that_ranks_its_settings(user):
+    Path("code").mkdir()
+    Path("code/t").write_text('echo "{\\"loss\\": $((seed - lr)), \\"n\\": 1}" > m')
+    said = user("run --name s --copy code --matrix lr=1,2 --matrix seed=3,4 --summary m -- sh t")
+
+    results = said.partition("` shows their numbers")[0].rpartition("`")[2]
+    ranked = user(f"{results} --mean-over seed --sort n --sort loss --columns loss --csv")
+
+    assert f"`{results}` shows" in user("wait s")
+    assert ranked.split("\n")[:3] == [
+        "node,lr,state,loss,note",
+        "job,2,2 of 2 succeeded,1.5,",
+        "job,1,2 of 2 succeeded,2.5,",
+    ]
+    assert column(connect("s").results(mean_over="lr", sort="loss"), "loss") == [1.5, 2.5]
+    assert "the settings are: lr, seed" in user("results s --mean-over loss", 2)
+    assert "there is no column x*" in user("results s --columns loss,x*", 2)
+
+
 def test_text_stays_text_in_each_format():
     numbers = {"=a": " =1+1", "b": "\x1b[2J\n\ud800", "c": -0.5, "d": -math.inf}
     table = table_of(job(0, json.dumps(numbers), flag="--fast", shift="-1e-3"))
