@@ -23,6 +23,7 @@ import secrets
 import shlex
 from contextlib import ExitStack
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 from tests.kits.docker.engines import lacking, need
@@ -92,7 +93,7 @@ class Slurm(Box):
         network = ADDRESS.rpartition(".")[0]
         self.addresses = {f"n{n}": f"{network}.{10 + n}" for n in range(1, hosts + 1)}
         self.hosts = [*self.addresses] or ["box"]
-        self._limits, self._failed = set(), set()
+        self._limits, self._failed, self._marks = set(), set(), count(1)
         with ExitStack() as undo:
             undo.callback(self.close)
             self._start(settings, accounting)
@@ -101,7 +102,7 @@ class Slurm(Box):
         words = (
             f"-n -m -u -S {UID} -G {UID} /usr/bin/env -C {HOME} -u XDG_STATE_HOME -u TMPDIR {own}"
         )
-        for name in CLIENTS:
+        for name in (*CLIENTS, "getent"):
             self.add_client(name, f"{words} {name}")
         self.environment = {"PATH": f"{self.clients}:{os.environ['PATH']}"}
 
@@ -160,12 +161,10 @@ class Slurm(Box):
         self._change_qos(limits)
 
     def _change_qos(self, limits):
-        def known():
-            return re.sub(r"\(\d+\)", "", self.admin("scontrol", "show", "assoc", "flags=qos"))
-
-        before = known()
-        self.admin("sacctmgr", "-i", "modify", "qos", "normal", "set", *limits)
-        self.until(lambda: known() != before)
+        """The controller shows a user's limits only beside her jobs, so a mark goes with them."""
+        mark = f"Priority={next(self._marks)}"
+        self.admin("sacctmgr", "-i", "modify", "qos", "normal", "set", mark, *limits)
+        self.until(lambda: mark in self.admin("scontrol", "show", "assoc", "flags=qos").split())
 
     def record(self, job):
         """The state and exit code in the accounts, such as ("FAILED", "3:0"), once it has ended."""
