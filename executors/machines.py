@@ -59,6 +59,8 @@ class CommandAddress(Struct, frozen=True):
     Nodes wait for `lost_after` then."""
     unset: str = ""
     """A regular expression for the whole names of variables that the program must not inherit."""
+    if_silent: str = ""
+    """The likely cause if the program neither connects nor ends, and what to do."""
 
 
 Address = SshAddress | CommandAddress

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The mark of a node's processes, which inherit it.  Its value is the node's folder."""
 WORKDIR_FILE = "workdir"
-OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD")
+FUNCTIONS_VARIABLE = "CLUSTER_RECONCILER_FUNCTIONS"
+"""Carries Bash's exported functions, such as `module`, into a Slurm job: a /bin/sh on the way may
+drop them.  They are as in /proc/PID/environ, in base 64."""
+_OF_THE_LOGIN = ("SSH_", "PWD", "OLDPWD", FUNCTIONS_VARIABLE)
 """Variables that are wrong for a node, which outlives the login and has another folder."""
 LINUX_SIGRTMIN = 34
 _LINUX_SIGNALS = (
@@ -31,6 +34,19 @@ _BOOT: list[str] = []
 _SIOCGIFADDR, _SIOCGIFHWADDR = 0x8915, 0x8927
 _COMMON_ADDRESSES = ("000000000000", "0242", "525400123456")
 """No address, those that Docker derives from a private IP address, and QEMU's default."""
+
+
+def inherited_variables() -> dict[str, str]:
+    """Those of this process that a node gets."""
+    found = {key: text for key, text in os.environ.items() if not key.startswith(_OF_THE_LOGIN)}
+    if packed := os.environ.get(FUNCTIONS_VARIABLE):
+        from binascii import a2b_base64  # noqa: PLC0415
+
+        with suppress(ValueError):  # The last one may have been cut off.
+            for one in os.fsdecode(a2b_base64(packed)).split("\0")[:-1]:
+                name, _, text = one.partition("=")
+                found[name] = text
+    return found
 
 
 def boot_id() -> str:

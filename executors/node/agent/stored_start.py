@@ -41,7 +41,7 @@ from cluster_reconciler.executors.node.keeper.presence import (
 )
 from cluster_reconciler.executors.node.keeper.timer import owe
 from cluster_reconciler.executors.node.keeper.wall_time import last_stop, plan_stop
-from cluster_reconciler.executors.node.machine import OF_THE_LOGIN, boot_id
+from cluster_reconciler.executors.node.machine import boot_id, inherited_variables
 from cluster_reconciler.executors.node.places import forget_setup
 from cluster_reconciler.executors.node.workdirs import use_workdir
 
@@ -60,7 +60,7 @@ STARTING_S = 60.0
 def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spec:
     """All that precedes the keeper of any start, stored or not.  Returns its whole spec."""
     name, spec, is_setup = request["name"], request["spec"], request["is_setup"]
-    login = {key: text for key, text in os.environ.items() if not key.startswith(OF_THE_LOGIN)}
+    login = inherited_variables()
     folder = directories.folder(name)
     spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)
     directories.write(name, START_FILE, request["start"])

@@ -28,7 +28,11 @@ from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, Record
 from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NODE_ENDED, SIZE, Kind
 from cluster_reconciler.executors.node.loop import Loop
-from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, OF_THE_LOGIN, read_record
+from cluster_reconciler.executors.node.machine import (
+    LEASE_VARIABLE,
+    inherited_variables,
+    read_record,
+)
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.node.exec.main import Client, Order
@@ -232,7 +236,7 @@ def _environment(order: Order) -> dict[str, str]:
     if order.get("is_remote"):
         from cluster_reconciler.executors.node.directories import RECORD_FILE  # noqa: PLC0415
 
-        login = {key: text for key, text in os.environ.items() if not key.startswith(OF_THE_LOGIN)}
+        login = inherited_variables()
         if "slot" in (record := read_record(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
     return {**login, **order["env"], LEASE_VARIABLE: order["folder"]}

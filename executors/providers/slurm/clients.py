@@ -2,16 +2,20 @@
 
 import os
 import re
+import threading
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 
 from cluster_reconciler.executors.machines import CommandAddress, SshAddress, Throttled
+from cluster_reconciler.executors.node.machine import FUNCTIONS_VARIABLE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.remote.transport.programs import (
+    AT_ONCE,
     Finished,
     NotRun,
     Programs,
 )
+from cluster_reconciler.executors.providers.slurm.peers import Peers
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.messages import Disposition
 
@@ -45,13 +49,34 @@ _STEP = (
     "--gres=none",  # Before Slurm 22.05, steps that overlap share only their CPUs.
     "--unbuffered",  # Else output without a line break is held back.
 )
+_IF_SILENT = (
+    "`srun` needs the compute nodes to connect back to {place}, so ask the administrators whether "
+    "a firewall closes its SrunPortRange, or use another login node"
+)
+_SLEEPS = "sleeping and retrying", "temporarily disabled, retrying"
+"""With these words, `sbatch` pauses for a second after a refusal.  It tries for two minutes."""
+_SUBMIT = f"""
+unset SLURM_TIME_FORMAT
+export {FUNCTIONS_VARIABLE}="$(grep -az ^BASH_FUNC_ /proc/$$/environ | head -c 90000 | base64)"
+exec 3>&1
+exit $({{ {{ "$@" 2>&1 >&3 3>&- 4>&-; echo $? >&4; }} | while IFS= read -r line || [ "$line" ]; do
+  printf '%s\\n' "$line" >&2
+  case $line in *"{_SLEEPS[0]}"* | *"{_SLEEPS[1]}"*) kill -s KILL -- -$$ ;; esac
+done; }} 4>&1)
+"""
+"""Runs `sbatch`, and ends it in that pause.  The job inherits its variables, of which each may have
+128 kB.  It leads a process group."""
 
 _AWAY = re.compile(r"Unable to contact slurm controller \(connect|in standby mode")
 _LOST = re.compile(
     r"(?i)timed out|zero bytes|unable to contact|communication|unexpected (message|missing socket)"
     r"|message (send|receive) failure|connection reset|broken pipe|transport endpoint"
+    r"|connection (forced closed|rejected)"
 )
-_FULL = re.compile(r"\w*Submit\w*(Limit|PerAccount)|temporarily|try again|partition not available")
+_FULL = re.compile(
+    r"\w*Submit\w*(Limit|PerAccount)|temporarily|try again|partition not available|in DOWN state"
+    r"|MaxJobCount|Rate limit exceeded|nodes are busy|connect to database"
+)
 _PASSING = re.compile(r"(?i)authentication|munge|I/O error|configuration source")
 _KEYS = {
     "account or account/partition": "`account`, and whether it may use this `partition`",
@@ -81,7 +106,8 @@ class Clients:
         self._unset = f"{_UNSET}|TMPDIR" if is_in_job else _UNSET
         self._programs = Programs(login, python=python, ssh_config=ssh_config, unset=self._unset)
         self._env: tuple[str, ...] = _ENV
-        self.close = self._programs.close
+        self._submitting = threading.Semaphore(AT_ONCE - 1)  # A listing always finds room.
+        self.peers, self.close = Peers(self.output), self._programs.close
 
     def cluster(self) -> str:
         """A word that tells it from the user's other clusters."""
@@ -89,12 +115,10 @@ class Clients:
         place = (self.login.host, self.login.port, self.login.user) if self.login else chosen
         return sha256(repr(place).encode()).hexdigest()[:12]
 
-    def run(self, *words: str, script: str = "", variable: Variable | None = None) -> Finished:
-        """Any exit code of the command is returned.  Times are printed as seconds since 1970."""
-        env, line = self._env, words
-        if variable is not None:  # Through its input, because others can read a command line.
-            name, script = variable[0], f"{variable[1]}\n{script}"
-            line = "/bin/sh", "-c", f'IFS= read -r {name}; export {name}; exec "$@"', "sh", *words
+    def run(self, *words: str, script: str = "", within: str = "") -> Finished:
+        """Any exit code of the command is returned.  Times are printed as seconds since 1970.
+        `within`: a shell script that gets the words, and runs them."""
+        env, line = self._env, ("/bin/sh", "-c", within, "sh", *words) if within else words
         done = self._programs.run((*env, *line), input=script, name=words[0])
         if done.code == 127 and self.login and self._read_profile() != env:
             done = self._programs.run((*self._env, *line), input=script, name=words[0])
@@ -129,8 +153,13 @@ class Clients:
 
     def submit(self, options: Sequence[str], script: str, variable: Variable | None = None) -> str:
         """Returns the job's id."""
+        within = _SUBMIT
+        if variable is not None:  # Through its input, because others can read a command line.
+            name, script = variable[0], f"{variable[1]}\n{script}"
+            within = f"IFS= read -r {name}; export {name}{_SUBMIT}"
         try:
-            done = self.run("sbatch", "--parsable", *options, script=script, variable=variable)
+            with self._submitting:
+                done = self.run("sbatch", "--parsable", *options, script=script, within=within)
         except NotRun as error:
             raise _as_wait(error) from None
         if ids := re.findall(r"(?m)^(\d+)(?:;\S+)?$", done.stdout):
@@ -151,11 +180,12 @@ class Clients:
         place = f"--jobid={job}", f"--nodelist={host}"
         return CommandAddress(
             (*self._env, _BESIDE, "srun", *place, *_STEP, *at_home, *words),
-            host,
+            self.peers.address_of(host),
             name=f"job {job} on {host}",
             login=self.login,
             is_relayed=True,
-            unset=self._unset,
+            unset=f"{self._unset}|SLURM_JWT",  # Only the controller takes a token.
+            if_silent=_IF_SILENT.format(place=self.place),
         )
 
 
@@ -178,7 +208,10 @@ def failure_of_sbatch(
     text = said(done)
     if _AWAY.search(text):
         return Throttled(f"Slurm's controller does not answer ({text})", retry_after=AWAY_S)
-    if done.code <= 0 or _LOST.search(text) or not done.stderr.strip():
+    if any(words in text for words in _SLEEPS):
+        why = f"{text.partition(', ')[0]}, as when the cluster has reached its MaxJobCount"
+        return Throttled(f"Slurm takes no further job now ({why})", retry_after=FULL_S)
+    if not 0 < done.code <= 128 or _LOST.search(text) or not done.stderr.strip():
         return ProviderError(f"sbatch has not confirmed the job: {text}", Disposition.AMBIGUOUS)
     if _FULL.search(text):
         return Throttled(f"Slurm takes no further job now ({text})", retry_after=FULL_S)

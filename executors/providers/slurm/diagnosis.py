@@ -146,9 +146,8 @@ def _obstacle(
     """
     found = []
     with suppress(ProviderError):
-        output = clients.output("scontrol", "--all", "--oneliner", "show", "partition")
-        every = (dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines())
-        for settings in (one for one in every if one.get("PartitionName") in names):
+        every = partitions.settings(clients.output(*partitions.SHOW))
+        for settings in (every[name] for name in every if name in names):
             if not (some := [*_obstacles(clients, topic, settings, options)]):
                 return None
             found.append(max(some, key=lambda one: one.level == "error"))

@@ -26,6 +26,10 @@ _FIELDS = (
     "exit_code",
     "Partition",
     "SubmitTime",
+    "UserName",
+    "QOS",
+    "Account",
+    "tres-alloc",
     "Reason",
     "Name",
     "Comment",
@@ -68,7 +72,7 @@ _WAITS = {
     "(ReqNodeNotAvail|NodeDown|Nodes required|PartitionNodeLimit).*": (
         "the hosts that fit are down, drained or reserved"
     ),
-    r"(QOS|Assoc)\w+|Max\w+PerAccount": "a limit of its QoS or account is reached",
+    r"(QOS|Assoc)\w+|Max\w+Per(Account|User)": "a limit of its QoS or account is reached",
 }
 _ENDS = {
     "TIMEOUT": "it has reached its wall time of {time_limit}",
@@ -115,6 +119,11 @@ class Job(NamedTuple):
     exit_code: str
     partitions: str
     submitted: str
+    user: str
+    qos: str
+    account: str
+    asked: str
+    """Its resources, as in "cpu=2,mem=1G,node=1,gres/gpu=2"."""
     reason: str
     name: str
     tags: dict[str, str]

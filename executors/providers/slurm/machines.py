@@ -5,7 +5,6 @@ import re
 import shlex
 import threading
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from time import monotonic
@@ -33,6 +32,7 @@ from cluster_reconciler.executors.providers.remote.provider import MachinesProvi
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
 from cluster_reconciler.executors.providers.slurm import diagnosis, jobs, partitions
 from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.limits import Limits
 from cluster_reconciler.executors.providers.slurm.records import Records
 from cluster_reconciler.executors.providers.slurm.request import (
     SlurmOptions,
@@ -40,7 +40,6 @@ from cluster_reconciler.executors.providers.slurm.request import (
     exporting,
     further_options,
     sbatch_options,
-    seconds_on_clock,
 )
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.renting import Finding
@@ -111,6 +110,7 @@ class SlurmMachines:
             noun="job",
         )
         self.close = clients.close
+        self._limits = Limits(clients.output, self._all_hosts)
         self._lock, self._asking = threading.Lock(), threading.Lock()
         self._hosts: tuple[float, list[partitions.Hosts]] | None = None
         self._listed: dict[str, jobs.Job] = {}
@@ -211,15 +211,7 @@ class SlurmMachines:
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """See `Machines`.  Slurm lists a job for some minutes after its end."""
         ours = (job for job in self._jobs().values() if tags.items() <= job.tags.items())
-        return [job.machine(self._address(job), self._misfit(job)) for job in ours]
-
-    def _misfit(self, job: jobs.Job) -> str:
-        """The limit of its partition that keeps it queued.  Slurm does not say what that is."""
-        if job.state == "PENDING" and job.reason in {"PartitionConfig", "PartitionTimeLimit"}:
-            with suppress(ProviderError):
-                hosts, seconds = self._all_hosts(), seconds_on_clock(job.time_limit)
-                return partitions.time_above_limit(hosts, job.partitions, job.time_limit, seconds)
-        return ""
+        return [job.machine(self._address(job), self._limits.misfit(job)) for job in ours]
 
     def _jobs(self) -> Mapping[str, jobs.Job]:
         began = monotonic()
@@ -227,6 +219,7 @@ class SlurmMachines:
             "squeue", "--me", "--all", "--states=all", "--noheader", f"--Format={jobs.FORMAT}"
         )
         every = [job for job in map(jobs.Job.read, output.split("\n")) if job]
+        self._clients.peers.look_up(job.host for job in every)
         with self._lock:
             listed = self._records.recognise(every)
             self._needs_trial |= any(job.has_failed_silently for job in listed.values())

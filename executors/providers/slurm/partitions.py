@@ -1,4 +1,4 @@
-"""Reads what `sinfo` says about the hosts: their time limits, and their names for GPU models."""
+"""Reads what Slurm says about partitions: their limits, and their hosts' names for GPU models."""
 
 import re
 from collections import Counter
@@ -10,6 +10,7 @@ from cluster_reconciler.executors.providers.gpus.key import is_model
 from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
 
 FORMAT = "hosts|%P|%l|%D|%G|%f"
+SHOW = "scontrol", "--all", "--oneliner", "show", "partition"
 
 _GPUS = re.compile(r"(?:^|,)gpu:(?:([^:,(]+):)?(?:no_consume:)?(\d+)(?=[(,]|$)")
 _SLICE = re.compile(r"\d+g[._]\d+gb", re.IGNORECASE)
@@ -39,6 +40,12 @@ def read(output: str) -> list[Hosts]:
                 is_default = name.endswith("*")
                 found.append(Hosts(name.rstrip("*"), is_default, limit, int(number), gpus, named))
     return found
+
+
+def settings(output: str) -> dict[str, dict[str, str]]:
+    """Of each partition, from the output of `SHOW`."""
+    every = (dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines())
+    return {one["PartitionName"]: one for one in every if "PartitionName" in one}
 
 
 def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:

@@ -167,7 +167,8 @@ class Link:
         if not (isinstance(address := self.address, CommandAddress) and self.is_relayed):
             cause = f"{cause} ({said})" if said else cause
             return Fault(Phase.CONNECTION, f"{cause}; {_CHECK}")
-        said = said or f"`{os.path.basename(''.join(address.words[:1]))}` gives no reason"
+        program = next((word for word in address.words if word != "env" and "=" not in word), "")
+        said = said or f"`{os.path.basename(program)}` gives no reason"
         return Fault(Phase.CONNECTION, f"{cause} ({said}); it is tried again")
 
     async def ask(self, what: str, **fields: object) -> Message:
@@ -325,6 +326,8 @@ class Link:
         if not self.is_relayed or (has_ended and fault.phase is Phase.PYTHON):
             return fault
         cause = "it cannot be made" if has_ended else f"no answer for {PYTHON_S:g} s"
+        if isinstance(self.address, CommandAddress) and not has_ended:
+            said = said or self.address.if_silent
         return self.broken(cause, said)
 
     def _went_down(self) -> None:

@@ -34,6 +34,7 @@ from cluster_reconciler.executors.providers.remote.machines.checked_machines imp
 from cluster_reconciler.executors.providers.remote.machines.expiry import listed_end
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
 from cluster_reconciler.executors.providers.remote.machines.records import Records
+from cluster_reconciler.executors.providers.remote.transport.channel import PYTHON_S
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -221,6 +222,9 @@ class Scheduler:
             self._waits(identity, NEXT_LISTING if self._listing.is_slow else UNLISTED)
         else:
             boots.show_wait(record, found)
+            link = record.node.link if record.node and record.node.session is None else None
+            if link and link.fault and monotonic() > link.down_since + PYTHON_S:
+                self._poller.news.waits(identity, f"a login to {link.trouble()}")
             return EndpointLookup()
         is_placed = found is not None and (found.is_placed or not found.is_queued)
         return EndpointLookup(is_queued=True, is_placed=is_placed)

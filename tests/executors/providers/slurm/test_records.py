@@ -28,9 +28,11 @@ class Controller:
             )
             self.job = {"state": "RUNNING", "at": NOW, "name": given["job-name"], "comment": given["comment"]}  # fmt: skip
             return Finished(0, "7\n", "") if self.answers else Finished(1, "", "Socket timed out")
+        if "sh" in words:  # Its host's name resolves.
+            return Finished(0, "", "")
         if "scancel" in words:
             self.cancelled.append(words[-1])
-        line = "7|{state}|n1|1:00|1:00|1|2|N/A|0|0|p|{at}|None|{name}|{comment}|\n"
+        line = "7|{state}|n1|1:00|1:00|1|2|N/A|0|0|p|{at}|u|q|a|node=1|None|{name}|{comment}|\n"
         return Finished(0, line.format(**self.job), "")
 
 

@@ -377,18 +377,6 @@ def test_a_controller_that_is_away_restarts_nothing_and_new_nodes_wait(project, 
 
 
 @proof
-def test_a_submit_limit_is_a_wait(project):
-    """The limit needs Slurm's database, so a script says what sbatch would."""
-    refusal = "sbatch: error: QOSMaxSubmitJobPerUserLimit"
-    project.before("sbatch", f"[ -e room ] || {{ echo '{refusal}' >&2; exit 1; }}")
-    project.write(f"count = 3\n{SERVICE}")
-    project.start("up")
-    project.until_waiting("QOSMaxSubmitJobPerUserLimit")
-    (project.folder / "room").touch()
-    assert [node["last_failure"] for node in project.until_ready()] == [None] * 3
-
-
-@proof
 @pytest.mark.timeout(200)
 def test_two_hundred_queued_nodes_need_one_login(project, slurm):
     project.write(f"count = 200\nsbatch = '--hold'\n{SERVICE}", project.through_login())

@@ -115,12 +115,12 @@ def test_a_model_that_the_partition_lacks_is_refused_with_those_that_it_has():
 
 
 def machine(state, reason="None", *, left="1:00", start="N/A", preempted="N/A", status=0, more=""):
-    line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|p|5|{reason}|cr|{{"a":"|"}}{more}|'
+    line = f'7|{state}|n1|{left}|4:00:00|{start}|9|{preempted}|0|{status}|p|5|u|q|a|node=1|{reason}|cr|{{"a":"|"}}{more}|'
     return Job.read(line).machine(ADDRESS)
 
 
 def test_other_lines_are_no_jobs():
-    fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|5|None|name|"
+    fields = "7|RUNNING|n1|1:00|1:00|1|2|N/A|0|0|p|5|u|q|a|node=1|None|name|"
     lines = "CLUSTER: a", "", f"7_[1-3]{fields[1:]}{{}}|"
     assert [Job.read(line) for line in lines] == [None] * 3
     assert [Job.read(fields + comment).tags for comment in ("(null)|", "{broken|")] == [{}, {}]
@@ -158,7 +158,9 @@ def test_only_limits_on_one_job_mean_that_it_never_starts():
 
 
 def test_a_job_may_still_start_in_another_of_its_partitions():
-    job = Job.read("7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|5|PartitionTimeLimit|cr|{}|")
+    job = Job.read(
+        "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|5|u|q|a|node=1|PartitionTimeLimit|cr|{}|"
+    )
     assert not job.machine(ADDRESS).never_starts
     assert "PartitionTimeLimit" in job.machine(ADDRESS).waiting
 
@@ -191,7 +193,13 @@ def test_an_end_has_its_cause(found, cause, is_over):
         (1, "Unable to contact slurm controller (receive failure)", "unknown"),
         (1, "Zero Bytes were transmitted or received", "unknown"),
         (-9, "", "unknown"),
+        (137, "Killed", "unknown"),
         (0, "", "unknown"),
+        (1, "Connection forced closed by quiesce timeout", "unknown"),
+        (1, "Rate limit exceeded, please retry later", "wait"),
+        (1, "MaxJobCount limit reached", "wait"),
+        (1, "Unable to connect to database", "wait"),
+        (-9, "Slurm job queue full, sleeping and retrying", "wait"),
         (1, "Unable to contact slurm controller (connect failure)", "wait"),
         (1, "AssocMaxSubmitJobLimit\nsbatch: error: Job violates accounting/QOS policy", "wait"),
         (1, "QOSMaxGRESPerJob\nJob violates accounting/QOS policy (job submit limit)", "user"),

@@ -1,0 +1,125 @@
+"""Finds the limit that a queued job exceeds by itself, so that no wait helps.
+
+Slurm accepts such a job, and gives it the same reason as one that waits for the user's other jobs.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from time import monotonic
+
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.slurm import partitions
+from cluster_reconciler.executors.providers.slurm.jobs import Job
+from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
+
+ANSWER_S = 60.0
+"""For so long one answer serves all jobs."""
+
+_OF_A_QOS = {
+    r"QOSMax\w+PerUser(Limit)?": ("MaxTRESPerUser", "a user"),
+    r"Max\w+PerAccount": ("MaxTRESPerAccount", "an account"),
+    r"QOSGrp\w+": ("GrpTRES", "all its jobs together"),
+}
+"""By Slurm's reason: the name of the limit, and whom it limits."""
+_UNITS = {"K": 2.0**-10, "M": 1, "G": 2**10, "T": 2**20, "P": 2**30}
+
+
+class Limits:
+    """For any thread.  What Slurm does not tell counts as no limit."""
+
+    def __init__(
+        self, output: Callable[..., str], all_hosts: Callable[[], Sequence[partitions.Hosts]]
+    ) -> None:
+        self._output, self._all_hosts = output, all_hosts
+        self._answers: dict[tuple[str, ...], tuple[float, str]] = {}
+
+    def misfit(self, job: Job) -> str:
+        """The cause and what to do, or nothing."""
+        with suppress(ProviderError):
+            return next(filter(None, self._misfits(job)), "") if job.state == "PENDING" else ""
+        return ""
+
+    def _misfits(self, job: Job) -> Iterator[str]:
+        if job.reason in {"PartitionConfig", "PartitionTimeLimit"}:
+            hosts, seconds = self._all_hosts(), seconds_on_clock(job.time_limit)
+            yield partitions.time_above_limit(hosts, job.partitions, job.time_limit, seconds)
+        if job.reason in {"PartitionConfig", "PartitionNodeLimit"}:
+            yield self._by_size(job)
+        if job.reason.startswith("AssocGrp"):
+            yield self._by_account(job)
+        for reasons, (limit, whom) in _OF_A_QOS.items():
+            if re.fullmatch(reasons, job.reason):
+                yield self._by_qos(job, limit, whom)
+
+    def _by_size(self, job: Job) -> str:
+        """PartitionNodeLimit also means that too many hosts are down."""
+        settings, asked = self._partition(job), _amounts(job.asked).get("node", "")
+        for name, sign in ("MinNodes", -1), ("MaxNodes", 1), ("TotalNodes", 1):
+            limit = settings.get(name, "")
+            if limit.isdecimal() and asked and sign * (_number(asked) - int(limit)) > 0:
+                cause = f"it asks for {asked} host{'s' * (asked != '1')}"
+                advice = "change the number of hosts, or `partition`"
+                return f"{cause}, and partition {job.partitions} has {name}={limit}; {advice}"
+        return ""
+
+    def _by_qos(self, job: Job, limit: str, whom: str) -> str:
+        rows = {row[0]: row for row in self._rows("qos", f"format=Name,Flags,{limit}")}
+        order = [self._partition(job).get("QoS", ""), job.qos]
+        if job.qos in rows and "OverPartQOS" in rows[job.qos][1]:
+            order.reverse()
+        open_ = _amounts(job.asked)  # For each resource, only the first QoS that limits it counts.
+        for name, _, allowed in (rows[name] for name in order if name in rows):
+            if excess := _excess(open_, allowed):
+                cause = f"it asks for {excess[0]}, and the QoS {name} allows {whom} {excess[1]}"
+                return f"{cause}; ask for less, or change `qos` or `partition`"
+            open_ = {key: open_[key] for key in open_.keys() - _amounts(allowed)}
+        return ""
+
+    def _by_account(self, job: Job) -> str:
+        """The database may serve several clusters, and Slurm does not say which this one is."""
+        query = f"accounts={job.account}", "format=Cluster,User,Partition,GrpTRES"
+        found: dict[str, tuple[str, str] | None] = {}
+        for cluster, user, partition, allowed in self._rows("associations", *query):
+            if user in {"", job.user} and partition in {"", job.partitions}:
+                found[cluster] = found.get(cluster) or _excess(_amounts(job.asked), allowed)
+        if not (all(found.values()) and (excess := next(iter(found.values()), None))):
+            return ""
+        cause = f"it asks for {excess[0]}, and the account {job.account} allows you {excess[1]}"
+        return f"{cause}; ask for less, or change `account`"
+
+    def _partition(self, job: Job) -> Mapping[str, str]:
+        """Empty for a job with several."""
+        return partitions.settings(self._ask(*partitions.SHOW)).get(job.partitions, {})
+
+    def _rows(self, *query: str) -> list[list[str]]:
+        lines = self._ask("sacctmgr", "-nP", "list", *query).splitlines()
+        rows = (line.split("|") for line in lines)
+        return [row for row in rows if len(row) == query[-1].count(",") + 1]
+
+    def _ask(self, *words: str) -> str:
+        """A failure is remembered too, because it may have held up a listing."""
+        at, answer = self._answers.get(words, (None, ""))
+        if at is None or monotonic() > at + ANSWER_S:
+            answer = ""
+            with suppress(ProviderError):
+                answer = self._output(*words)
+            self._answers[words] = monotonic(), answer
+        return answer
+
+
+def _amounts(text: str) -> dict[str, str]:
+    """Of a list such as "cpu=2,mem=1.50G,gres/gpu=1"."""
+    return dict(re.findall(r"([^,=]+)=(\d+(?:\.\d+)?[KMGTP]?)(?=,|$)", text))
+
+
+def _number(amount: str) -> float:
+    return float(amount.rstrip("KMGTP")) * _UNITS.get(amount[-1], 1)
+
+
+def _excess(asked: Mapping[str, str], allowed: str) -> tuple[str, str] | None:
+    """The first resource of which it asks too much, as asked and as allowed."""
+    for name, most in _amounts(allowed).items():
+        if name in asked and _number(asked[name]) > _number(most):
+            return f"{name}={asked[name]}", f"{name}={most}"
+    return None

@@ -1,0 +1,43 @@
+"""Finds the names or addresses under which jobs reach each other's hosts."""
+
+import re
+from collections.abc import Callable, Iterable
+from time import monotonic
+
+ADDRESSES_S = 60.0
+"""For so long one answer of `sinfo` holds.  A host in a cloud gets a new address at each boot."""
+AT_ONCE = 32
+"""A DNS server may take many seconds over a name that it does not know."""
+
+_UNKNOWN = """for name; do
+  { getent hosts "$name" >/dev/null; [ $? != 2 ] || echo "unknown|$name"; } &
+done; wait"""
+
+
+class Peers:
+    """Slurm's name of a host need not be in the DNS.  Slurm itself then uses its `NodeAddr`.
+
+    For any thread.  Methods raise ProviderError.
+    """
+
+    def __init__(self, output: Callable[..., str]) -> None:
+        self._output = output
+        self._resolves = {"": True, "n/a": True}  # These stand for the host of a queued job.
+        self._addresses: tuple[float, dict[str, str]] | None = None
+
+    def look_up(self, hosts: Iterable[str]) -> None:
+        """Saves `address_of` a call for each."""
+        wanted = {*hosts}
+        while new := [name for name in wanted if name not in self._resolves][:AT_ONCE]:
+            said = self._output("/bin/sh", "-c", _UNKNOWN, "sh", *new).split()
+            self._resolves.update({name: f"unknown|{name}" not in said for name in new})
+
+    def address_of(self, host: str) -> str:
+        """Its name, if the login node resolves that."""
+        self.look_up([host])
+        if self._resolves[host]:
+            return host
+        if self._addresses is None or monotonic() > self._addresses[0] + ADDRESSES_S:
+            said = self._output("sinfo", "--all", "--Node", "--noheader", "--format=host|%N|%o")
+            self._addresses = monotonic(), dict(re.findall(r"(?m)^host\|(\S+)\|(\S+)", said))
+        return self._addresses[1].get(host, host)

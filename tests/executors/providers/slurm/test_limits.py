@@ -1,0 +1,125 @@
+"""Jobs under the limits of a real Slurm cluster with accounting."""
+
+from contextlib import closing, contextmanager
+
+import pytest
+
+from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.machines import SlurmMachines
+from tests.kits.schedulers.slurm_kit import SERVICE, project
+
+__all__ = ["project"]
+
+pytestmark = pytest.mark.slow
+PARTITIONS = "PartitionName=wide Nodes=ALL MinNodes=2\nPartitionName=narrow Nodes=ALL MaxNodes=1"
+SLURM = {"hosts": 2, "accounting": True, "settings": PARTITIONS}
+
+
+def submit(slurm, *options):
+    words = "--parsable", "--output=/dev/null", "--wrap=sleep 500", '--comment={"a":"b"}', *options
+    return slurm.run("SLURM_CONF=/run/box/slurm.conf", "sbatch", *words, user=True).strip()
+
+
+def listed(slurm, *jobs):
+    """As the provider lists them, once Slurm has looked at them."""
+
+    def have_reasons():
+        reasons = slurm.admin("squeue", "-ho%r", f"--jobs={','.join(jobs)}").split()
+        return {"None", "Priority"}.isdisjoint(reasons)
+
+    slurm.until(have_reasons)
+    clients = Clients(None, "python3", None)
+    with closing(SlurmMachines(clients, python="python3", poll_s=0, timeout=9)) as machines:
+        found = {one.id: one for one in machines.list({"a": "b"})}
+    return [found[job] for job in jobs]
+
+
+@contextmanager
+def changed(slurm, do, undo):
+    slurm.admin(*do.split())
+    try:
+        yield
+    finally:
+        slurm.clear()
+        slurm.admin(*undo.split())
+
+
+def test_up_ends_if_a_job_alone_is_above_the_limit_of_its_user(project, slurm):
+    slurm.limit("MaxTRESPerUser=gres/gpu=1")
+    project.write('gpu = "A100:2"\ncommand = "true"\nrestart = "never"')
+
+    said = " ".join(project.run("up", code=2).split())
+
+    assert "it asks for gres/gpu=2, and the QoS normal allows a user gres/gpu=1" in said
+    assert slurm.jobs() == {}
+
+
+@pytest.mark.parametrize(
+    ("limit", "fits", "too_much", "words"),
+    [
+        ("MaxTRESPerUser=cpu=2", "--cpus-per-task=2", "--cpus-per-task=3", "allows a user cpu=2"),
+        ("MaxTRESPerAccount=mem=1G", "--mem=1024M", "--mem=1100M", "allows an account mem=1G"),
+        ("GrpTRES=gres/gpu=1", "--gres=gpu:1", "--gres=gpu:2", "its jobs together gres/gpu=1"),
+    ],
+)
+def test_a_job_that_fits_alone_only_waits(slurm, limit, fits, too_much, words):
+    slurm.limit(limit)
+    first = submit(slurm, fits)
+    slurm.until(lambda: first in slurm.jobs("RUNNING"))
+
+    waits, never = listed(slurm, submit(slurm, fits), submit(slurm, too_much))
+
+    assert "a limit of its QoS or account is reached" in waits.waiting
+    assert words in never.waiting
+    assert (waits.never_starts, never.never_starts) == (False, True)
+
+
+@pytest.mark.parametrize("whose", ["user alice", "account lab"])
+def test_the_limit_of_an_association_is_named(slurm, whose):
+    limit = f"sacctmgr -i modify {whose} set GrpTRES=cpu="
+    with changed(slurm, f"{limit}2", f"{limit}-1"):
+        slurm.until(lambda: "GrpTRES=cpu=2" in slurm.admin("scontrol", "show", "assoc"))
+        [found] = listed(slurm, submit(slurm, "--cpus-per-task=3"))
+    assert "it asks for cpu=3, and the account lab allows you cpu=2" in found.waiting
+    assert found.never_starts
+
+
+def test_the_qos_of_a_partition_overrides_that_of_the_job(slurm):
+    slurm.limit("MaxTRESPerUser=cpu=1")
+    slurm.admin("sacctmgr", "-i", "add", "qos", "roomy", "MaxTRESPerUser=cpu=2")
+    slurm.until(lambda: "roomy" in slurm.admin("scontrol", "show", "assoc", "flags=qos"))
+    update = "scontrol update PartitionName=p QoS="
+    with changed(slurm, f"{update}roomy", update):
+        jobs = [submit(slurm, f"--cpus-per-task={cpus}") for cpus in (2, 2, 3)]
+        waits, never = listed(slurm, *jobs[1:])
+    assert "the QoS roomy allows a user cpu=2" in never.waiting
+    assert (waits.never_starts, never.never_starts) == (False, True)
+
+
+def test_a_number_of_hosts_that_the_partition_forbids_is_named(slurm):
+    jobs = submit(slurm, "-pwide", "--nodes=1"), submit(slurm, "-pnarrow", "--nodes=2")
+
+    few, many = listed(slurm, *jobs)
+
+    assert "it asks for 1 host, and partition wide has MinNodes=2" in few.waiting
+    assert "it asks for 2 hosts, and partition narrow has MaxNodes=1" in many.waiting
+    assert few.never_starts and many.never_starts
+
+
+@pytest.mark.proof
+def test_a_job_waits_for_a_host_that_is_down(slurm):
+    slurm.fail_host("n2")
+    [found] = listed(slurm, submit(slurm, "--nodes=2"))
+    assert (found.is_queued, found.never_starts) == (True, False)
+
+
+@pytest.mark.proof
+def test_a_submit_limit_is_a_wait(project, slurm):
+    slurm.limit("MaxSubmitJobsPerUser=0")
+    project.write(f"count = 3\n{SERVICE}")
+    project.start("up")
+    project.until_waiting("QOSMaxSubmitJobPerUserLimit")
+
+    slurm.limit("MaxSubmitJobsPerUser=3")
+
+    assert [node["last_failure"] for node in project.until_ready()] == [None] * 3
