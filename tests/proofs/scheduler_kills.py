@@ -106,7 +106,8 @@ def witness_in(cluster):
 
 
 class Trial:
-    def __init__(self, alice, kills, seed):
+    def __init__(self, alice, kills, seed, options):
+        self.options = options
         self.alice, self.tasks, self.chance = alice, kills + 2, random.Random(seed)
         self.witness, self.released, self.version = witness_in(alice.cluster), set(), 0
         (alice.folder / "code").mkdir()
@@ -115,7 +116,7 @@ class Trial:
     def up(self):
         version = self.version
         self.alice.write(FILE.format(memory=200 + version, version=version, tasks=self.tasks))
-        return self.alice.up()
+        return self.alice.up(*self.options)
 
     def waiting(self):
         return sorted(self.witness.versions("task").keys() - self.released)
@@ -166,9 +167,9 @@ class Trial:
         }
 
 
-def kills_on(alice, kills, seed=0):
-    """What went wrong, by its kind."""
-    trial = Trial(alice, kills, seed)
+def kills_on(alice, kills, seed=0, options=()):
+    """What went wrong, by its kind.  `options` are those of `up`."""
+    trial = Trial(alice, kills, seed, options)
     for _ in range(kills):
         trial.round()
     faults = trial.finish()
@@ -184,9 +185,15 @@ def main():
     parser.add_argument("kind", choices=CLUSTERS)
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--finish", action="store_true", help="jobs need no reconciler")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, alice_on(options.kind, Path(folder)) as alice:
-        return bool(kills_on(alice, options.kills, options.seed))
+    hosts = {"hosts": 3} if options.kind == "slurm" else {}
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        alice_on(options.kind, Path(folder), **hosts) as alice,
+    ):
+        words = ["--unattended=finish"] * options.finish
+        return bool(kills_on(alice, options.kills, options.seed, words))
 
 
 if __name__ == "__main__":
