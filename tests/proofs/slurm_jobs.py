@@ -43,7 +43,11 @@ def calls(alice, tasks):
         counter.write_text(f'#!/bin/sh\necho {name} >>{HOME}/calls\nexec {real} "$@"\n')
         counter.chmod(0o755)
     alice.cluster.limit(f"MaxSubmitJobsPerUser={LIMIT}")
-    ways = {"finish": (FINISH, ""), "default": ("", ""), "reuse": ("", f"reuse = true\nparallel = {LIMIT}")}
+    ways = {
+        "finish": (FINISH, ""),
+        "default": ("", ""),
+        "reuse": ("", f"reuse = true\nparallel = {LIMIT}"),
+    }
     for way, (top, keys) in ways.items():
         alice.write(GROUP.format(top=top, keys=f"count = {tasks}\ncommand = 'true'\n{keys}"))
         log.write_text("")

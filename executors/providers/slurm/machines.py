@@ -246,7 +246,8 @@ class SlurmMachines:
             job = self._listed.get(machine)
             if job.is_over if job else machine not in self._submitted:
                 return True
-        self._clients.output("scancel", "--quiet", machine)
+        if not (job and job.state == "COMPLETING" and job.restarts == "0"):
+            self._clients.output("scancel", "--quiet", machine)
         return False
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:

@@ -9,9 +9,11 @@ when the machine is listed as running, and reads the end from the disk if the ma
 import asyncio
 import base64
 import json
+import math
 import shlex
 from contextlib import suppress
 from functools import partial
+from time import monotonic
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -61,6 +63,8 @@ from cluster_reconciler.messages.pools import is_pool
 PRIVATE_BYTES_MAX = 100_000
 """Linux allows one variable 128 kB."""
 AWAY_S = 10.0
+FEW, BRIEF_S = 8, 3.0
+"""Among more machines, one is attached only after so long.  A brief task then costs no link."""
 
 _STARTER = """folder={folder}$1
 until mv "$folder/{stored}" "$folder/{taken}" 2>/dev/null; do
@@ -77,6 +81,7 @@ class Awaiting(Struct):
     context: BootstrapContext
     storing: asyncio.Task[None] | None = None
     is_stored: bool = False
+    running_since: float = math.inf
 
 
 class StoredStarts:
@@ -170,7 +175,10 @@ class StoredStarts:
         if waits is None or waits.storing is not None or record.cause:
             return
         if found is not None and found.alive and found.address is not None:
-            in_background("attach", partial(self._attach, record, waits))
+            waits.running_since = min(waits.running_since, now := monotonic())
+            is_young = now < waits.running_since + BRIEF_S
+            if not (is_young and waits.is_stored and len(self._leases.records) > FEW):
+                in_background("attach", partial(self._attach, record, waits))
         elif found is not None and found.never_starts:
             why = found.waiting or found.cause
             what = f"a change, since its machine cannot start: {why}"

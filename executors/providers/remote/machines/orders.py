@@ -93,6 +93,8 @@ class _Line(Struct):
     trying: AttemptIdentity | None = None
     tried_at: float = 0.0
     asked_at: dict[AttemptIdentity, float] = {}
+    vacancies: int = 0
+    """How many machines have ended in its favour since the latest refusal, and are not replaced."""
 
     @property
     def wait(self) -> Wait:
@@ -124,7 +126,7 @@ class Refusals:
                 return None
             line.asked_at[identity] = now
             is_busy = line.trying not in {None, identity} and now < line.tried_at + TRY_S
-            if now >= line.free_at and not is_busy:
+            if (line.vacancies or now >= line.free_at) and not is_busy:
                 return None
             seconds = min(max(ASK_S * len(line.asked_at), ASK_MIN_S), ASK_MAX_S)
             seconds *= 1 - identity.attempt * _SPREAD % 1 / 2
@@ -149,7 +151,7 @@ class Refusals:
                 line.pause = min(max(2 * line.pause, PAUSE_S), PAUSE_MAX_S)
             least = (refusal.error.retry_after or timedelta(0)).total_seconds()
             line.reason, line.free_at = str(refusal), now + max(line.pause, least)
-            line.asked_at[identity] = now
+            line.asked_at[identity], line.vacancies = now, 0
             return line.wait
 
     def has_tried(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
@@ -160,13 +162,15 @@ class Refusals:
                 line.trying = None
                 if has_machine:
                     line.pause, line.served_at = 0.0, monotonic()
+                    line.vacancies = max(0, line.vacancies - 1)
                     line.asked_at.pop(identity, None)
 
     def retry_longest_waiting(self) -> None:
-        """A machine has ended.  The group that has gone without one for longest tries at once."""
+        """A machine has ended.  The group that has gone without one for longest tries at once, but
+        for only one: a second order would mostly be refused, which doubles the calls of a sweep."""
         with self._lock:
             if line := min(self._lines.values(), key=lambda one: one.served_at, default=None):
-                line.free_at, line.served_at = 0.0, monotonic()
+                line.vacancies, line.served_at = line.vacancies + 1, monotonic()
 
 
 def _key(identity: AttemptIdentity) -> tuple[RunId, str]:
