@@ -156,6 +156,8 @@ class Traits(Struct, frozen=True):
     self_stop: str = ""
     """As `self_destruct`, but the machine stops and keeps its disk.  It needs the methods of
     `Resumes` and `Stops`, and is used where an order has `keeps_disk`."""
+    cause_delay: float = 0.0
+    """With `lists_ends`: the seconds for which a listing may not show that a machine got TERM."""
 
 
 class Order(Struct, frozen=True):

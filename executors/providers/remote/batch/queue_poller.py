@@ -373,8 +373,12 @@ class QueuePoller:
         self.news.show(next(filter(None, errors), ""), silent)
 
     def _time_for_cause(self, record: QueueRecord) -> float:
+        seconds = FETCH_FIRST_S if self._fetches_first(record) else CAUSE_S
+        return seconds + self._machines.traits.cause_delay
+
+    def _fetches_first(self, record: QueueRecord) -> bool:
         has_outputs = record.lifecycle.outputs and self._machines.traits.shared_disk is None
-        return FETCH_FIRST_S if has_outputs and record.answers else CAUSE_S
+        return bool(has_outputs and record.answers)
 
     def _decide(self, record: QueueRecord, held: Held) -> None:
         """Release the end if its machine is not the cause, or if that cannot be told in time."""
@@ -384,7 +388,7 @@ class QueuePoller:
         if not held.is_odd:
             if has_looked or waited > CAUSE_S:
                 record.exit.release()
-        elif waited > time and (has_looked or time == FETCH_FIRST_S):
+        elif waited > time and (has_looked or self._fetches_first(record)):
             record.waits(None)
             record.exit.release()
         else:
