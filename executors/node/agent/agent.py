@@ -58,6 +58,7 @@ from cluster_reconciler.executors.node.keeper.life import (
 from cluster_reconciler.executors.node.keeper.logs import encoded, replace_file
 from cluster_reconciler.executors.node.keeper.main import fork, warm_up
 from cluster_reconciler.executors.node.keeper.main import main as keeper_main
+from cluster_reconciler.executors.node.keeper.pod import enter_pod
 from cluster_reconciler.executors.node.keeper.presence import SHARED_FILE, Presence
 from cluster_reconciler.executors.node.keeper.timer import find_timer, owe, renew, seconds_off
 from cluster_reconciler.executors.node.keeper.wall_time import plan_stop, stop_in
@@ -95,6 +96,7 @@ UNSENT_BYTES_MAX = 256 * 1024
 def main() -> NoReturn:
     """Serve the reconciler on standard input and output."""
     warm_up()
+    enter_pod()
     Agent().serve()
     os._exit(0)
 

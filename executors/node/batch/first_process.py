@@ -17,8 +17,8 @@ a random end, so nobody can take it first.  Each packet begins with a letter:
               z CODE       its exit code if it ends by itself, unless that is 0; until the next k
     from it   the command's exit code, in digits; after r and k, `e`: the machine ends
 
-A third argument says that its container is started again after a failure.  It then exits with 0,
-and notes in that file how long it would wait, for its successor after a kill.
+A third argument says that its container is started again after a failure.  It then exits with 0
+unless it got TERM, and notes in that file how long it would wait, for its successor after a kill.
 
 It outlives upgrades, so all this must stay.  Other letters are ignored.  The text stands in each
 pod spec and batch script, and imports only what loads at once.
@@ -90,7 +90,7 @@ class FirstProcess:
         if os.getpid() == 1 and os.access("/dev/termination-log", os.W_OK):
             os.write(os.open("/dev/termination-log", os.O_WRONLY), self.words)
         os.write(2, self.words)
-        return 0 if self.note else TERMINATED if self.is_ending else self.result or self.code
+        return TERMINATED if self.is_ending else 0 if self.note else self.result or self.code
 
     def end(self, *_: object) -> None:
         """Handles a signal."""

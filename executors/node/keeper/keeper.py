@@ -28,6 +28,7 @@ from cluster_reconciler.executors.node.keeper.life import (
 )
 from cluster_reconciler.executors.node.keeper.logs import STREAMS, Logs, encoded, replace_file
 from cluster_reconciler.executors.node.keeper.main_process import stop_main_first
+from cluster_reconciler.executors.node.keeper.pod import PodLog
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.keeper.readiness import Readiness
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
@@ -107,6 +108,8 @@ class Keeper:
         self._shell = Shell(loop, processes, mask, directory, env)
         self._may_end = is_job = self._life is not None and self._life["may_end"]
         self._logs = Logs(folder, mask, self._warn, is_job=is_job)
+        self._pod_log = PodLog(loop)
+        self._logs.readers.append(self._pod_log.add)
         if self._life is not None:
             self._logs.continue_numbers()
         if not is_job:
@@ -318,6 +321,7 @@ class Keeper:
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
         if self._end is not None:
             finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
+        self._pod_log.flush()
         OF_KEEPER.keeper_ends(
             self._spec, self._end, was_asked=over.reason is None, hold=self.attachment.hold
         )

@@ -54,6 +54,8 @@ class Logs:
         self, folder: str, mask: Mask, warn: Callable[[str], None], *, is_job: bool = False
     ) -> None:
         self.recent = RecentOutput()
+        self.readers: list[Callable[[str], None]] = []
+        """They get the lines of later sources too; see `Lines.whole`."""
         self._spool = Spool(folder) if is_job else None
         self._mask = mask
         self._counts: int | None = None
@@ -95,7 +97,7 @@ class Logs:
         """A new source of this stream's output."""
         lines = Lines(self._mask)
         lines.masked.append(self._files[stream].write)
-        lines.whole.append(partial(self._add, stream, lines))
+        lines.whole += [partial(self._add, stream, lines), *self.readers]
         return lines
 
     def note(self, text: str) -> None:

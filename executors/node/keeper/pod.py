@@ -1,0 +1,97 @@
+"""What a pod lacks of a login: a home, a user's name, and a reader of the command's output."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import select
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.loop import Loop
+
+VARIABLE = "CLUSTER_RECONCILER_POD_HOME"
+"""Only a pod has it.  It names a folder that can replace the home."""
+TERMINATION_LOG, LOG = "/dev/termination-log", "/proc/1/fd/1"
+UNSENT_MAX, LAST_S = 4 * 1024 * 1024, 1.0
+"""How much may wait for the container's runtime, and for how long after the command's end."""
+
+
+def enter_pod() -> None:
+    """For an agent, whose keepers and commands inherit the result.  Does nothing elsewhere."""
+    if not (folder := os.environ.pop(VARIABLE, "")):
+        return
+    try:
+        os.environ.setdefault("USER", pwd.getpwuid(os.geteuid()).pw_name)
+    except KeyError:
+        os.environ.setdefault("USER", "user")
+    with suppress(OSError):
+        _replace_home(os.environ.get("HOME") or "/", folder)
+    with suppress(OSError), open(TERMINATION_LOG, "ab", 0) as file:
+        # A kubelet would fill an empty message from the log, and more people may read a status.
+        file.write(b"\n" * (file.tell() == 0))
+        PodLog.path = LOG
+
+
+def _replace_home(home: str, folder: str) -> None:
+    """Links keep what the image or a volume has put there, such as `pip install --user`."""
+    if os.access(home, os.W_OK):
+        return
+    os.makedirs(folder, 0o700, exist_ok=True)
+    os.environ["HOME"] = folder
+    _link_entries(home, folder)
+
+
+def _link_entries(old: str, new: str) -> None:
+    for name in os.listdir(old):
+        source, target = os.path.join(old, name), os.path.join(new, name)
+        with suppress(OSError):  # An earlier agent has made it.
+            if name == ".cache" and not os.access(source, os.W_OK):  # Programs add theirs to it.
+                os.mkdir(target)
+                _link_entries(source, target)
+            elif old != "/" or name.startswith("."):
+                os.symlink(source, target)
+
+
+class PodLog:
+    """Copies lines to what `kubectl logs` shows.  It leaves lines out rather than wait."""
+
+    path = ""
+    """Empty: this is no pod."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop, self._unsent, self._missing = loop, bytearray(), 0
+        self._descriptor: int | None = None
+        if self.path:
+            with suppress(OSError):  # Opened anew, so process 1 does not share these flags.
+                self._descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
+
+    def add(self, text: str) -> None:
+        """One or more lines without secrets, and without the last line end."""
+        if self._descriptor is None:
+            return
+        if len(self._unsent) >= UNSENT_MAX:
+            self._missing += text.count("\n") + 1
+        else:
+            self._unsent += f"{text}\n".encode()
+            self._send()
+
+    def flush(self) -> None:
+        """After the end of the command."""
+        if self._unsent:
+            self._loop.run_until(lambda: not self._unsent, LAST_S)
+
+    def _send(self) -> None:
+        assert self._descriptor is not None, "it has got lines"
+        try:
+            del self._unsent[: os.write(self._descriptor, self._unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._unsent.clear()
+        if self._missing and len(self._unsent) < UNSENT_MAX:
+            self._unsent += b"[keeper] %d lines are missing here\n" % self._missing
+            self._missing = 0
+        if self._unsent:
+            self._loop.watch(self._descriptor, self._send, select.POLLOUT)
+        else:
+            self._loop.forget(self._descriptor, select.POLLOUT)

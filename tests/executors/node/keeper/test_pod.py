@@ -1,0 +1,47 @@
+"""A pod's home and log, with a folder and a pipe in their places."""
+
+import os
+from types import SimpleNamespace
+
+from cluster_reconciler.executors.node.keeper import pod
+
+
+def test_a_new_home_keeps_what_the_old_one_has_and_takes_new_caches(tmp_path, monkeypatch):
+    old, new = tmp_path / "old", tmp_path / "new"
+    for name in (".local/package", ".cache/hub/model"):
+        (old / name).mkdir(parents=True)
+    monkeypatch.setattr(os, "environ", {"HOME": str(old), pod.VARIABLE: str(new)})
+    monkeypatch.setattr(os, "access", lambda *_: False)  # Root may write everywhere.
+    monkeypatch.setattr(pod, "TERMINATION_LOG", str(tmp_path / "no" / "file"))
+
+    pod.enter_pod()
+    (new / ".cache/torch").mkdir()
+
+    assert os.environ.keys() == {"HOME", "USER"} and os.environ["HOME"] == str(new)
+    assert (new / ".local/package").is_dir() and (new / ".cache/hub/model").is_dir()
+    assert os.listdir(old / ".cache") == ["hub"]
+
+
+def test_a_log_that_is_not_read_counts_the_lines_that_it_leaves_out(tmp_path, monkeypatch):
+    os.mkfifo(path := tmp_path / "log")
+    reader, due, data = os.open(path, os.O_RDONLY | os.O_NONBLOCK), {}, b""
+    loop = SimpleNamespace(
+        watch=lambda file, call, _: due.update({file: call}),
+        forget=lambda file, _: due.pop(file, None),
+    )
+    monkeypatch.setattr(pod.PodLog, "path", str(path))
+    monkeypatch.setattr(pod, "UNSENT_MAX", 10_000)
+    log = pod.PodLog(loop)
+
+    for _ in range(200):
+        log.add("x" * 999)
+    [(writer, send)] = due.items()
+    while due:
+        data += os.read(reader, 1 << 20)
+        send()
+    *lines, note = (data + os.read(reader, 1 << 20)).decode().splitlines()
+    os.close(reader)
+    os.close(writer)
+
+    assert {*lines} == {"x" * 999}
+    assert note == f"[keeper] {200 - len(lines)} lines are missing here"
