@@ -94,6 +94,7 @@ def view_of_run(
         ends_with_jobs=desired.ends_with_jobs,
         refusal=desired.provisioning.refusal,
         is_warm=may_stay and all(node.state == node.result for node in nodes if node.is_job),
+        results_wait=desired.file.where_results_wait() if desired.finishes_jobs else (),
     )
 
 

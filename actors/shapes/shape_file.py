@@ -28,8 +28,10 @@ from cluster_reconciler.actors.shapes.schema.group_spec import EMPTY, files_of, 
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget, targets_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
+from cluster_reconciler.executors.kinds import kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.redaction.handed_over import is_controller
+from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import (
     NEXT_GENERATION,
     ClusterShape,
@@ -61,6 +63,19 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     notify: tuple[NotifyTarget, ...] = ()
     finishes_jobs: bool = False
     """The file has `unattended = "finish"`.  The field `unattended` is then None."""
+
+    def where_results_wait(self) -> tuple[str, ...]:
+        """What "finish" means for the jobs that it leaves on a machine; see `Kind.results_wait`."""
+        groups: dict[str, list[str]] = {}
+        for group in self.shape.groups:
+            if (job := group.boot.lifecycle) and job.is_job and group.provider in self.providers:
+                where = kind_of(self.providers[group.provider].kind).results_wait(group)
+                groups.setdefault(where, []).append(group.group_id)
+        return tuple(
+            f"without a reconciler, the results and outputs of {some(names)} wait {where}"
+            for where, names in groups.items()
+            if where
+        )
 
     def make_providers(self) -> list["Provider"]:
         """New providers for `Cluster.start`, one for each that the file has or uses.
@@ -135,6 +150,8 @@ def load(
         if checked.file.controller and not is_controller():
             judge_on_laptop(document, starts=starts and not has_own_store)
         loaded = _loaded(document, checked, starts=starts) if not document.faults else None
+        for text in loaded.where_results_wait() if loaded and loaded.finishes_jobs else ():
+            document.notice(("unattended",), text)
         if starts and loaded is not None:
             from cluster_reconciler.executors.providers import started_files  # noqa: PLC0415  # slow
 

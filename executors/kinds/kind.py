@@ -156,6 +156,11 @@ class Kind(ABC):
     ) -> None:
         """Check how the keys of one group go together.  `Group(...)` asks this too."""
 
+    def results_wait(self, group: RunNodeGroupSpec) -> str:
+        """Where and for how long the results of this group of jobs wait if they finish alone.
+        Empty if that costs and risks nothing, or if a quote tells it."""
+        return ""
+
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
         """Whether some nodes of the group must use the ports of the same host."""
         return False

@@ -162,6 +162,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     yield printable(
         f"file {run.file or _PROGRAM}, pid {run.pid or 'none'}, unattended {_unattended(run)}"
     )
+    yield from () if status.finished else map(printable, status.results_wait)
     yield from (printable(f"differs from the file: {text}") for text in status.differences)
     if old := [
         node.node for node in status.nodes if node.has_old_code and node.result != "succeeded"

@@ -305,6 +305,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     had begun.  `up --failed` goes on from them if their rows come back."""
     is_warm: bool = False
     """Its jobs have ended, and it lasts only for an `idle_timeout`.  An `up` runs them again."""
+    results_wait: tuple[str, ...] = ()
+    """With `unattended = "finish"`: where jobs leave their results, and for how long."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):

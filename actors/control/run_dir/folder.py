@@ -452,6 +452,7 @@ class RunFolder:
             groups=tuple(replace(group, running=0) for group in last.groups),
             nodes=nodes,
             differences=last.differences,
+            results_wait=last.results_wait,
             is_warm=last.is_warm and all(node.result for node in nodes if node.is_job),
         )
 

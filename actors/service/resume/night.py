@@ -29,8 +29,9 @@ def cost_of_a_night(loaded: LoadedShape, record: Record) -> str:
     if record.finishes_jobs:
         pods = {name: time for name, time in pods.items() if name not in jobs}
         jobs = []
-    if not (jobs or pods):
-        return ""
+    if not (jobs or pods):  # The key in the file has a notice of its own.
+        is_option = record.finishes_jobs and not loaded.finishes_jobs
+        return "; ".join(loaded.where_results_wait()) if is_option else ""
     text = (
         f"if {own_machine()}, which runs the reconciler, is off, asleep or offline, the commands "
         f"of {some([*dict.fromkeys([*jobs, *pods])])} are stopped after {format_duration(period)}"
