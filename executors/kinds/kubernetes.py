@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Annotated
 
+from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.kinds import login
 from cluster_reconciler.executors.kinds.key import (
     Findings,
@@ -20,6 +21,7 @@ from cluster_reconciler.executors.kinds.kind import Request, Values
 from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.uncoded import split_advice
 
 _PLACE = ("kubeconfig", "context", "namespace", "server")
@@ -74,6 +76,14 @@ class GroupKeys(login.SchedulerKeys, total=False):
         str | None,
         Key('The image, such as "python:3.12".', to="shape.image", expected=_expected_image),
     ]
+    disk: Annotated[
+        int | None,
+        Key(
+            "The size of each pod's disk, in GB.  Default: what the namespace allows.",
+            bounds=(1, 100_000),
+            to="shape.disk_gb",
+        ),
+    ]
     pod_template: Annotated[
         PathText | None,
         Key(
@@ -124,6 +134,10 @@ class _Settings:
         timedelta | None,
         Key("How long a pod that has a host may take to start.  Default: 1h.", expected=above_zero),
     ]
+    wrap_in_job: Annotated[
+        bool | None,
+        Key("Have a Job make each pod, where pods need an owner.  Default: false."),
+    ]
 
 
 class _Kubernetes(login.SchedulerKind):
@@ -137,6 +151,18 @@ class _Kubernetes(login.SchedulerKind):
         from cluster_reconciler.executors.providers.kubernetes import KubernetesProvider
 
         return KubernetesProvider(**{**request.settings, **login.provider_arguments(request)})
+
+    def results_wait(self, group: RunNodeGroupSpec) -> str:
+        template, limit = group.shape.options.get("pod_template", ""), "without a time limit"
+        with suppress(ValueError, LookupError, TypeError, OverflowError):
+            deadline = timedelta(seconds=json.loads(template)["spec"]["activeDeadlineSeconds"])
+            limit = (
+                f"at most {format_duration(deadline)} from a pod's start (activeDeadlineSeconds)"
+            )
+        return (
+            f"in their pods until they are fetched, {limit}; a pod keeps its GPUs meanwhile, and "
+            "loses its files if it is evicted"
+        )
 
 
 KIND = _Kubernetes()

@@ -27,10 +27,10 @@ LEAST_VERSION = "1.31"
 
 _REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 _NOISE = re.compile(r"(?m)^([EWI]\d{4} [\d:.]+ |Warning: ).*\n?")
-_START = re.compile(r"(?m)^(?=Error from server|error: |The Pod |Unable to connect)")
+_START = re.compile(r"(?m)^(?=Error from server|error: |The (?:Pod|Job) |Unable to connect)")
 _PREFIX = re.compile(
     r'^(Error from server( \((?P<reason>\w+)\))?|error): (error when creating "STDIN": )?'
-    r'(pods "[^"]*" is forbidden: )?'
+    r'((pods|jobs\.batch) "[^"]*" is forbidden: )?'
 )
 _NO_LOGIN = re.compile(r"must be logged in|\(Unauthorized\)|provide credentials|Please enter User")
 _NOT_SENT = re.compile(r"connection refused|was refused|no such host|x509: |failed to verify cert")
@@ -46,10 +46,13 @@ _UNITS = {
 }
 _ADVICE = {
     r"violates PodSecurity": "set these fields in `pod_template`",
-    r"failed quota: .* must specify": "set `cpus` and `memory`, or resources in `pod_template`",
+    r"failed quota: .* must specify": "set `cpus`, `memory` or `disk`, or edit `pod_template`",
     r"cannot \w+ resource": ROLE,
+    r"(?i)denied.*\b(owner ?references?|(no|an) owner|(naked|bare|standalone) pods?)\b": (
+        "if pods need an owner, set wrap_in_job = true in the provider's table"
+    ),
     r'namespaces "[^"]*" not found|being terminated': "check `namespace`",
-    r"is invalid|strict decoding|cannot be handled as a Pod": "correct the group or `pod_template`",
+    r"is invalid|strict decoding|cannot be handled as a": "correct the group or `pod_template`",
     r"denied the request|denied request|usage per (Container|Pod)": "change the pod to fit",
     r"no PriorityClass|RuntimeClass .* not found": "correct `pod_template`",
     r'serviceaccount "(?!default")[^"]*" not found': "correct `pod_template`",
@@ -76,6 +79,8 @@ class Kubectl:
         self.words = target.kubectl()
         """How the latest call began."""
         self.pods = f"/api/v1/namespaces/{target.namespace}/pods"
+        self.events = f"/api/v1/namespaces/{target.namespace}/events"
+        self.jobs = f"/apis/batch/v1/namespaces/{target.namespace}/jobs"
         self._away_at = -math.inf
 
     def ask(self, verb: str, path: str, body: Json | None = None) -> Json:
@@ -87,6 +92,15 @@ class Kubectl:
         except (TypeError, ValueError):
             cause = f"the server of context {self.target.context} does not answer like Kubernetes"
             raise ProviderError(cause, Disposition.AMBIGUOUS, advice="check it") from None
+
+    def create_one(self, manifest: Json, *options: str) -> Json:
+        """A pod or a Job, as the server has completed it.  An unknown field is an error."""
+        path = self.jobs if manifest["kind"] == "Job" else self.pods
+        return self.ask("create", f"{path}?{'&'.join([*options, STRICT])}", manifest)
+
+    def refusal(self, text: str) -> ProviderError:
+        """What it means that the server has answered a controller with this text."""
+        return self._meaning(f"Error from server (Forbidden): {text}")
 
     def _raw(self, path: str) -> list[str]:
         """Before 1.34, `--raw` drops the path of a server such as https://host/k8s/clusters/c-1,
@@ -113,7 +127,7 @@ class Kubectl:
 
         def result(name: str) -> str | ProviderError | None:
             own = [error for error in errors if f'"{name}"' in error]
-            if not own and not any(error.startswith(("Error from", "The Pod")) for error in errors):
+            if not own and not any(error.startswith(("Error from", "The ")) for error in errors):
                 # The connection may have failed between two pods.
                 return ProviderError(str(self._meaning(errors[-1])), Disposition.AMBIGUOUS)
             return self._meaning(own[0]) if own else None
@@ -125,6 +139,7 @@ class Kubectl:
         verb, _, path = right.partition(" ")
         resource, _, part = path.partition("/")
         wanted = {"verb": verb, "resource": resource, "subresource": part}
+        wanted["group"] = "batch" if resource == "jobs" else ""
         spec = {"resourceAttributes": {"namespace": self.target.namespace, **wanted}}
         review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
         return bool(self.ask("create", _REVIEWS, {**review, "spec": spec})["status"]["allowed"])
@@ -181,7 +196,7 @@ def _errors(done: Finished) -> list[str]:
 
 
 class Creator:
-    """Creates pods for any thread.  Those that are ordered together share one call."""
+    """Creates pods or Jobs for any thread.  Those that are ordered together share one call."""
 
     def __init__(self, kubectl: Kubectl) -> None:
         self._kubectl, self._lock = kubectl, threading.Lock()
@@ -225,5 +240,4 @@ class Creator:
                     answer.set_exception(error)
 
     def _alone(self, pod: Json) -> str:
-        made = self._kubectl.ask("create", f"{self._kubectl.pods}?{STRICT}", pod)
-        return str(made["metadata"]["uid"])
+        return str(self._kubectl.create_one(pod)["metadata"]["uid"])

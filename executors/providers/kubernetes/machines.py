@@ -1,4 +1,4 @@
-"""Kubernetes as a `Machines`, and its provider.  Each node has a bare pod, whose name is its id."""
+"""Kubernetes as a `Machines`, and its provider.  A machine is a pod or a Job, known by its name."""
 
 import os
 import re
@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -16,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.machines import Address, Machine, Pace, Throttled, Traits
 from cluster_reconciler.executors.node.loop import FOREVER
 from cluster_reconciler.executors.provider import ProviderError
@@ -23,28 +23,33 @@ from cluster_reconciler.executors.providers.common.first_process import (
     first_command,
     unused_timeout,
 )
-from cluster_reconciler.executors.providers.common.node_spec import time_to_finish
+from cluster_reconciler.executors.providers.common.node_spec import is_job, time_to_finish
 from cluster_reconciler.executors.providers.kubernetes import states
+from cluster_reconciler.executors.providers.kubernetes.jobs import Jobs, wrapped
 from cluster_reconciler.executors.providers.kubernetes.kubeconfig import Target, find
 from cluster_reconciler.executors.providers.kubernetes.kubectl import (
     REQUEST_S,
     ROLE,
-    STRICT,
     Creator,
     Kubectl,
     Refused,
 )
 from cluster_reconciler.executors.providers.kubernetes.manifest import (
+    DISK,
+    POD_GROUP,
     PRODUCT,
+    RETRIABLE,
     VOLUME,
     PodOptions,
     Products,
+    is_in_group,
     keep_off,
     labels_of,
     manifest_of,
+    protect,
 )
 from cluster_reconciler.executors.providers.kubernetes.states import START_S, Starts
-from cluster_reconciler.executors.providers.kubernetes.template import Json
+from cluster_reconciler.executors.providers.kubernetes.template import CONTAINER, Json
 from cluster_reconciler.executors.providers.remote.agent.runner import LOST_AFTER
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.renting import Finding, failed_check
@@ -58,15 +63,18 @@ NOTICE_S = 30.0
 """A keeper notices within this time that nobody is there."""
 OVERDUE_S = 20.0
 """A kubelet that works has removed a pod so long after its grace period."""
+EVICTION_S = 3.0
+"""A kubelet tells of its own eviction only after its KILL, which comes 2 s after TERM."""
 ALONE = "cluster-reconciler/seconds-alone"
 """An annotation, for a later process with a shorter `unattended`."""
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 _RIGHTS = ("create pods", "get pods", "list pods", "delete pods", "create pods/exec")
+_JOB_RIGHTS = ("create jobs", "get jobs", "list jobs", "delete jobs", *_RIGHTS[1:])
 
 
 class _Known(Struct):
-    """A pod that we have made or seen.  Its name may recur, but its uid does not."""
+    """A pod or Job that we have made or seen.  Its name may recur, but its uid does not."""
 
     uid: str
     machine: Machine
@@ -74,6 +82,11 @@ class _Known(Struct):
     deleted_at: float | None = None
     """When the server first accepted our request to delete it."""
     has_labels: bool = True
+    is_job: bool = False
+    pod: tuple[str, str] | None = None
+    """The name and the uid of its pod, as last listed."""
+    first_pod: str = ""
+    """See `Jobs.first_pod`."""
 
 
 class KubernetesMachines:
@@ -92,9 +105,11 @@ class KubernetesMachines:
         start_timeout: float,
         boot_of: Callable[[Mapping[str, str]], BootSpec | None],
         is_unused: Callable[[Mapping[str, str]], bool],
+        wraps: bool = False,
+        file_of: Callable[[Mapping[str, str], str], Path | None] = lambda _tags, _name: None,
     ) -> None:
-        """`alone`: the seconds for which nodes go on without a reconciler.  The two functions get
-        the tags of a pod; it is unused if no command can have started there.  Raises ProviderError.
+        """`alone`: the seconds for which nodes go on without a reconciler.  The functions get the
+        tags of a pod; it is unused if no command can have started there.  Raises ProviderError.
         """
         self.traits = Traits(
             Pace(list=poll_interval),
@@ -102,14 +117,14 @@ class KubernetesMachines:
             lists_ends=True,
             is_free=True,
             noun="pod",
+            cause_delay=EVICTION_S,
         )
         self._python, self._alone, self._boot_of = python, alone, boot_of
         self.finishes_jobs: Callable[[], bool] = bool
         self._is_unused, self._kubectl = is_unused, Kubectl(target)
         self._creator = Creator(self._kubectl)
-        self._starts = Starts(
-            self._kubectl, start_timeout, partial(self._delete, gracePeriodSeconds=1)
-        )
+        self._wraps, self._jobs = wraps, Jobs(self._kubectl, file_of)
+        self._starts = Starts(self._kubectl, start_timeout, self._give_up)
         self._known: dict[str, _Known] = {}
         self._has_seen_all = False
         self._lock = threading.Lock()
@@ -123,21 +138,25 @@ class KubernetesMachines:
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
         """See `Avoids`.  The name makes a repeated order harmless."""
-        keep_off(pod := self._manifest(name, tags, shape), hosts)
+        manifest = self._manifest(name, tags, shape, hosts)
         try:
-            uid = self._creator.create(pod, PodOptions.of(shape.options).pod_template)
+            uid = self._creator.create(manifest, PodOptions.of(shape.options).pod_template)
         except Refused as refusal:
-            if refusal.reason != "AlreadyExists" or (found := self._get(name)) is None:
+            if refusal.reason != "AlreadyExists" or (earlier := self._look_up(name)) is None:
                 raise
-            earlier, uid = self._machine(found), found["metadata"]["uid"]
-            if not earlier.alive or earlier.tags != tags:
-                reason = f"an earlier pod still has the name {name}"
+            if not earlier.machine.alive or earlier.machine.tags != tags:
+                reason = f"an earlier {manifest['kind'].lower()} still has the name {name}"
                 raise ProviderError(reason, Disposition.ATTEMPT_ENDING) from None
+            return name
+        made = _Known(uid, Machine(name, name, tags), monotonic(), is_job=self._wraps)
+        made.pod = None if self._wraps else (name, uid)
         with self._lock:
-            self._known[name] = _Known(uid, Machine(name, name, tags), monotonic())
+            self._known[name] = made
         return name
 
-    def _manifest(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> Json:
+    def _manifest(
+        self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
+    ) -> Json:
         if not shape.image:
             raise ProviderError("its group has no image", needs_user=True, advice="set `image`")
         timeout = unused_timeout(self._alone, self.traits.pace.list)
@@ -156,25 +175,35 @@ class KubernetesMachines:
             grace = max(grace, round(boot.stop_time.total_seconds()) + after)
         pod["spec"].setdefault("terminationGracePeriodSeconds", grace)
         pod["metadata"]["annotations"][ALONE] = str(round(self._alone_of(tags)))
-        return pod
+        keep_off(pod, hosts)
+        if is_job(boot):
+            protect(pod, has_owner=self._wraps)
+        return wrapped(pod) if self._wraps else pod
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """Kubernetes forgets a deleted pod at once.  Here it stays, with the last cause that was
         seen, until it is destroyed."""
         began, pods = monotonic(), self._pods(tags)
-        listed = {
-            pod["metadata"]["name"]: self._starts.judged(pod, self._machine(pod)) for pod in pods
+        jobs = {job["metadata"]["uid"]: job for job in self._jobs_with(tags)}
+        owners: dict[tuple[str, str], Sequence[Json]] = {
+            (job["metadata"]["name"], uid): () for uid, job in jobs.items()
         }
+        for pod in sorted(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", "")):
+            owners[states.owner_of(pod)] = *owners.get(states.owner_of(pod), ()), pod
+        listed = {}
+        for (name, uid), its_pods in owners.items():
+            with self._lock:
+                known = self._known.get(name)
+                if known is None or known.uid != uid:
+                    is_news = known is None or (known.since < began and name not in listed)
+                    its_tags = states.tags_of(its_pods[0] if its_pods else jobs[uid])
+                    known = _Known(uid, Machine(name, name, its_tags), monotonic())
+                    if not is_news:  # The name has passed to another.
+                        continue
+                    self._known[name] = known
+            listed[name] = self._take(known, jobs.get(uid), its_pods)
         gone = []
         with self._lock:
-            for pod in pods:
-                name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
-                known = self._known.get(name)
-                if known is not None and known.uid == uid:
-                    known.machine = listed[name]
-                elif known is None or known.since < began:
-                    self._known[name] = _Known(uid, listed[name], monotonic())
-                self._known[name].has_labels = _has_labels(pod, tags)
             for name, known in [*self._known.items()]:
                 is_due = known.since < began and tags.items() <= known.machine.tags.items()
                 if is_due and name not in listed:
@@ -182,10 +211,51 @@ class KubernetesMachines:
                         listed[name] = known.machine = states.vanished(known.machine)
                     else:
                         del self._known[name]
-                    gone.append(known.uid)
-        for uid in gone:
-            self._starts.forget(uid)
+                    gone.append(known)
+        for known in gone:
+            self._forget(known)
         return [one for one in listed.values() if tags.items() <= one.tags.items()]
+
+    def _take(self, known: _Known, job: Json | None, pods: Sequence[Json]) -> Machine:
+        """What a listing says of one machine.  The oldest of its pods comes first."""
+        last, by_uid = known.machine, {pod["metadata"]["uid"]: pod for pod in pods}
+        known.is_job, oldest = known.uid not in by_uid, next(iter(by_uid), "")
+        if not known.first_pod:
+            first = self._jobs.first_pod(last.tags, known.uid, oldest) if known.is_job else oldest
+            known.first_pod = first
+        if known.first_pod and not pods and last.alive:  # A later listing may have found that pod.
+            again = (pod for pod in self._pods(last.tags) if states.owner_of(pod)[1] == known.uid)
+            by_uid = {pod["metadata"]["uid"]: pod for pod in again}
+        pod = by_uid.get(known.first_pod) or by_uid.get(oldest)
+        known.pod = (pod["metadata"]["name"], pod["metadata"]["uid"]) if pod else None
+        known.has_labels = pod is None or _has_labels(pod, last.tags)
+        if pod is not None and known.first_pod in by_uid:
+            machine = self._starts.judged(pod, self._machine(pod))
+        elif job is not None and not known.first_pod:
+            machine = self._jobs.without_pod(job)
+        else:
+            machine = states.vanished(last)
+        if job is not None and job["spec"].get("suspend") and not machine.alive:
+            machine = replace(machine, cause="its Job was suspended, as when a queue preempts it")
+        if known.is_job:
+            is_over = job is None and all(map(states.is_only_held, pods))
+            machine = replace(machine, is_over=is_over)
+        known.machine = machine
+        return machine
+
+    def _forget(self, known: _Known) -> None:
+        self._starts.forget(known.first_pod)
+        if known.is_job:
+            self._jobs.forget(known.machine.tags, known.uid)
+
+    def _jobs_with(self, tags: Mapping[str, str]) -> Sequence[Json]:
+        """An earlier process may have had another `wrap_in_job`."""
+        if not (self._wraps or any(one.is_job for one in self._known.copy().values())):
+            return ()
+        jobs: Sequence[Json] = self._kubectl.ask("get", _selected(self._kubectl.jobs, tags))[
+            "items"
+        ]
+        return jobs
 
     def _pods(self, tags: Mapping[str, str]) -> Sequence[Json]:
         """Somebody may have removed a pod's labels.  So the whole namespace is listed the first
@@ -193,11 +263,10 @@ class KubernetesMachines:
         with self._lock:
             known = [k for k in self._known.values() if tags.items() <= k.machine.tags.items()]
         if self._has_seen_all and all(one.has_labels or one.machine.is_over for one in known):
-            selector = quote(",".join(f"{key}={value}" for key, value in labels_of(tags).items()))
-            path = f"{self._kubectl.pods}?labelSelector={selector}"
+            path = _selected(self._kubectl.pods, tags)
             pods: Sequence[Json] = self._kubectl.ask("get", path)["items"]
-            alive = {one.uid for one in known if one.machine.alive and one.deleted_at is None}
-            if alive <= {pod["metadata"]["uid"] for pod in pods}:
+            alive = [one for one in known if one.machine.alive and one.deleted_at is None]
+            if {one.pod[1] for one in alive if one.pod} <= {p["metadata"]["uid"] for p in pods}:
                 return pods
         pods = self._kubectl.ask("get", self._kubectl.pods)["items"]
         self._has_seen_all = True
@@ -209,38 +278,58 @@ class KubernetesMachines:
         ]
 
     def _tags(self, pod: Json) -> Mapping[str, str]:
-        known = self._known.get(pod["metadata"]["name"])
-        is_known = known is not None and known.uid == pod["metadata"]["uid"]
-        return known.machine.tags if known and is_known else states.tags_of(pod)
+        name, uid = states.owner_of(pod)
+        known = self._known.get(name)
+        return known.machine.tags if known and known.uid == uid else states.tags_of(pod)
 
     def _is_original(self, pod: Json) -> bool:
         """A copy, as by `kubectl debug`, has our annotation too, and the key of another name."""
-        key = first_command(self._python, pod["metadata"]["name"], 0)[-2]
+        key = first_command(self._python, states.owner_of(pod)[0], 0)[-2]
         return any(key in one.get("command", ()) for one in pod["spec"]["containers"])
 
     def address(self, machine: str) -> Address | None:
         """`MachinesProvider` takes it from the listing instead."""
-        return self._machine(pod).address if (pod := self._get(machine)) else None
+        return known.machine.address if (known := self._look_up(machine)) else None
+
+    def _look_up(self, name: str) -> _Known | None:
+        """None: nothing of ours has this name."""
+        found = self._get(self._kubectl.jobs, name) if self._wraps else None
+        if tags := states.tags_of(found or self._get(self._kubectl.pods, name) or {}):
+            self.list(tags)
+        return self._known.get(name) if tags else None
 
     def destroy(self, machine: str) -> bool:
-        """Only the pod that was seen under this name is deleted, however late the request is."""
-        if (known := self._known.get(machine)) is None:
-            if (pod := self._get(machine)) is None or not states.tags_of(pod):
-                return True
-            known = _Known(pod["metadata"]["uid"], self._machine(pod), monotonic())
-            with self._lock:
-                self._known[machine] = known
+        """Only what was seen under this name is deleted, however late the request is."""
+        if (known := self._known.get(machine) or self._look_up(machine)) is None:
+            return True
         # Process 1 does not get a TERM that comes while it is still loading.
         soon = {"gracePeriodSeconds": 1} if self._is_unused(known.machine.tags) else {}
-        if (pod := self._delete(machine, known.uid, **soon)) is None:
+        had_job, pod = self._remove(known, **soon)
+        if not had_job and (pod is None or states.is_only_held(pod)):
             with self._lock:
                 self._known.pop(machine, None)
-            self._starts.forget(known.uid)
+            self._forget(known)
             return True
+        if pod is not None and known.deleted_at is None:
+            _warn_of_quota(pod["metadata"])
         known.deleted_at = known.deleted_at or monotonic()
-        if monotonic() > known.deleted_at + OVERDUE_S:
+        if pod is not None and monotonic() > known.deleted_at + OVERDUE_S:
             self._force_if_due(pod)
         return False
+
+    def _remove(self, known: _Known, **options: int) -> tuple[bool, Json | None]:
+        """Whether it had a Job, and its pod as that is then.  The Job goes first, or it would
+        replace the pod.  The server deletes any other pod of it."""
+        path, job = f"{self._kubectl.jobs}/{known.machine.id}", None
+        if known.is_job:
+            job = self._delete(path, known.uid, propagationPolicy="Background")
+        if (pod := known.pod) is None:
+            return job is not None, None
+        return job is not None, self._delete(f"{self._kubectl.pods}/{pod[0]}", pod[1], **options)
+
+    def _give_up(self, name: str) -> None:
+        if known := self._known.get(name):
+            self._remove(known, gracePeriodSeconds=1)
 
     def _alone_of(self, tags: Mapping[str, str]) -> float:
         """For how long the command of this pod goes on without a reconciler."""
@@ -256,9 +345,6 @@ class KubernetesMachines:
         overdue, name = states.seconds_since(due), metadata["name"]
         if overdue < OVERDUE_S:
             return
-        if finalizers := metadata.get("finalizers"):
-            cause = f"pod {name} is held by the finalizer {', '.join(finalizers)}"
-            raise ProviderError(cause, advice="ask whoever runs the cluster")
         alone = self._alone_of(self._machine(pod).tags)
         with suppress(KeyError, ValueError):
             alone = max(alone, int(metadata["annotations"][ALONE]))
@@ -271,23 +357,22 @@ class KubernetesMachines:
                 "if that host is off, run "
                 f"`kubectl delete pod {name} -n {metadata['namespace']} --force`"
             )
-        self._delete(name, metadata["uid"], gracePeriodSeconds=0)
+        self._delete(f"{self._kubectl.pods}/{name}", metadata["uid"], gracePeriodSeconds=0)
 
-    def _delete(self, name: str, uid: str, **options: int) -> Json | None:
-        """The pod as it is then.  None: it was gone."""
+    def _delete(self, path: str, uid: str, **options: int | str) -> Json | None:
+        """The server's answer.  None: it was gone."""
         body = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": uid}}
         try:
-            return self._kubectl.ask("delete", f"{self._kubectl.pods}/{name}", body | options)
+            return self._kubectl.ask("delete", path, body | options)
         except Refused as refusal:
             is_replaced = refusal.reason == "Conflict" and uid in str(refusal)
             if refusal.reason == "NotFound" or is_replaced:
                 return None
             raise
 
-    def _get(self, name: str) -> Json | None:
+    def _get(self, path: str, name: str) -> Json | None:
         try:
-            path = f"{self._kubectl.pods}/{name}"
-            return self._kubectl.ask("get", path) if _NAME.fullmatch(name) else None
+            return self._kubectl.ask("get", f"{path}/{name}") if _NAME.fullmatch(name) else None
         except Refused as refusal:
             if refusal.reason == "NotFound":
                 return None
@@ -300,8 +385,9 @@ class KubernetesMachines:
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """See `Diagnoses`.  Later checks are left out if they could only repeat an error."""
         _, context, namespace, _ = self._kubectl.target
+        rights = _JOB_RIGHTS if self._wraps else _RIGHTS
         try:
-            lacking = [right for right in _RIGHTS if not self._kubectl.may(right)]
+            lacking = [right for right in rights if not self._kubectl.may(right)]
         except ProviderError as error:
             return [failed_check("cluster", error, "correct that")]
         where = f"context {context}" if context else "the cluster of this pod"
@@ -310,7 +396,7 @@ class KubernetesMachines:
         if lacking:
             text = f"you may not {', '.join(lacking)} in namespace {namespace}"
             return [*findings, Finding("rights", "error", text, f"check `namespace`, or {ROLE}")]
-        findings.append(Finding("rights", "ok", f"you may {', '.join(_RIGHTS)}"))
+        findings.append(Finding("rights", "ok", f"you may {', '.join(rights)}"))
         with suppress(ProviderError):
             if not self._kubectl.may("list events"):
                 text = "you may not list events, so a pod that lacks a volume waits without a cause"
@@ -322,9 +408,16 @@ class KubernetesMachines:
     def _about_group(self, group: RunNodeGroupSpec) -> Iterator[Finding]:
         topic = f"pods of {group.group_id}"
         try:
-            pod = self._manifest(f"cr-doctor-{os.urandom(6).hex()}", {}, group.shape)
-            self._kubectl.ask("create", f"{self._kubectl.pods}?dryRun=All&{STRICT}", pod)
-            yield Finding(topic, "ok", "the server accepts one in a dry run, which pulls no image")
+            manifest = self._manifest(f"cr-doctor-{os.urandom(6).hex()}", {}, group.shape, ())
+            made = self._kubectl.create_one(manifest, "dryRun=All")
+            if self._wraps:
+                yield Finding(topic, "ok", "the server accepts a Job in a dry run, but sees no pod")
+            else:
+                text = "the server accepts one in a dry run, which pulls no image"
+                yield Finding(topic, "ok", text)
+                if (limit := _disk_limit(made)) and not _disk_limit(manifest):
+                    text = f"the namespace evicts a pod with more than {limit} of files"
+                    yield Finding(f"disk of {group.group_id}", "warning", text, "set `disk`")
         except Throttled as refusal:
             yield Finding(topic, "warning", str(refusal), "its nodes wait until there is room")
         except ProviderError as error:
@@ -344,6 +437,28 @@ class KubernetesMachines:
                 yield Finding(topic, "warning", text, advice)
 
 
+def _disk_limit(pod: Json) -> str:
+    own = next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
+    return str(own["resources"].get("limits", {}).get(DISK, ""))
+
+
+def _warn_of_quota(metadata: Json) -> None:
+    """For a pod of an earlier release, or whose template wants it so."""
+    if is_in_group(metadata) and metadata.get("annotations", {}).get(RETRIABLE) != "false":
+        group = {**metadata.get("labels", {}), **metadata.get("annotations", {})}[POD_GROUP]
+        logger.warning(
+            "Kueue may keep the quota of pod group {0}; once it has ended, run "
+            "`kubectl delete workload {0} -n {1}`",
+            group,
+            metadata["namespace"],
+        )
+
+
+def _selected(path: str, tags: Mapping[str, str]) -> str:
+    selector = ",".join(f"{key}={value}" for key, value in labels_of(tags).items())
+    return f"{path}?labelSelector={quote(selector)}"
+
+
 def _has_labels(pod: Json, tags: Mapping[str, str]) -> bool:
     return labels_of(tags).items() <= dict(pod["metadata"].get("labels", {})).items()
 
@@ -360,6 +475,7 @@ class KubernetesProvider(MachinesProvider):
         server: str | None = None,
         poll_interval: timedelta | float = 0,
         start_timeout: timedelta | float = START_S,
+        wrap_in_job: bool = False,
         python: str = "python3",
         state_dir: str = f"{VOLUME}/state",
         lost_after: timedelta | float = LOST_AFTER,
@@ -381,6 +497,8 @@ class KubernetesProvider(MachinesProvider):
             start_timeout=start.total_seconds(),
             boot_of=self._boot_of,
             is_unused=self._is_unused,
+            wraps=wrap_in_job,
+            file_of=self._file_of,
         )
         super().__init__(
             self.machines,
@@ -396,6 +514,10 @@ class KubernetesProvider(MachinesProvider):
         identity = self._ownership.identity(tags)
         spec = self._leases.records.of(identity).spec if identity else None
         return spec.boot if spec else None
+
+    def _file_of(self, tags: Mapping[str, str], name: str) -> Path | None:
+        identity = self._ownership.identity(tags)
+        return self._ownership.file_of_run(identity.run_id, name) if identity else None
 
     def _is_unused(self, tags: Mapping[str, str]) -> bool:
         identity = self._ownership.identity(tags)

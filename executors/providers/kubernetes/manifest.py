@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 
+from cluster_reconciler.executors.node.keeper.pod import VARIABLE
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.resources import ResourceOptions, Resources
 from cluster_reconciler.executors.providers.gpus.key import is_model
@@ -64,7 +65,8 @@ _KNOWN = {
 _FACTS = ("product", "memory")
 _PARTS = re.compile(r"(?i)\b(mig|shared)\b")
 """Marks a node that hands out parts of its devices.  It fits only if that is asked for."""
-GPU = "nvidia.com/gpu"
+GPU, DISK = "nvidia.com/gpu", "ephemeral-storage"
+POD_GROUP, RETRIABLE = "kueue.x-k8s.io/pod-group-name", "kueue.x-k8s.io/retriable-in-group"
 TAGS = "cluster-reconciler/tags"
 """An annotation.  Labels cannot hold every tag."""
 VOLUME = "/cluster-reconciler"
@@ -161,9 +163,11 @@ def manifest_of(
         spec.setdefault("automountServiceAccountToken", False)
     own["image"] = shape.image
     own["command"] = [word.replace("$", "$$") for word in command]  # $(NAME) would be expanded.
+    own["env"] = [*own.get("env", ()), {"name": VARIABLE, "value": f"{VOLUME}/home"}]
+    own.pop("terminationMessagePath", None)  # The first process leaves a job's result there.
     for container in (own, *spec["initContainers"]):
         container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
-    _add_resources(spec, own, options.resources)
+    _add_resources(spec, own, options.resources, shape.disk_gb)
     _add_volumes(spec, own)
     if products:
         _require(
@@ -174,14 +178,30 @@ def manifest_of(
         "labels": metadata.get("labels", {}) | labels_of(tags),
         "annotations": metadata.get("annotations", {}) | {TAGS: json.dumps(dict(tags))},
     }
+    if is_in_group(metadata):  # Else Kueue keeps the group's quota for successors that never come.
+        metadata["annotations"].setdefault(RETRIABLE, "false")
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def _add_resources(spec: Json, container: Json, wanted: Resources) -> None:
+def is_in_group(metadata: Json) -> bool:
+    """Whether the pod belongs to a pod group of Kueue."""
+    return POD_GROUP in {*metadata.get("labels", ()), *metadata.get("annotations", ())}
+
+
+def protect(pod: Json, *, has_owner: bool) -> None:
+    """Ask autoscalers not to evict it.  The Cluster Autoscaler spares a bare pod by itself."""
+    annotations = pod["metadata"]["annotations"]
+    annotations.setdefault("karpenter.sh/do-not-disrupt", "true")
+    if has_owner:
+        annotations.setdefault("cluster-autoscaler.kubernetes.io/safe-to-evict", "false")
+
+
+def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: int) -> None:
     amounts = {
         "cpu": wanted.cpus and f"{round(wanted.cpus * 1000)}m",
         "memory": wanted.memory_bytes and f"{-(-wanted.memory_bytes // 1024)}Ki",
         GPU: wanted.gpus and str(wanted.gpus),
+        DISK: disk_gb and f"{disk_gb}Gi",
     }
     resources = container.setdefault("resources", {})
     for side in ("requests", "limits"):

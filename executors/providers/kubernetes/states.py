@@ -35,7 +35,15 @@ _DISRUPTIONS = {
     "EvictionByEvictionAPI": "its pod was evicted from {}, as by `kubectl drain`",
     "DeletionByTaintManager": "its pod was evicted from {}, which is unreachable or has a taint",
     "DeletionByPodGC": "its pod was evicted, because {} has left the cluster",
+    "DeletionByDeviceTaintManager": "its pod was evicted from {}: one of its devices has a taint",
 }
+_SHORTAGES = {
+    "ephemeral local storage|local ephemeral storage": "raise `disk`",
+    "low on resource: ephemeral-storage": "raise `disk`, which reserves the room",
+    "low on resource: memory": "raise `memory`, which reserves it",
+    "Usage of EmptyDir volume": "raise its sizeLimit in `pod_template`",
+}
+"""A kubelet gives all its evictions the same reason, so only their messages differ."""
 _PULLS = {"ErrImagePull", "ImagePullBackOff"}
 _NO_IMAGE = re.compile(r"(?i): not found|manifest unknown|access denied|40[13] (unauth|forbid)")
 _WRONG = {
@@ -57,8 +65,8 @@ AGAIN = "then `restart` the node, or `apply` a new template"
 
 def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     """`kubectl`: the words that reach its namespace."""
-    name, status = pod["metadata"]["name"], pod.get("status", {})
-    machine, own = Machine(name, name, tags_of(pod)), _own_status(pod)
+    name, status, (key, _) = pod["metadata"]["name"], pod.get("status", {}), owner_of(pod)
+    machine, own = Machine(key, key, tags_of(pod)), _own_status(pod)
     if (ended := _ended(machine, pod, _last_end(own))) is not None:
         if ended.never_starts or not _comes_back(pod):
             return ended
@@ -67,11 +75,26 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     elif "running" not in own.get("state", {}) or not status.get("podIP"):
         return _waiting(machine, pod)
     words = (*kubectl, "exec", "--stdin", f"--container={CONTAINER}", name, "--")
-    words += handover_words(python, name)
+    words += handover_words(python, key)
     address = CommandAddress(words, status["podIP"], f"pod {name}", is_relayed=True)
     if seconds := pod["spec"].get("activeDeadlineSeconds"):
         machine = replace(machine, time_left=seconds - seconds_since(status["startTime"]))
     return replace(machine, address=address, host=pod["spec"].get("nodeName", ""))
+
+
+def owner_of(pod: Json) -> tuple[str, str]:
+    """The name and the uid of its machine: those of its Job, or else its own."""
+    metadata = pod["metadata"]
+    jobs = (one for one in metadata.get("ownerReferences", ()) if one["kind"] == "Job")
+    owner = next((one for one in jobs if one.get("controller")), metadata)
+    return owner["name"], owner["uid"]
+
+
+def is_only_held(pod: Json) -> bool:
+    """Whether only a finalizer keeps it listed.  The server sets the period to 0 once the kubelet
+    has confirmed the end, for a pod without a host, and for a forced delete."""
+    metadata = pod["metadata"]
+    return bool(metadata.get("finalizers")) and metadata.get("deletionGracePeriodSeconds") == 0
 
 
 def vanished(last: Machine) -> Machine:
@@ -124,7 +147,8 @@ def _condition(pod: Json, kind: str) -> Json:
 
 
 def _said(part: Json) -> str:
-    text = " ".join(str(part.get("message") or part.get("reason") or "no reason is given").split())
+    text = " ".join(str(part.get("message") or "").split())
+    text = text or part.get("reason") or "no reason is given"
     return printable(shortened(text.rstrip(". "), 400))
 
 
@@ -143,8 +167,8 @@ def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
     if end and not cause:
         cause, never_starts = _why_exited(pod, end)
     cause = cause or _failed_init(pod) or "its pod has failed"
-    words = end.get("message", "")
-    return replace(machine, alive=False, cause=cause, never_starts=never_starts, last_words=words)
+    machine = replace(machine, last_words=end.get("message", ""), is_over=is_only_held(pod))
+    return replace(machine, alive=False, cause=cause, never_starts=never_starts)
 
 
 def _outside_cause(pod: Json) -> str:
@@ -154,11 +178,17 @@ def _outside_cause(pod: Json) -> str:
     if disruption.get("status") == "True" and disruption.get("reason") in _DISRUPTIONS:
         return _DISRUPTIONS[disruption["reason"]].format(host)
     if status.get("reason") == "Evicted":
-        return f"its pod was evicted from {host}: {_said(status)}"
+        said = _said(status)
+        advice = (f"; {text}" for key, text in _SHORTAGES.items() if re.search(key, said))
+        return f"its pod was evicted from {host}: {said}{next(advice, '')}"
     if status.get("reason") == "DeadlineExceeded":
         return "its pod has reached its activeDeadlineSeconds"
     if status.get("reason"):
         return f"{host} has ended its pod: {_said(status)}"
+    if disruption.get("status") == "True":
+        return f"its pod was evicted from {host}: {_said(disruption)}"
+    if (of_kueue := _condition(pod, "TerminationTarget")).get("status") == "True":
+        return f"Kueue has stopped its pod: {_said(of_kueue)}"
     return "its pod was deleted" if "deletionTimestamp" in pod["metadata"] else ""
 
 
@@ -273,10 +303,8 @@ def _why_unscheduled(pod: Json) -> str:
 class Starts:
     """Limits the start of a pod that has a host, because it holds its GPUs.  For any thread."""
 
-    def __init__(
-        self, kubectl: Kubectl, timeout: float, delete: Callable[[str, str], object]
-    ) -> None:
-        """`delete` gets a pod's name and uid."""
+    def __init__(self, kubectl: Kubectl, timeout: float, delete: Callable[[str], object]) -> None:
+        """`delete` gets the name of a machine."""
         self._kubectl, self._timeout, self._delete = kubectl, timeout, delete
         self._lock = threading.Lock()
         self._since: dict[str, tuple[bool, float]] = {}
@@ -332,7 +360,7 @@ class Starts:
         advice = "" if machine.never_starts else "; correct that or raise `start_timeout`"
         cause = f"its pod was deleted to free its host, after it had waited {took} for a start"
         with suppress(ProviderError):  # The next listing tries again.
-            self._delete(machine.id, uid)
+            self._delete(machine.id)
             cause = f"{cause}: {machine.waiting}{advice}, {AGAIN}"
             machine = self._given_up[uid] = Machine(
                 machine.id, machine.name, machine.tags, alive=False, never_starts=True, cause=cause
@@ -345,7 +373,7 @@ class Starts:
         gap = ASK_MAX_S if self._is_forbidden else min(max(ASK_S, waited / 4), ASK_MAX_S)
         if monotonic() >= self._asked_at + gap:
             which = f"uid%3D{uid}" if len(self._since) == 1 else "kind%3DPod"
-            path = f"{self._kubectl.pods.removesuffix('pods')}events"
+            path = self._kubectl.events
             try:
                 found = self._kubectl.ask("get", f"{path}?fieldSelector=involvedObject.{which}")
                 self._events, self._is_forbidden = found["items"], False

@@ -40,6 +40,7 @@ class _Container(Struct, rename="camel"):
     name: str
     image: str = ""
     resources: dict[str, dict[str, str | float] | list[Json]] = {}
+    env: list[Json] = []
     volume_mounts: list[Json] = []
     security_context: Json = {}
 

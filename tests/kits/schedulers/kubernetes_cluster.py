@@ -38,7 +38,10 @@ _API = f"""
  --service-account-issuer=test --service-account-key-file={INSIDE}/key
  --service-account-signing-key-file={INSIDE}/key --service-cluster-ip-range=198.18.1.0/24
 """
-_CONTROLLERS = "serviceaccount,resourcequota,namespace,root-ca-cert-publisher,nodelifecycle"
+_CONTROLLERS = (
+    "serviceaccount,resourcequota,namespace,root-ca-cert-publisher,nodelifecycle,"
+    "job,garbagecollector"
+)
 _KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
     "protectKernelDefaults": True, "cgroupsPerQOS": False, "enforceNodeAllocatable": [],
@@ -155,9 +158,16 @@ class Kubernetes(Box):
         items = json.loads(self.admin("get", "pods", "--all-namespaces", "-ojson"))["items"]
         return {pod["metadata"]["name"]: pod for pod in items}
 
+    def kill_container(self):
+        """As cgroup v2 does for a lack of memory.  Version 1 kills only the largest process."""
+        [pod] = self.pods().values()
+        container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+        self.run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal=KILL", container)
+
     def clear(self):
-        """Removes all pods and quotas."""
-        self.admin("delete", "pods,resourcequotas", "--all", "-A", "--grace-period=1")
+        """Removes all Jobs, pods, quotas and limits."""
+        kinds = "jobs,pods,resourcequotas,limitranges"
+        self.admin("delete", kinds, "--all", "-A", "--grace-period=1")
 
     def add_image(self, name, *layers, **config):
         """`layers` are tars.  `config` is such as `User="1000"`."""

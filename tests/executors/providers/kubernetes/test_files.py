@@ -44,11 +44,30 @@ def kubeconfig(path, current="a", **namespaces):
     return str(path)
 
 
-def test_the_page_has_the_role_of_the_tests_and_a_template_that_loads(tmp_path):
-    template, role = re.findall(r"(?s)```yaml\n(.*?)```", PAGE)
+def test_the_page_has_the_role_of_the_tests_and_templates_that_load(tmp_path):
+    *templates, role = re.findall(r"(?s)```yaml\n(.*?)```", PAGE)
 
     assert role == (ROOT / "examples/kubernetes-role.yaml").read_text()
-    assert not loading(tmp_path, template).faults
+    assert [loading(tmp_path, template).faults for template in templates] == [(), ()]
+
+
+@pytest.mark.parametrize(
+    ("top", "template", "limit"),
+    [
+        ("unattended = 'finish'", "spec: {}", "without a time limit"),
+        ("unattended = 'finish'", "spec: {activeDeadlineSeconds: 7200}", "at most 2h from"),
+        ("unattended = '9h'", "spec: {}", None),
+    ],
+)
+def test_a_notice_says_where_and_how_long_results_would_wait(tmp_path, top, template, limit):
+    loading(tmp_path, template)
+    file = tmp_path / "cluster.toml"
+    file.write_text(f"{top}\n{file.read_text()}\nrestart = 'never'\noutputs = ['model.pt']")
+
+    notices = [*map(str, load(str(file)).cautions)]
+
+    assert len(notices) == bool(limit)
+    assert all("outputs of w wait in their pods" in one and limit in one for one in notices)
 
 
 def test_only_the_content_of_a_template_changes_a_group(tmp_path):
@@ -197,6 +216,15 @@ def own(**state):
         ({"phase": "Failed", "conditions": [
             {"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]},
          "preempted", 0),
+        *(({"phase": "Failed", "reason": "Evicted", "message": message}, advice, 0)
+          for message, advice in [
+            ('Container node exceeded its local ephemeral storage limit "1Gi". ', "raise `disk`"),
+            ("The node was low on resource: ephemeral-storage. ", "raise `disk`"),
+            ("The node was low on resource: memory. ", "raise `memory`"),
+            ('Usage of EmptyDir volume "v" exceeds the limit "1Gi". ', "raise its sizeLimit")]),
+        ({"phase": "Failed", "conditions": [
+            {"type": "DisruptionTarget", "status": "True", "reason": "New", "message": "why"}]},
+         "evicted from host: why", 0),
         ({"phase": "Failed", "initContainerStatuses": [
             {"name": "get", "state": {"terminated": {"exitCode": 2, "message": "a\nno data\n"}}}]},
          "init container get has ended with code 2: no data", 0),
@@ -207,8 +235,9 @@ def own(**state):
 def test_the_status_of_a_pod_gives_the_cause(status, text, never_starts):
     container = {"name": "node", "resources": {"limits": {"memory": "1Gi"}}}
     spec = {"nodeName": "host", "containers": [container]}
+    pod = {"metadata": {"name": "p", "uid": "1"}, "spec": spec, "status": status}
 
-    found = states.machine_of({"metadata": {"name": "p"}, "spec": spec, "status": status}, (), "py")
+    found = states.machine_of(pod, (), "py")
 
     assert text in (found.waiting if found.alive else found.cause)
     assert found.never_starts == never_starts and found.address is None

@@ -62,6 +62,7 @@ def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(pr
     (project.folder / "job.sh").write_text(
         "echo $(cat prepared) $(id -u) $FROM_TEMPLATE >out\n"
         "dd if=/dev/zero of=/dev/shm/batch bs=1M count=70 || exit\n"
+        "mkdir ~/.cache && test ${USER:?} || exit\n"
         "mktemp && ! touch /x && test ! -e /var/run/secrets/kubernetes.io\n"
     )
     job = f"{JOB}\ncopy = '.'\nsetup = 'echo set up >prepared'\ncommand = 'sh job.sh'\n"
@@ -151,13 +152,6 @@ echo saved >steps; python3 -c "b = bytes(1) * 2**28"; echo ate; exec sleep 1000'
 """
 
 
-def kill_container(cluster):
-    """As cgroup v2 does for a lack of memory.  Version 1 has killed only the largest process."""
-    [pod] = cluster.pods().values()
-    container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
-    cluster.run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal=KILL", container)
-
-
 def until_restarted(cluster):
     path = "-ojsonpath={.items[*].status.containerStatuses[*].restartCount}"
     cluster.until(lambda: cluster.admin("get", "pods", path) == "1")
@@ -169,7 +163,7 @@ def test_a_job_goes_on_from_its_checkpoint_after_its_container_was_killed_for_me
     project.up()
     project.says("| ate")
 
-    kill_container(project.cluster)
+    project.cluster.kill_container()
 
     assert project.process.wait(60) == 0
     assert "its pod ran out of memory (the limit is 80Mi)" in project.said()
@@ -183,7 +177,7 @@ def test_a_takeover_gets_the_checkpoint_of_a_container_that_was_killed_meanwhile
     project.up()
     project.says("| ate")
     project.kill()
-    kill_container(project.cluster)
+    project.cluster.kill_container()
     until_restarted(project.cluster)
 
     project.up()
@@ -200,7 +194,7 @@ def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(projec
     project.says("| ate")
 
     project.kill()
-    kill_container(project.cluster)
+    project.cluster.kill_container()
 
     until_restarted(project.cluster)
     phase = "get", "pods", "-ojsonpath={.items[*].status.phase}"

@@ -1,0 +1,99 @@
+"""`wrap_in_job`: a Job makes the pod, for clusters that refuse pods without an owner.
+
+The Job has the machine's name, and its first pod is the machine.  The Job may make another, as
+after an eviction or a suspension.  That one lacks the files and the `setup`, so it is never used.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.machines import Machine
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.kubernetes.kubectl import ROLE, Kubectl
+from cluster_reconciler.executors.providers.kubernetes.states import ASK_S, seconds_since, tags_of
+from cluster_reconciler.executors.providers.kubernetes.template import Json
+from cluster_reconciler.messages import WaitKind
+
+RESTARTS_MAX = 1_000_000
+"""Kubernetes counts each restart of a container or sidecar against `backoffLimit`, and then deletes
+the pod with its outputs."""
+
+
+def wrapped(pod: Json) -> Json:
+    """The Job gets the pod's labels too, because queues and policies look for them there."""
+    metadata, spec = pod["metadata"], pod["spec"]
+    template = {"metadata": {k: v for k, v in metadata.items() if k != "name"}, "spec": spec}
+    own = {
+        "backoffLimit": 0 if spec["restartPolicy"] == "Never" else RESTARTS_MAX,
+        "podReplacementPolicy": "Failed",
+        "template": template,
+    }
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": own}
+
+
+class Jobs:
+    """What a Job's machine is while its first pod is not there.  For one listing at a time."""
+
+    def __init__(
+        self, kubectl: Kubectl, file_of: Callable[[Mapping[str, str], str], Path | None]
+    ) -> None:
+        """`file_of`: given tags and a name, the place for a note to the run's next process."""
+        self._kubectl, self._file_of = kubectl, file_of
+        self._refusals: dict[str, str] | None = {}
+        """By the uid of a Job: why its pod was last refused.  None: that cannot be asked."""
+        self._asked_at = -math.inf
+
+    def first_pod(self, tags: Mapping[str, str], job: str, present: str) -> str:
+        """The uid of the first pod that any process has seen of the Job with this uid.  The server
+        keeps no trace of one that a suspension has removed."""
+        if file := self._file_of(tags, f"pod-{job}"):
+            with suppress(OSError):
+                if file.exists():
+                    return file.read_text() or present
+                if present:
+                    file.write_text(present)
+        return present
+
+    def forget(self, tags: Mapping[str, str], job: str) -> None:
+        """The Job is gone."""
+        if file := self._file_of(tags, f"pod-{job}"):
+            with suppress(OSError):
+                file.unlink()
+
+    def without_pod(self, job: Json) -> Machine:
+        """For a Job of which no pod has been seen."""
+        metadata, status = job["metadata"], job.get("status", {})
+        machine = Machine(metadata["name"], metadata["name"], tags_of(job))
+        ends = (one for one in status.get("conditions", ()) if one["status"] == "True")
+        if any(one["type"] in {"Complete", "Failed"} for one in ends):
+            return replace(machine, alive=False, cause="the pod of its Job was deleted or evicted")
+        machine = replace(machine, is_queued=True, wait_kind=WaitKind.QUEUE)
+        if job["spec"].get("suspend"):
+            return replace(machine, waiting="its Job is suspended, as by a queue")
+        if seconds_since(metadata["creationTimestamp"]) >= ASK_S:
+            self._ask()
+            if self._refusals is None:
+                return replace(machine, waiting=f"the pod of its Job; to see its events, {ROLE}")
+            if text := self._refusals.get(metadata["uid"]):
+                error = self._kubectl.refusal(text.removeprefix("Error creating: "))
+                text = f"its Job cannot make its pod: {error}"
+                return replace(machine, waiting=text, never_starts=error.error.needs_user)
+        return replace(machine, waiting="the pod of its Job")
+
+    def _ask(self) -> None:
+        """Only events tell what a create of the pod itself would have answered."""
+        if monotonic() < self._asked_at + ASK_S:
+            return
+        path = f"{self._kubectl.events}?fieldSelector=reason%3DFailedCreate"
+        try:
+            events = self._kubectl.ask("get", path)["items"]
+            events.sort(key=lambda one: one.get("lastTimestamp") or "")
+            self._refusals = {e["involvedObject"].get("uid"): e.get("message") for e in events}
+        except ProviderError as error:
+            self._refusals = None if "forbidden" in str(error) else self._refusals
+        self._asked_at = monotonic()

@@ -1,0 +1,343 @@
+"""What a shared cluster adds: queues, policies, limits, autoscalers, and other readers of logs."""
+
+import json
+import os
+
+import pytest
+
+from tests.kits.schedulers.kubernetes_cluster import IMAGE
+from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
+from tests.kits.schedulers.kueue import group_template, kueue
+
+pytestmark = pytest.mark.timeout(300)
+slow, proof = pytest.mark.slow, pytest.mark.proof
+
+UNTIL_GO = "echo started; until test -e /cluster-reconciler/go; do sleep 0.1; done"
+WRAPPED = "wrap_in_job = true"
+
+
+@pytest.fixture
+def project(kubernetes, tmp_path):
+    with project_on(kubernetes, tmp_path) as made:
+        yield made
+
+
+def go(cluster, *pods):
+    for name in pods or cluster.pods():
+        cluster.admin("exec", name, "--", "touch", "/cluster-reconciler/go")
+
+
+def log_of(cluster):
+    [name] = cluster.pods()
+    return cluster.admin("logs", name)
+
+
+# -- finalizers -----------------------------------------------------------------------------------
+
+
+def write_gang(project, keys):
+    (project.folder / "pod.yaml").write_text(json.dumps(group_template(2)))
+    project.write(w=f"count = 2\ntogether = true\npod_template = 'pod.yaml'\n{keys}")
+
+
+@slow
+def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
+    write_gang(project, f"{JOB}\ncommand = 'true'")
+
+    with kueue(project.cluster, 2):
+        project.up()
+
+        assert project.process.wait(90) == 0
+        project.cluster.until(lambda: not project.cluster.pods(), 20)
+
+
+@proof
+def test_an_evicted_member_of_a_pod_group_is_replaced(project):
+    command = f"test -e out && exit; touch out; {UNTIL_GO}"
+    write_gang(project, f"restart = 'on-failure'\noutputs = ['out']\ncommand = '{command}'")
+    with kueue(project.cluster, 2) as excess:
+        project.up()
+        project.says("| started", 2)
+
+        project.cluster.admin("delete", "pod", min(project.cluster.pods()), "--wait=false")
+
+        assert project.process.wait(120) == 0
+        project.cluster.until(lambda: not project.cluster.pods(), 20)
+    assert not excess
+
+
+@proof
+def test_a_finalizer_that_stays_holds_up_neither_the_end_nor_the_next_run(project):
+    project.write(w=f"{JOB}\ncommand = '{UNTIL_GO}'")
+    project.up()
+    project.says("| started")
+    [name] = project.cluster.pods()
+    patch = "patch", "pod", name, "--type=merge", "-p"
+    project.cluster.admin(*patch, '{"metadata": {"finalizers": ["example.com/audit"]}}')
+    try:
+        go(project.cluster)
+
+        assert project.process.wait(60) == 0
+        project.write(w=f"{JOB}\ncommand = 'echo again'")
+        assert "| again" in project.run("up", "--logs")
+    finally:
+        project.cluster.admin(*patch, '{"metadata": {"finalizers": null}}')
+
+
+# -- Jobs -----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def owners_only(kubernetes):
+    """A policy refuses pods without an owner, and `alice` may make Jobs."""
+    rule = {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"]}
+    check = {"expression": "has(object.metadata.ownerReferences)", "message": "it has no owner"}
+    specs = {
+        "ValidatingAdmissionPolicy": {
+            "matchConstraints": {"resourceRules": [rule | {"resources": ["pods"]}]},
+            "validations": [check],
+        },
+        "ValidatingAdmissionPolicyBinding": {"policyName": "p", "validationActions": ["Deny"]},
+    }
+    head = {"apiVersion": "admissionregistration.k8s.io/v1", "metadata": {"name": "p"}}
+    policy = "\n".join(json.dumps(head | {"kind": k, "spec": spec}) for k, spec in specs.items())
+    kubernetes.admin("create", "-f-", stdin=policy)
+    kubernetes.admin("create", "role", "jobs", "--verb=create,get,list,delete", "--resource=jobs")
+    kubernetes.admin("create", "rolebinding", "jobs", "--role=jobs", "--user=alice")
+    trial = "run", "bare", f"--image={IMAGE}", "--dry-run=server"
+    kubernetes.until(lambda: not kubernetes.admin(*trial, check=False))
+    yield
+    kubernetes.admin("delete", "-f-", stdin=policy)
+    kubernetes.admin("delete", "role,rolebinding", "jobs")
+    kubernetes.until(lambda: kubernetes.admin(*trial, check=False))
+
+
+def left(cluster):
+    return cluster.admin("get", "jobs,pods", "-oname")
+
+
+@slow
+@pytest.mark.usefixtures("owners_only")
+def test_where_pods_need_an_owner_the_refusal_names_the_setting_that_helps(project):
+    job = f"{JOB}\ncount = 3\noutputs = ['out']\ncommand = 'echo $CLUSTER_RECONCILER_NODE >out'"
+    project.write(w=job)
+    assert WRAPPED in project.run("doctor", code=1)
+
+    project.write(provider=WRAPPED, w=job)
+    project.run("doctor")
+    project.run("up")
+
+    outputs = sorted(path.read_text() for path in project.folder.glob("outputs/w-*/out"))
+    assert outputs == ["w-0\n", "w-1\n", "w-2\n"]
+    assert not left(project.cluster)
+
+
+@proof
+@pytest.mark.usefixtures("owners_only")
+def test_a_job_whose_pod_is_refused_says_why_it_waits_or_never_starts(project):
+    project.cluster.admin("create", "quota", "gpus", "--hard=requests.nvidia.com/gpu=1")
+    project.write(provider=WRAPPED, w=f"{JOB}\ngpu = 2\ncommand = 'true'")
+    assert "the quota gpus is too small for one node" in project.run("up", code=None)
+    assert not left(project.cluster)
+
+    project.write(provider=WRAPPED, w=f"{SERVICE}\ngpu = 1\ncount = 2")
+    project.up()
+
+    project.shows("the quota gpus is used up")
+    project.kill()
+    project.run("down")
+    assert not left(project.cluster)
+
+
+@proof
+@pytest.mark.usefixtures("owners_only")
+def test_a_job_keeps_its_pod_and_checkpoint_when_the_container_is_killed(project):
+    command = f"test -e out && echo second >>out && exit; echo saved >out; {UNTIL_GO}"
+    project.write(
+        provider=WRAPPED, w=f"restart = 'on-failure'\noutputs = ['out']\ncommand = '{command}'"
+    )
+    project.up()
+    project.says("| started")
+
+    project.cluster.kill_container()
+
+    assert project.process.wait(90) == 0
+    assert (project.folder / "outputs/w-0/out").read_text() == "saved\nsecond\n"
+    assert not left(project.cluster)
+
+
+@proof
+@pytest.mark.usefixtures("owners_only")
+@pytest.mark.parametrize("how", ["deleted", "suspended"])
+def test_a_second_pod_of_a_job_is_not_taken_for_the_first(project, how):
+    job = "restart = 'on-failure'\noutputs = ['out']\nsetup = 'touch /installed'\n"
+    job += f"command = 'ls /installed >out || exit; {UNTIL_GO}'"
+    project.write("unattended = 'finish'", WRAPPED, w=job)
+    project.up()
+    project.says("| started")
+    project.kill()
+    cluster, [first] = project.cluster, project.cluster.pods()
+    if how == "deleted":
+        cluster.admin("delete", "pod", first)
+    else:  # As Kueue does to preempt it.
+        patch = "patch", "job", first.rpartition("-")[0], "-p"
+        cluster.admin(*patch, '{"spec": {"suspend": true}}')
+        cluster.until(lambda: not cluster.pods())
+        cluster.admin(*patch, '{"spec": {"suspend": false}}')
+    cluster.until(lambda: "Running" in cluster.admin("get", "pods"))
+    [second] = cluster.pods()
+
+    project.up()
+
+    project.says("| started", 2)
+    cluster.until(lambda: second not in cluster.pods())
+    go(cluster)
+    assert project.process.wait(60) == 0
+    assert "No such file" not in project.said() and not left(cluster)
+
+
+# -- inside the pod -------------------------------------------------------------------------------
+
+
+@proof
+@pytest.mark.parametrize(
+    ("context", "home"),
+    [
+        ({"runAsUser": 4321}, "/cluster-reconciler/home"),
+        ({"readOnlyRootFilesystem": True}, "/cluster-reconciler/home"),
+        ({}, "/tmp"),
+    ],
+)
+def test_a_command_has_a_user_name_and_a_home_that_it_can_write_to(project, context, home):
+    own = {"name": "node", "securityContext": context}
+    own["env"] = [] if context else [{"name": "HOME", "value": home}]
+    (project.folder / "job.sh").write_text(
+        "mkdir -p ~/.cache/hub && python3 -c 'import getpass; getpass.getuser()' && echo at $HOME"
+    )
+    template = project.template(containers=[own])
+    project.write(w=f"{JOB}\ncopy = '.'\ncommand = 'sh job.sh'\n{template}")
+
+    assert f"| at {home}\n" in project.run("up", "--logs")
+
+
+@proof
+def test_the_log_of_a_pod_has_the_output_without_secrets_and_its_status_has_none(project):
+    project.env["TOKEN"] = "s3cret-" + os.urandom(8).hex()
+    template = project.template(securityContext={"runAsUser": 4321})
+    project.write(
+        "unattended = '5m'",
+        w=f"{JOB}\nsetup = 'echo set up'\nenv = {{ TOKEN = 'env:TOKEN' }}\n{template}\n"
+        f"command = 'seq 50000; echo token $TOKEN >&2; {UNTIL_GO}; echo alone; sleep 1000'",
+    )
+    project.up()
+    project.says("| started")
+    project.kill()
+
+    go(project.cluster)
+
+    project.cluster.until(lambda: "alone" in log_of(project.cluster), 20)
+    expected = ["set up", *map(str, range(1, 50001)), "token ***", "started", "alone"]
+    assert sorted(log_of(project.cluster).splitlines()) == sorted(expected)
+    project.cluster.kill_container()
+    project.cluster.until(lambda: "Error" in project.cluster.admin("get", "pods"))
+    assert "49999" not in json.dumps(project.cluster.pods())
+
+
+@proof
+def test_a_log_that_nobody_reads_does_not_hold_the_command_up(project):
+    command = f"{UNTIL_GO}; yes {'x' * 999} | head -n 20000; echo printed"
+    project.write(w=f"{JOB}\ncommand = '{command}'")
+    project.up()
+    project.says("| started")
+    reader = int((project.cluster.folder / "containerd.pid").read_text())
+    [state] = project.cluster.run(
+        "sh", "-c", "ls -d /var/lib/kubelet/pods/*/volumes/*/*ler"
+    ).split()
+
+    project.cluster.run("kill", "-STOP", reader)
+    try:
+        project.cluster.run("touch", f"{state}/go")
+        words = "grep", "-rlx", "printed", "--include=stdout.log", state
+        project.cluster.until(lambda: project.cluster.run(*words, check=False), 60)
+    finally:
+        project.cluster.run("kill", "-CONT", reader)
+
+    assert project.process.wait(90) == 0
+
+
+# -- disks and disruptions ------------------------------------------------------------------------
+
+
+@proof
+def test_a_pod_that_outgrows_the_limit_of_its_namespace_names_disk_which_makes_room(project):
+    limits = [{"type": "Container", "default": {"ephemeral-storage": "20Mi"}}]
+    head = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "disk"}}
+    project.cluster.admin("create", "-f-", stdin=json.dumps(head | {"spec": {"limits": limits}}))
+    command = f"dd if=/dev/zero of=model bs=1M count=40; {UNTIL_GO}"
+    job = f"{JOB}\noutputs = ['model']\ncommand = '{command}'"
+    project.write(w=job)
+    warning = project.run("doctor", code=None)
+
+    project.up()
+
+    assert project.process.wait(200) != 0
+    assert "20Mi" in project.said() and "raise `disk`" in project.said()
+    assert "20Mi" in warning and "set `disk`" in warning
+    project.write(provider="disk = 1", w=job)
+    project.up()
+    project.says("| started", 2)
+    [pod] = project.cluster.pods().values()
+    room = {"ephemeral-storage": "1Gi"}
+    assert pod["spec"]["containers"][0]["resources"] == {"limits": room, "requests": room}
+    go(project.cluster)
+    assert project.process.wait(60) == 0
+
+
+@proof
+@pytest.mark.parametrize(
+    ("kind", "reason", "cause"),
+    [
+        ("DisruptionTarget", "DeletionByDeviceTaintManager", "one of its devices has a taint"),
+        ("TerminationTarget", "WorkloadEvictedDueToPreempted", "to make room"),
+    ],
+)
+def test_autoscalers_are_told_to_spare_jobs_and_other_disruptions_are_named(
+    project, kind, reason, cause
+):
+    project.write(job=f"{JOB}\ncommand = '{UNTIL_GO}'", web=SERVICE)
+    project.up()
+    project.says("| started", 2)
+    (job, of_job), (_, of_web) = sorted(project.cluster.pods().items())
+    condition = {"type": kind, "status": "True", "reason": reason, "message": "to make room"}
+    patch = json.dumps({"status": {"conditions": [condition]}})
+
+    project.cluster.admin("patch", "pod", job, "--subresource=status", "-p", patch)
+    project.cluster.admin("delete", "pod", job, "--wait=false")
+
+    project.says(cause, seconds=30)
+    assert of_job["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
+    assert "karpenter.sh/do-not-disrupt" not in of_web["metadata"]["annotations"]
+
+
+# -- without a reconciler -------------------------------------------------------------------------
+
+
+@proof
+def test_a_job_ends_alone_and_its_outputs_wait_where_the_user_was_told(project):
+    job = f"{JOB}\noutputs = ['out']\nfetch_timeout = '1s'\n"
+    job += f"command = '{UNTIL_GO}; sleep 12; echo result >>out; echo ended'"
+    project.write("unattended = 'finish'", "lost_after = '3s'", w=job)
+    project.up()
+    project.says("| started")
+    said = [project.run("validate"), project.said(), project.run("status")]
+    project.kill()
+
+    go(project.cluster)
+
+    project.cluster.until(lambda: "ended" in log_of(project.cluster), 40)
+    said.append(project.run("status", code=1))
+    for text in said:
+        assert "wait in" in text and "until they are fetched" in text
+    project.run("wait")
+    assert (project.folder / "outputs/w-0/out").read_text() == "result\n"
+    assert not project.cluster.pods()
