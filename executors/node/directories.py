@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Place
 
 RECORD_FILE, START_FILE, ENDED, KEPT = "place.json", "start.json", "ended", "kept"
-UNTIL_FILE, NEXT = "until.json", "next-"
+UNTIL_FILE, NEXT, BUSY = "until.json", "next-", "busy"
 HANDOVER_S = 15.0
 """After a takeover, a node between two attempts has so long to claim its GPUs again."""
 ENDED_MAX = 20
@@ -327,7 +327,7 @@ class NodeDirectories:
     def in_use(self, name: str) -> Iterator[None]:
         """Wait until nobody else works on its files.  Raises FileNotFoundError if it is gone."""
         name = machine_of(name)
-        with open(_lock(os.path.join(self.root, name, "busy"), fcntl.LOCK_EX), "rb", 0):
+        with open(_lock(os.path.join(self.root, name, BUSY), fcntl.LOCK_EX), "rb", 0):
             os.stat(os.path.join(self.root, name, RECORD_FILE))
             yield
 

@@ -19,7 +19,12 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from cluster_reconciler.executors.node.directories import RECORD_FILE, START_FILE, NodeDirectories
+from cluster_reconciler.executors.node.directories import (
+    BUSY,
+    RECORD_FILE,
+    START_FILE,
+    NodeDirectories,
+)
 from cluster_reconciler.executors.node.files import has_unfetched, note_start
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import (
@@ -41,8 +46,9 @@ from cluster_reconciler.executors.node.keeper.presence import (
 )
 from cluster_reconciler.executors.node.keeper.timer import owe
 from cluster_reconciler.executors.node.keeper.wall_time import last_stop, plan_stop
-from cluster_reconciler.executors.node.machine import boot_id, inherited_variables
+from cluster_reconciler.executors.node.machine import boot_id, inherited_variables, is_locked
 from cluster_reconciler.executors.node.places import forget_setup
+from cluster_reconciler.executors.node.trees.shared_code import deliver_deferred
 from cluster_reconciler.executors.node.workdirs import use_workdir
 
 TYPE_CHECKING = False
@@ -134,7 +140,8 @@ def is_starting(folder: str) -> bool:
         _begin_allocation(folder)
     with suppress(FileNotFoundError):
         age = time.time() - os.stat(os.path.join(folder, TAKEN)).st_ctime
-        return age < STARTING_S and not os.path.lexists(os.path.join(folder, LIFE_FILE))
+        is_recent = age < STARTING_S or is_locked(os.path.join(folder, BUSY))
+        return is_recent and not os.path.lexists(os.path.join(folder, LIFE_FILE))
     return False
 
 
@@ -167,6 +174,9 @@ def main() -> NoReturn:
     try:
         if "workdir" in spec:
             use_workdir(folder, spec["workdir"], spec["in_place"])
+        with directories.in_use(request["name"]):
+            deliver_deferred(folder, directories.work(request["name"]))
+            os.utime(os.path.join(folder, TAKEN))  # That may have taken long.
         spec = prepare_keeper(directories, request)
     except OSError as error:
         end = new_end(spec["life"]["number"], "start", f"the command cannot be started: {error}")

@@ -16,7 +16,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.machine import is_locked
 from cluster_reconciler.executors.node.trees.cache import Cache, empty, locked
-from cluster_reconciler.executors.node.trees.delivery import copy_file, deliver, in_place
+from cluster_reconciler.executors.node.trees.delivery import copy_file, deliver, delivered, in_place
 from cluster_reconciler.executors.node.trees.listing import BadStream, Source, unpacked
 from cluster_reconciler.executors.node.trees.shared_code import SharedCode
 from cluster_reconciler.executors.node.trees.stream import END, Progress, Reader, plain
@@ -36,7 +36,8 @@ NEWS_S = 0.5
 
 class Upload:
     """One request, with the `name` of a node, the `kind` and `version` of its tree, `cache`, and
-    perhaps the run whose `shared_code` it uses.  Methods raise OSError."""
+    perhaps the run whose `shared_code` it uses.  With `may_defer`, the node is still queued.
+    Methods raise OSError."""
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:
         self._directories, self._request = directories, request
@@ -81,7 +82,10 @@ class Upload:
                 else:
                     files.make(entry, source, full)
 
-            deliver(files.tree, folder, work, self._request["version"], kind, make=make)
+            if code and code.is_used and self._request["may_defer"] and not delivered(folder):
+                code.defer(files.tree, folder, self._request["version"])
+            else:
+                deliver(files.tree, folder, work, self._request["version"], kind, make=make)
             if not shared:
                 empty(at)
 

@@ -1,6 +1,7 @@
 """The code of one run on a disk that several hosts share, from which its nodes get their trees.
 
     ROOT/code/RUN/KEY   a whole file, synced before it got that name, and never changed
+    NODE/code.due       a tree that a queued node builds from these files when its turn has come
 
 Locks may not reach another host, so there is none: a node receives what is lacking in a folder of
 its own, and renames it.  Only the login host makes and removes `ROOT/code/RUN`, so nothing stays on
@@ -13,9 +14,18 @@ import os
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.machine import names_in, opened
+from cluster_reconciler.executors.node.keeper.logs import write_anew
+from cluster_reconciler.executors.node.machine import names_in, opened, read_file
 from cluster_reconciler.executors.node.trees.cache import is_stored
-from cluster_reconciler.executors.node.trees.listing import room_for
+from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
+from cluster_reconciler.executors.node.trees.listing import (
+    BadStream,
+    Source,
+    Tree,
+    packed,
+    room_for,
+    unpacked,
+)
 from cluster_reconciler.executors.node.trees.stream import free_bytes
 
 TYPE_CHECKING = False
@@ -24,7 +34,7 @@ if TYPE_CHECKING:
 
     from cluster_reconciler.executors.node.trees.listing import Entry
 
-FOLDER = "code"
+FOLDER, DUE_FILE = "code", "code.due"
 FORGOTTEN_S = 7 * 24 * 3600
 """Another run may have no node for so long, as in a queue."""
 
@@ -55,6 +65,25 @@ class SharedCode:
                 os.fsync(file)
             os.rename(received, self.path_of(entry))
         self._keys.add(entry.key)
+
+    def defer(self, tree: Tree, folder: str, version: str) -> None:
+        """In place of a delivery, so that a long queue takes no room for each of its jobs."""
+        for entry in (one for one in tree.entries if one.size):
+            self.take(entry, tree.sources[entry.key].path)
+        head = os.fsencode(f"{self.folder}\0{version}\0")
+        write_anew(os.path.join(folder, DUE_FILE), b"".join([head, *packed(tree.entries)]))
+
+
+def deliver_deferred(folder: str, work: str) -> None:
+    """See `SharedCode.defer`."""
+    if os.path.exists(path := os.path.join(folder, DUE_FILE)) and not delivered(folder):
+        try:
+            files, version, listed = read_file(path).split(b"\0", 2)
+            entries = unpacked([listed])
+        except (ValueError, BadStream) as error:
+            raise OSError(f"{path} cannot be read") from error
+        sources = {one.key: Source(f"{os.fsdecode(files)}/{one.key}") for one in entries}
+        deliver(Tree(entries, sources), folder, work, os.fsdecode(version))
 
 
 def share(root: str, run: str) -> None:

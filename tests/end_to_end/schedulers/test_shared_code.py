@@ -88,3 +88,30 @@ def test_nothing_stays_on_a_disk_that_only_one_host_has(tmp_path):
 
         slurm, find = alice.cluster, ("find", "/tmp/own/machines", "-mindepth", "1")
         assert [slurm.run(*find), *(slurm.on_host(one, *find) for one in slurm.hosts)] == [""] * 3
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_queued_jobs_have_no_copy_and_make_their_own_without_a_reconciler(tmp_path, is_lost):
+    with alice_on("slurm", tmp_path, hosts=3) as alice:
+        home, held = alice.cluster.home, SWEEP.replace("--exclusive", "--exclusive --hold")
+        write_app(alice)
+        (alice.folder / "set").write_text("data")
+        keys = f"count = 4\ninputs.set = 'set'\ncommand = '{LOOK_AND_SPOIL}'"
+        alice.write(f"unattended = 'finish'\n{held}{keys}")
+        up = alice.up()
+        wait_until(lambda: len([*home.glob(f"{STATE}/machines/*/stored-start")]) == 4, "all", 120)
+        up.kill()
+        assert sorted(stored(alice)) == [5, len(NOISE)]
+        assert [*home.glob(f"{STATE}/machines/**/weights")] == []
+        if is_lost:
+            alice.run("rm", "-r", f"{HOME}/{STATE}/machines/code")
+
+        alice.cluster.admin("scontrol", "release", ",".join(alice.machines()))
+        wait_until(lambda: not alice.machines(), "the jobs have ended", 120)
+        alice("wait", code=5 if is_lost else 0)
+
+        seen = [path.read_text().split()[1:] for path in alice.folder.glob("outputs/*/seen")]
+        whole = ["seen", "set", "train.py", "weights", "code", "10000000"]
+        assert seen == ([] if is_lost else [whole] * 4)
+        assert [*home.glob(f"{STATE}/machines/*")] == []

@@ -654,7 +654,7 @@ class Node:
             return
         self.code = fingerprint_in(found["code"])
         if "workdir" not in session.spec:  # The machine looks at that, when its turn has come.
-            await self._bring_files(session, found)
+            await self._bring_files(session, found, is_queued=True)
         session.add_setup()
         session.spec["give_back"] = {"seconds": 0.0, "gang": []}
         env = {
@@ -691,7 +691,9 @@ class Node:
             "result_waits": self.result_waits,
         }
 
-    async def _bring_files(self, session: Session, found: Message) -> None:
+    async def _bring_files(
+        self, session: Session, found: Message, *, is_queued: bool = False
+    ) -> None:
         """The code and the inputs, unless its folder has them."""
         if workdir := session.spec.get("workdir"):  # Nothing is written there.
             in_place = session.spec["in_place"]
@@ -713,7 +715,9 @@ class Node:
                 if saved
                 else read(session.copy, (*left_out, *no_code(session.asked.boot)), stop=stop)
             )
-            return Cargo(CODE, title, name, self._withheld.without(tree, session.copy))
+            # Files that are put back must come after the code, which may have the same paths.
+            may_defer = is_queued and not (life and life.resumes)
+            return Cargo(CODE, title, name, self._withheld.without(tree, session.copy), may_defer)
 
         def inputs(of: LifeSpec, _is_changing: bool, stop: threading.Event) -> Cargo:
             tree = self._withheld.without_in_inputs(inputs_tree(of, stop=stop), of.named_inputs)

@@ -49,6 +49,8 @@ class Cargo(Struct, frozen=True):
     """For people."""
     version: str
     tree: Tree
+    may_defer: bool = False
+    """A queued node builds the tree itself, if the shared disk has its files."""
 
 
 class _Unreadable(Exception):
@@ -169,7 +171,8 @@ _LINES: WeakKeyDictionary[Link, _Line] = WeakKeyDictionary()
 class _Upload:
     def __init__(self, link: Link, cargo: Cargo, node: Mapping[str, str]) -> None:
         self._link, self._cargo, self._tree = link, cargo, cargo.tree
-        self._request = {**node, "kind": cargo.kind, "version": cargo.version}
+        self._request: dict[str, object] = {**node, "kind": cargo.kind, "version": cargo.version}
+        self._request["may_defer"] = cargo.may_defer
         self._progress, self._news, self.has_begun = stream.Progress(), 0, False
         self._lacking = float("inf")
         """The fewest bytes that the machine has asked for."""
