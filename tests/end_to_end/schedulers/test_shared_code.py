@@ -82,11 +82,11 @@ def test_nothing_stays_on_a_disk_that_only_one_host_has(tmp_path):
         write_app(alice)
         alice.write(f"{SWEEP}count = 2\ncommand = '{LOOK_AND_SPOIL}'")
         with (alice.folder / "cluster.toml").open("a") as file:
-            file.write("state_dir = '/tmp/own'")
+            file.write("state_dir = '/dev/shm/own'")
 
         assert alice.up().outer.wait(300) == 0
 
-        slurm, find = alice.cluster, ("find", "/tmp/own/machines", "-mindepth", "1")
+        slurm, find = alice.cluster, ("find", "/dev/shm/own/machines", "-mindepth", "1")
         assert [slurm.run(*find), *(slurm.on_host(one, *find) for one in slurm.hosts)] == [""] * 3
 
 
