@@ -2,7 +2,7 @@
 
 import { actionButton, restart, scale } from "./actions.js";
 import { h } from "./dom.js";
-import { counted, dollars, sum } from "./format.js";
+import { counted, dollars, sum, valuesOf } from "./format.js";
 import { waitsAsPlanned } from "./health.js";
 import { nodeMap } from "./map.js";
 import { legend } from "./widgets.js";
@@ -20,7 +20,7 @@ export function groups(status) {
         rateOf(group),
         status.run.state === "running" && group.provider && h("span.buttons",
           group.count > 0 && actionButton("Restart", restart(group.group), `Restart ${group.group}`),
-          actionButton("Scale", scale(group), `Scale ${group.group}`)),
+          !group.nodes.some(valuesOf) && actionButton("Scale", scale(group), `Scale ${group.group}`)),
         hasMaps && group.nodes.length > 0 && nodeMap(group.nodes, status.nodes.length))));
 }
 

@@ -1,6 +1,6 @@
 // What the user must know about a run as a whole.
 
-import { counted, sentence, span } from "./format.js";
+import { counted, dollars, secondsBetween, sentence, span } from "./format.js";
 import { notice } from "./widgets.js";
 
 const SILENCES = {
@@ -16,6 +16,7 @@ export function notices(status) {
   return [
     isSilent && silence(status),
     run.state === "ended" && notice("off", "This run has ended.", ...afterEnd(run)),
+    status.is_warm && status.finished && run.state === "running" && run.spare > 0 && warmth(status),
     run.spend?.is_spent &&
       notice("bad", "The budget has stopped the run.", "To go on, raise `budget.total` and start it again."),
     run.left > 0 && notice("bad", `${counted(run.left, "machine")} could not be removed.`,
@@ -24,6 +25,13 @@ export function notices(status) {
     status.stalled && notice("warn", "A change has stalled.", status.stalled),
     [...status.unfetched, ...(isSilent ? [] : status.warnings)].map((text) => notice("warn", null, text)),
   ];
+}
+
+/** `idle_timeout` keeps machines, which may cost money although nothing runs. */
+function warmth({ run, at, nodes }) {
+  const left = nodes.reduce((most, node) => (node.is_pool && node.until ? Math.max(most, secondsBetween(at, node.until)) : most), 0);
+  const price = run.spend?.per_hour ? `, at ${dollars(run.spend.per_hour)} per hour` : "";
+  return notice("warn", "The jobs have ended.", `The run keeps ${counted(run.spare, "idle machine")} for ${span(left)} for the next \`up\`${price}.`);
 }
 
 /** The warnings say what to do, and what the machines cost meanwhile. */

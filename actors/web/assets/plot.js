@@ -1,7 +1,7 @@
 // A number of the results against a setting, with a point for each job.
 
 import { h } from "./dom.js";
-import { counted, figure } from "./format.js";
+import { counted, figure, sum } from "./format.js";
 import { go, route } from "./route.js";
 import { choice, empty, percent } from "./widgets.js";
 
@@ -9,6 +9,11 @@ import { choice, empty, percent } from "./widgets.js";
 const NUMBER = /^[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?$/i;
 const COLOURS = ["blue", "yellow", "green", "magenta", "cyan", "red"];
 const TICKS_MAX = 12;
+/** The names of the numbers that a sweep is usually about, the likeliest first. */
+const GOALS = [/(eval|val|test|dev).*loss/i, /loss|error|acc(uracy)?(\b|_)|score|reward|perplexity/i];
+/** A setting whose values only repeat an experiment. */
+const REPEAT = /seed|fold|repeat|repetition/i;
+const LINES_MAX = 300;
 let drawn = {};
 
 const numberOf = (value) => (typeof value === "number" || NUMBER.test(value) ? Number(value) : NaN);
@@ -28,9 +33,13 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
   const amounts = [...numbers, "duration", "cost"].filter((name) => rows.some((row) => isNumber(row[name])));
   const chosen = (key, options, usual) => (options.includes(route()[key]) ? route()[key] : usual ?? options[0]);
   const across = [...settings, ...amounts];
-  const x = chosen("x", across, varied[0]);
+  const x = chosen("x", across, varied.find((name) => !REPEAT.test(name)) ?? varied[0]);
   // A summary often repeats the settings.
-  const y = chosen("y", amounts, [route().sort, ...amounts].find((name) => amounts.includes(name) && name !== x && !settings.includes(name.replace(/^summary\./, ""))));
+  const own = amounts.filter((name) => name !== x && !settings.includes(name.replace(/^summary\./, "")));
+  const goals = GOALS.flatMap((goal) => own.filter((name) => goal.test(name)));
+  const differs = (name) => new Set(valuesOf(name)).size > 1;
+  const likely = [...own.filter((name) => name === route().sort), ...goals, ...own];
+  const y = chosen("y", amounts, likely.find((name) => name === route().sort || (numbers.includes(name) && differs(name))) ?? likely[0]);
   const kinds = ["state", ...varied.filter((name) => new Set(valuesOf(name)).size <= COLOURS.length)];
   const colour = chosen("colour", kinds, kinds.slice(1).find((name) => name !== x));
   const points = rows.filter((row) => (settings.includes(x) ? row[x] != null : isNumber(row[x])) && isNumber(row[y]));
@@ -43,11 +52,20 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
   const spots = new Map(points.toReversed().map((row) => [`${Math.round(300 * left.at(row[x]))} ${Math.round(80 * up.at(row[y]))} ${row[colour]}`, row]));
   // The colours of one setting stand side by side, so that none hides another.
   const shift = (row) => (settings.includes(x) && colour !== x ? 7 * (classes.indexOf(row[colour]) - (classes.length - 1) / 2) : 0);
+  const isSplit = colour !== "state" && colour !== x && !REPEAT.test(colour);
+  const series = settings.includes(x) ? grouped(points.filter((row) => row.state === "succeeded"), (row) => isSplit && row[colour]) : [];
+  const lines = series.flatMap(([kind, some]) => {
+    const means = grouped(some, (row) => left.at(row[x])).sort(([a], [b]) => a - b)
+      .map(([share, alike]) => [percent(share), percent(1 - up.at(sum(alike, (row) => numberOf(row[y])) / alike.length))]);
+    return means.length > LINES_MAX ? [] : means.slice(1).map(([x2, y2], index) =>
+      h("line.mean", { class: isSplit && colourOf(kind), x1: means[index][0], y1: means[index][1], x2, y2 }));
+  });
   const about = (row) => [row.node, ...new Set([...settings, x, y])].map((name, index) => (index ? `${titleOf(name)} = ${textOf(name, row[name])}` : name)).join("\n");
   return [
     h("div.toolbar",
       select("Plot", "y", amounts, y), select("against", "x", across, x), select("coloured by", "colour", kinds, colour),
-      h("span.legend", classes.map((value) => h("span", h("i.dot", { class: colourOf(value) }), textOf(colour, value)))),
+      h("span.legend", classes.map((value) => h("span", h("i.dot", { class: colourOf(value) }), textOf(colour, value))),
+        lines.length > 0 && h("span", h("i.stroke"), "mean")),
       h("span.note", points.length < rows.length && `${counted(rows.length - points.length, "job")} without a point`)),
     !points.length ? empty("No job has a finite number to plot.") : h("div.plot",
       h("svg", { role: "img", "aria-label": `${titleOf(y)} against ${titleOf(x)}` },
@@ -55,10 +73,18 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
         left.ticks.map(([share, text]) => [h("line", { y2: "100%", x1: percent(share), x2: percent(share) }), h("text", { x: percent(share), y: "100%", dy: 16 }, text)]),
         h("text.title", { x: "50%", y: "100%", dy: 34 }, titleOf(x), left.isLog && " (log scale)"),
         h("text.title.start", { dy: -10 }, titleOf(y), up.isLog && " (log scale)"),
+        lines,
         [...spots.values()].map((row) =>
           h("circle", { key: row.node, class: colourOf(row[colour]), cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 4.5, transform: `translate(${shift(row)})`, onclick: () => go({ node: row.node }) },
             h("title", about(row)))))),
   ];
+}
+
+/** Pairs of a key and its rows. */
+function grouped(rows, keyOf) {
+  const groups = new Map();
+  for (const row of rows) (groups.get(keyOf(row)) ?? groups.set(keyOf(row), []).get(keyOf(row))).push(row);
+  return [...groups];
 }
 
 /** `at` gives the share of a value, and `ticks` are pairs of a share and a text. */
@@ -67,7 +93,7 @@ function axis(values, textOf, isSetting) {
   const own = (at) => levels.filter((_, index) => index % Math.ceil(levels.length / TICKS_MAX) === 0).map((value) => [at(value), textOf(value).slice(0, 20)]);
   if (levels.length < 2 || (isSetting && !levels.every(isNumber))) {
     const shares = new Map(levels.map((value, index) => [value, (index + 0.5) / levels.length]));
-    return { at: (value) => shares.get(value), ticks: own((value) => shares.get(value)) };
+    return { at: (value) => shares.get(value) ?? 0.5, ticks: own((value) => shares.get(value)) };
   }
   const [least, most] = [levels[0], levels.at(-1)].map(numberOf);
   const isLog = least > 0 && most / least >= (isSetting ? 16 : 100);

@@ -19,7 +19,7 @@ export const TABS = [
   { title: "Timeline", tab: "timeline", view: (status) => filtered(status, timeline) },
   { title: "Logs", tab: "logs", view: logs },
   { title: "Events", tab: "events", view: events },
-  { title: "Results", tab: "results", view: results, needsJobs: true },
+  { title: "Results", tab: "results", view: results, needsJobs: true, needsRoom: true },
 ];
 
 export function runPage(status, isFresh) {
@@ -27,7 +27,7 @@ export function runPage(status, isFresh) {
   return [
     heading(status),
     h("div.notices", { role: "status" }, notices(status)),
-    summary(status, isFresh),
+    summary(status, isFresh, current.needsRoom),
     h("nav.tabs", { "aria-label": "Views" }, TABS.filter((each) => status.run.jobs || !each.needsJobs || each === current).map((each) =>
       h("a", { href: href({ tab: each.tab }), "aria-current": each === current ? "page" : null }, each.title))),
     current === TABS[0] && [problems(status), groups(status)],

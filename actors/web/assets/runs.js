@@ -32,7 +32,8 @@ function flagsOf(run) {
     idle && ["idle", `${counted(idle, "node")} idle${waste ? ` at ${dollars(waste)}/h` : ""}`],
   ].filter(Boolean);
   const state = stateOf(run);
-  return flags.length && state[0] !== "bad" && run.state === "running" ? flags : [state, ...flags];
+  const spare = isAttended(run) && run.spare ? [["wait", counted(run.spare, "idle machine")]] : [];
+  return [...(flags.length && state[0] !== "bad" && run.state === "running" ? flags : [state, ...flags]), ...spare];
 }
 
 function stateOf(run) {

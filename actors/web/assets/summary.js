@@ -7,8 +7,8 @@ import { useLastLines } from "./logs.js";
 import { plain } from "./terminal.js";
 import { icon, legend, meter, stack } from "./widgets.js";
 
-export const summary = (status, isFresh) =>
-  h("div.cards", health(status, isFresh), progress(status), spend(status), usage(status));
+export const summary = (status, isFresh, isBrief) =>
+  h("div.cards", { class: isBrief && "brief" }, health(status, isFresh), progress(status), spend(status), usage(status));
 
 const card = (title, figure, ...details) =>
   h("section.card", { "aria-label": title }, h("h2", title), h("p.figure", figure), ...details);

@@ -212,6 +212,44 @@ def test_the_results_are_sorted_and_plotted_and_stay_text(page, desk, address):
     expect(page.get_by_role("complementary", name="Node t-3")).to_be_visible()
 
 
+def test_a_wide_table_of_results_shows_what_matters_first(page, desk, address):
+    # given many numbers, of which the first is a constant, and a job that has failed
+    many = "".join(f', "a_long_name_of_a_number_{n}": $seed' for n in range(9))
+    script = f"""[ $lr$seed = 22 ] && {{ echo out of memory; exit 3; }}
+cat > m <<END\n{{"epoch": 1, "runtime": $seed, "eval_loss": $lr.$seed{many}}}\nEND"""
+    group = 'matrix = { seed = [1, 2], lr = [1, 2] }\ncopy = "."\nrestart = "never"\nsummary = "m"'
+    desk.up("wide", f'[groups.t]\n{group}\ncommand = "sh t"\n', files={"t": script})
+    desk.run("wide", "wait", check=False)
+    visit(page, address, "wide")
+
+    # when
+    page.get_by_role("link", name="Results").click()
+
+    # then
+    expect(page.get_by_role("img", name="eval_loss against lr")).to_be_visible()
+    expect(page.locator(".plot .mean")).to_have_count(1)
+    expect(page.locator("#row-t-3").get_by_text("code 3")).to_be_in_viewport()
+    page.get_by_role("button", name="more columns").click()
+    expect(page.get_by_role("button", name="epoch")).not_to_be_in_viewport()
+    expect(page.get_by_role("button", name="lr", exact=True)).to_be_in_viewport()
+
+
+@pytest.mark.proof
+def test_a_machine_that_is_kept_for_the_next_start_is_shown(page, address):
+    def warm(route):
+        status = route.fetch().json()
+        until = datetime.fromisoformat(status["at"]) + timedelta(minutes=10)
+        status["nodes"][0] |= {"is_pool": True, "until": until.isoformat()}
+        status["run"] |= {"state": "running", "spare": 1}
+        route.fulfill(json=status | {"is_warm": True, "finished": True})
+
+    page.route(re.compile(r"/api/runs/[^/]+$"), warm)
+    visit(page, address, "sweep")
+
+    expect(page.locator(".notices")).to_contain_text("keeps 1 idle machine for 10m")
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_no_script_turns_text_into_markup(repository):
     scripts = [path.read_text() for path in (repository / "actors/web/assets").glob("*.js")]
     sinks = r"(inner|outer|Adjacent|set)HTML|document\.write|DOMParser|srcdoc|\beval\("
