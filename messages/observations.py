@@ -73,12 +73,14 @@ class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
 
 
 @final
-class CommandEnded(Struct, frozen=True, gc=False, tag=True):
+class CommandEnded(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The session's life has ended, and its machine is still usable.  It counts after the hand-over
     too."""
 
     session_id: BootstrapSessionId
     end: LifeEnd
+    needs_stop: bool = True
+    """False: the end is recorded and no process is left, so `stop_command` need not be called."""
 
 
 @final

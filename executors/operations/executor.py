@@ -55,6 +55,7 @@ from cluster_reconciler.executors.provider import (
 from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.messages import (
     AttemptIdentity,
+    CommandEnded,
     CreateLease,
     Disposition,
     EffectError,
@@ -78,7 +79,7 @@ class Attempt(Struct, eq=False):
 
     identity: AttemptIdentity
     provisioner: Provisioner
-    """Only the worker that runs an operation uses it."""
+    """While an operation runs, only its worker calls it."""
     ledger: OperationLedger
     running: RecordedOperation | None = None
     waiting: RecordedOperation | None = None
@@ -101,6 +102,16 @@ class Attempt(Struct, eq=False):
                 f"{before.operation} ({kind_of(before.command)}) of the same attempt is "
                 f"{in_the_way.state.value}; wait for its result, or let it expire",
             )
+
+    def answer_at_once(self, record: RecordedOperation) -> bool:
+        """Give a new operation its result if that needs no call, and so no thread and no wait for
+        the state file."""
+        effect = record.effect
+        if self.running or (outcome := self.provisioner.outcome_at_hand(effect.command)) is None:
+            return False
+        record.state = OperationState.ANSWERED
+        record.result = ExecutorResult(effect.node, effect.operation, outcome=outcome)
+        return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
         """Call it when the effect begins.  If cleanup looks for a lease although the answer before
@@ -217,10 +228,12 @@ class Executors:
             attempt, worker, fresh = self._admit(effect), None, False
             if (record := attempt.ledger.repeated(effect)) is None:
                 attempt.refuse_if_busy(effect)
-                record = attempt.waiting = attempt.ledger.enter(effect)
-                worker = attempt.worker = attempt.worker or Worker(self, attempt)
-                fresh, worker.spawning = not worker.spawning, True
-        if worker is None:  # It was submitted before.
+                record = attempt.ledger.enter(effect)
+                if not attempt.answer_at_once(record):
+                    attempt.waiting = record
+                    worker = attempt.worker = attempt.worker or Worker(self, attempt)
+                    fresh, worker.spawning = not worker.spawning, True
+        if worker is None:  # It was submitted before, or has its answer.
             if record.result is not None:
                 self._tell(record.result)
         elif fresh:
@@ -330,7 +343,7 @@ class Executors:
     def _attempt(self, identity: AttemptIdentity, effect: PlannedEffect) -> Attempt:
         route = self._routes.of(effect)
         listener = Listener(
-            observed=self._tell,
+            observed=self._observed,
             output=self._output,
             dropped=self._dropped,
             ticket=self._ticket,
@@ -457,6 +470,13 @@ class Executors:
         logger.error("{}: its executor died: {}", attempt.identity, reason)
         for result in results:
             self._tell(result)
+
+    def _observed(self, message: NodeObserved) -> None:
+        if type(ended := message.observation) is CommandEnded and not ended.needs_stop:
+            with self._changed:
+                if attempt := self._attempts.get(message.attempt):
+                    attempt.provisioner.over = ended
+        self._tell(message)
 
     def _tell(self, message: ExecutorResult | NodeObserved) -> None:
         try:

@@ -50,6 +50,7 @@ from cluster_reconciler.messages import (
     BootstrapSessionSpec,
     BootstrapStarted,
     CancelBootstrap,
+    CommandEnded,
     CommandStopped,
     CreateDeferred,
     CreateLease,
@@ -141,6 +142,8 @@ class Provisioner(Struct, eq=False):
     """All secrets that the node was given.  Reasons and output must not contain them."""
     lease: Holding[LeaseCreated] = Holding()
     session: Holding[BootstrapSessionId] = Holding()
+    over: CommandEnded | None = None
+    """The latest report of an end that needs no stop.  Any thread may set it."""
     _starts: int = 0
     _latest_start: BootstrapSessionId | None = None
     _done: dict[type, tuple[NodeManagerCommand, OperationOutcome]] = {}
@@ -196,6 +199,15 @@ class Provisioner(Struct, eq=False):
                 return self._fetch(command)
             case _:
                 assert_never(command)
+
+    def outcome_at_hand(self, command: NodeManagerCommand) -> OperationOutcome | None:
+        """That of a stop which has nothing left to do.  None: `carry_out` is needed."""
+        if type(command) is not StopCommand or (over := self.over) is None:
+            return None
+        if (over.session_id, over.end.life) != (self.session.known, command.life):
+            return None
+        self.session = self.session.ended()
+        return CommandStopped(over.end)
 
     def interrupted(self) -> None:
         """The thread has died during a call, so the outcome of that call is unknown."""

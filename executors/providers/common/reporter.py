@@ -58,6 +58,8 @@ class Reporter:
         self.end: End | None = None
         self.life_end: LifeEnd | None = None
         """Set with `end` if only the life has ended, and its machine is still usable."""
+        self.needs_stop = True
+        """See `CommandEnded`."""
         self.asked_to_end = False
         """Neither a join nor the end is reported then, except a life's end by its own exit."""
         self.has_joined = False
@@ -123,7 +125,8 @@ class Reporter:
         hand-over, and the second after it."""
         if self.life_end is not None:
             if not self.asked_to_end or self.life_end.cause is EndCause.EXIT:
-                self.context.report(CommandEnded(self.context.session_id, self.life_end))
+                ended = CommandEnded(self.context.session_id, self.life_end, self.needs_stop)
+                self.context.report(ended)
         elif (end := self.end) is not None and not self.asked_to_end:
             self.context.report(BootstrapFailed(self.context.session_id, end.reason, end.exit_code))
             self.context.lost(end.reason)

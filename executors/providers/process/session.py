@@ -119,6 +119,8 @@ class Session(KeeperReports):
     def take_state(self, state: State) -> None:
         """Also write down its processes, unless it is a life that may be over in a moment."""
         self.clean = state["clean"]
+        if self.end is None and self.clean and "end" in state:
+            self.needs_stop = state["end"]["cause"] != "exit"
         is_over_at_once = state["stage"] == "verifying" and not self.verifies
         if is_over_at_once and self.life is not None:
             return

@@ -15,12 +15,20 @@ from cluster_reconciler.executors import code, log
 from cluster_reconciler.executors.node.keeper import life as record
 from cluster_reconciler.executors.node.machine import interface_of
 from cluster_reconciler.executors.provider import LeaseState, ProviderError, Stream
-from cluster_reconciler.messages import EndCause, Fetched, Fetching, Lifecycle, LifeSpec
+from cluster_reconciler.messages import (
+    CommandEnded,
+    EndCause,
+    Fetched,
+    Fetching,
+    Lifecycle,
+    LifeSpec,
+)
 from tests.kits.process.lives import live, new, stop
 from tests.kits.process.process_kit import SLEEP, wait_until
 
 __all__ = ["new"]
 
+STRAY = "trap '' TERM; sleep 1000 &"
 GATED = "echo ran >> witness; echo up; until [ -e go ]; do sleep 0.01; done; echo bye; exit 3"
 
 
@@ -286,3 +294,18 @@ def test_a_workdir_is_used_in_place_and_never_changed_by_us(new, tmp_path, warni
     assert ((own / "model.pt").stat().st_nlink, data.stat().st_ctime_ns) == (1, before)
     with pytest.raises(ProviderError, match="is no folder; create it"):
         ground.create(workdir=str(own / "absent"), enable="workdir")
+
+
+@pytest.mark.parametrize(
+    ("command", "lifecycle", "needs_stop"),
+    [("exit 3", Lifecycle("never"), False), (f"{STRAY} exit 3", Lifecycle("always"), True)],
+)
+def test_an_exit_needs_a_stop_only_if_a_process_is_left(new, command, lifecycle, needs_stop):
+    ground = new()
+    node = live(ground, 1, command, lifecycle, stop_time=timedelta(seconds=0.2))
+
+    node.wait_end()
+
+    assert [one.needs_stop for one in node.observed if type(one) is CommandEnded] == [needs_stop]
+    assert live(ground, 2, "true", lifecycle).wait_end().life == 2
+    assert ground.destroy(node) and not node.processes()
