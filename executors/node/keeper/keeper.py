@@ -129,7 +129,10 @@ class Keeper:
         self._end: End | None = None
         self._overdue_at = self._paid_until = NEVER
         self._clean = False
-        self._save_at = self._hold_at = 0.0
+        # On ext4 a file that replaces another goes to the disk at once.  Only an agent reads the
+        # first state.
+        self._save_at = time.monotonic() + BRIEF_S if "may_stay" in spec else 0.0
+        self._hold_at = 0.0
         self._command: Command | None = None
         self._of_verify: set[int] = set()
         """The processes that `verify` has left running."""

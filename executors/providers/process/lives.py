@@ -53,7 +53,7 @@ class Lives:
         start = None if own or self.is_stopped(identity) else _running(path)
         verdict = life.decide(str(path), number, order.boot_digest, runs=start is not None)
         if verdict == "start":
-            if own or start or life.read_life(str(path)):
+            if own or start or (number > 1 and life.read_life(str(path))):
                 self._halt(identity, path)
             try:
                 prepare()

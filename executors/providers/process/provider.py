@@ -566,8 +566,8 @@ def _is_held(record: LeaseRecord) -> bool:
     """Whether the provider that made the lease may still exist."""
     if record.is_elsewhere:
         return True
-    if record.owner.pid == own_pid() and record.instance not in _OPEN_INSTANCES:
-        return False
+    if record.owner.pid == own_pid():
+        return record.instance in _OPEN_INSTANCES and record.owner.boot_id == boot_id()
     return identify(record.owner.pid) == record.owner
 
 
