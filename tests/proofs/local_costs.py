@@ -9,11 +9,15 @@ memory  The PSS of all processes of a side, with the supervisor and the commands
 idle    The CPU time of those processes while nothing happens.
 tasks   From the start of the command line to its end, for trivial shell commands, eight at a time.
 
+With --profile it runs only our side, once, and lists the functions that take the reconciler's CPU
+time, with their callees and their system calls.
+
 supervisord comes with the extra `peers`, and GNU parallel with your distribution.
 """
 
 import ctypes
 import os
+import re
 import resource
 import shutil
 import signal
@@ -23,7 +27,7 @@ import sys
 import tempfile
 import time
 from argparse import Namespace
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -39,6 +43,15 @@ ROWS = {
 }
 """Title, unit and aim.  The aim of a time is a multiple of the peer's."""
 UP = (sys.executable, "-m", "cluster_reconciler", "up", "cluster.toml")
+SAMPLED = """
+import faulthandler, os, runpy, signal
+faulthandler.register(signal.SIGPROF, os.open({!r}, os.O_WRONLY), all_threads=False)
+signal.setitimer(signal.ITIMER_PROF, 0.001, 0.001)
+runpy.run_module("cluster_reconciler", run_name="__main__")
+"""
+"""From Linux 6.4 on, the thread that uses the CPU gets the signal.  Unlike cProfile this does not
+inflate small functions, and unlike a sampler of wall time it ignores waits."""
+SHARE_MIN = 0.015
 SLEEP, PARALLEL = "sleep 100000", 8
 SETTLE_S, LIMIT_S = 3, 600
 PR_SET_CHILD_SUBREAPER = 36
@@ -119,9 +132,9 @@ def nodes(words, files, sign, times, options):
         return found
 
 
-def our_nodes(options):
+def our_nodes(options, words=UP):
     shape = f"name = 'nodes'\n[groups.node]\ncount = {options.nodes}\ncommand = '{SLEEP}'\n"
-    return nodes(UP, {"cluster.toml": shape}, "converged", 1, options)
+    return nodes(words, {"cluster.toml": shape}, "converged", 1, options)
 
 
 def supervisord(options):
@@ -147,12 +160,12 @@ def tasks(words, files, options):
     return found | {"tasks, CPU of all processes": used}
 
 
-def our_tasks(options):
+def our_tasks(options, words=UP):
     shape = (
         f"name = 'tasks'\n[groups.task]\ncount = {options.tasks}\nparallel = {PARALLEL}\n"
         "restart = 'never'\ncommand = 'echo $CLUSTER_RECONCILER_INDEX >> $HOME/witness'\n"
     )
-    return tasks(UP, {"cluster.toml": shape}, options)
+    return tasks(words, {"cluster.toml": shape}, options)
 
 
 def gnu_parallel(options):
@@ -193,6 +206,19 @@ def report(part, ours, theirs, peer, options):
     return figure <= aim
 
 
+def profile(side, options):
+    """That of nodes includes their stop."""
+    side(Namespace(parts=(), nodes=1, tasks=1))
+    with tempfile.NamedTemporaryFile("r", errors="replace") as file:
+        side(options, (sys.executable, "-c", SAMPLED.format(file.name), *UP[3:]))
+        stacks = file.read().split("Stack (")[1:]
+    frame = re.compile(r'/((?:actors|decider|executors|messages)/\S+)", line \S+ in (\w+)')
+    counts = Counter(place for stack in stacks for place in set(frame.findall(stack)))
+    for (module, function), count in counts.most_common():
+        if (share := count / len(stacks)) >= SHARE_MIN:
+            print(f"{share:6.1%}  {module}: {function}")
+
+
 def give_up(_number, _frame):
     sys.exit(f"a side has not finished within {LIMIT_S} s")
 
@@ -204,6 +230,7 @@ def main():
     parser.add_argument("--tasks", type=int, default=1000)
     parser.add_argument("--turns", type=int, default=3, help="runs of each side")
     parser.add_argument("--idle", type=float, default=30, metavar="SECONDS")
+    parser.add_argument("--profile", action="store_true")
     options = parser.parse_args()
     options.parts = options.parts or list(ROWS)
     if unknown := set(options.parts) - set(ROWS):
@@ -211,19 +238,22 @@ def main():
     if min(options.nodes, options.tasks, options.turns, options.idle) <= 0:
         parser.error("--nodes, --tasks, --turns and --idle must be above 0")
     of_nodes = [part for part in ROWS if part in options.parts and part != "tasks"]
-    if of_nodes and not find_spec("supervisor"):
+    if of_nodes and not options.profile and not find_spec("supervisor"):
         parser.error("supervisord is not installed; install the extra `peers`, or `supervisor`")
-    if "tasks" in options.parts and not shutil.which("parallel"):
+    if "tasks" in options.parts and not options.profile and not shutil.which("parallel"):
         parser.error("GNU parallel is not installed; install your distribution's `parallel`")
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     signal.signal(signal.SIGALRM, give_up)
-    print(f"{f'median of {options.turns} (range)':40}{'ours':26}peer", flush=True)
     are_met = []
     with tempfile.TemporaryDirectory(prefix="local-costs-") as compiled:
         # An installed program is compiled already, and a working tree may not be.
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
         os.environ["PYTHONPYCACHEPREFIX"] = compiled
+        if options.profile:
+            profile(our_tasks if "tasks" in options.parts else our_nodes, options)
+            return 0
+        print(f"{f'median of {options.turns} (range)':40}{'ours':26}peer", flush=True)
         if of_nodes:
             sides = in_turns((our_nodes, supervisord), options)
             are_met += [report(part, *sides, "supervisord", options) for part in of_nodes]
