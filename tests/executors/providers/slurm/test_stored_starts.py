@@ -1,0 +1,64 @@
+"""Jobs that start by themselves, from a reconciler that is not on the cluster."""
+
+import pytest
+
+from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.schedulers.slurm_kit import project
+
+__all__ = ["project"]
+pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+
+FINISH = 'unattended = "finish"'
+JOB = """
+sbatch = "--hold"
+copy = "code"
+env.WORD = "a 'b'"
+setup = "cp data made"
+command = 'echo "$(cat made) $WORD" >result'
+restart = "never"
+outputs = ["result"]
+"""
+
+
+def queued(project, provider):
+    (project.folder / "code").mkdir()
+    (project.folder / "code/data").write_text("data")
+    project.write(JOB, provider, FINISH)
+    up = project.start("up")
+    project.until(lambda nodes: nodes[0]["starts_alone"], 100)
+    return up
+
+
+def release(slurm):
+    slurm.admin("scontrol", "release", *slurm.jobs())
+
+
+@pytest.mark.parametrize("keys", ["", 'poll_interval = "20s"'])
+def test_through_a_login_host(project, slurm, keys):
+    # given
+    queued(project, project.through_login() + keys)
+    project.kill()
+
+    # when
+    release(slurm)
+    wait_until(lambda: not slurm.jobs(), "it has ended", 100)
+
+    # then
+    assert [node["exit_code"] for node in project.nodes()] == [0]
+    project.run("wait")
+    assert (project.folder / "outputs/w-0/result").read_text() == "data a 'b'\n"
+    assert paths_under(slurm.home, "cr-*") == []
+
+
+def test_without_a_shared_disk_the_reconciler_starts_it_and_says_so(project, slurm):
+    # given a state directory that the cluster does not see
+    queued(project, "")
+
+    # when
+    release(slurm)
+    wait_until(lambda: not project.processes("cluster_reconciler"), "the run has ended", 100)
+
+    # then
+    assert (project.folder / "outputs/w-0/result").read_text() == "data a 'b'\n"
+    assert "do not see the state_dir of the login host" in project.run("events")
+    assert paths_under(slurm.home, "cr-*") + paths_under(project.folder, "cr-*") == []
