@@ -196,6 +196,25 @@ def test_a_second_pod_of_a_job_is_not_taken_for_the_first(project, how):
     assert "No such file" not in project.said() and not left(cluster)
 
 
+@proof
+@pytest.mark.usefixtures("owners_only")
+def test_a_takeover_without_the_setting_keeps_the_pod_and_removes_its_job(project):
+    job = f"{JOB}\ncommand = '{UNTIL_GO}'"
+    project.write("unattended = 'finish'", WRAPPED, w=job)
+    project.up()
+    project.says("| started")
+    project.kill()
+    [before] = project.cluster.pods()
+
+    project.write("unattended = 'finish'", w=job)
+    project.up()
+    project.shows('"started":true')
+    go(project.cluster, before)
+
+    assert project.process.wait(60) == 0
+    assert not left(project.cluster)
+
+
 # -- inside the pod -------------------------------------------------------------------------------
 
 
