@@ -1,6 +1,8 @@
 """Runs nodes as jobs of a Slurm cluster.
 
     machines.py    the provider: submits, lists and cancels jobs; has the batch script
+    gangs.py       gets the members of a gang one job, and ends it for all
+    allocations.py the tags, batch script and machines of such a job
     request.py     the options of `sbatch` for a group
     partitions.py  the cluster's own name for a GPU model
     jobs.py        what a line of `squeue` says about a machine

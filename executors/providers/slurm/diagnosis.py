@@ -5,6 +5,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -70,7 +71,9 @@ def findings(
             options = SlurmOptions.of(group.shape.options)
             words = words_of(options)
             _check_time(options, hosts)
-            yield _trial(clients, topic, options, words)
+            hosts_at_once = group.count if request.shares_job(group.shape, group.boot) else 1
+            trial = partial(_trial, clients, topic, options)
+            yield _of_gang(trial, words, hosts_at_once) if hosts_at_once > 1 else trial(words)
         except ProviderError as error:
             yield _failed(topic, error)
 
@@ -129,6 +132,22 @@ def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[
     when = "now" if int(found[1]) < time.time() + 60 else f"by {start}"
     text = f"Slurm would accept its jobs, and start one in partition {found[2]} {when}"
     return Finding(topic, "ok", text)
+
+
+def _of_gang(
+    trial: Callable[[Sequence[str]], Finding], words: Sequence[str], count: int
+) -> Finding:
+    """A gang whose job Slurm refuses gets a job for each member."""
+    try:
+        return trial([*words, f"--nodes={count}"])
+    except ProviderError as error:
+        if not error.error.needs_user:
+            raise
+        cause = f"on {count} hosts at once, {error.cause_and_advice().cause}"
+    if (alone := trial(words)).level != "ok":
+        return alone
+    text = f"{cause}, so each member would get a job of its own, and hold it while others wait"
+    return Finding(alone.topic, "warning", text, "if you can, lower `count` or change `partition`")
 
 
 def _failed(topic: str, error: ProviderError) -> Finding:

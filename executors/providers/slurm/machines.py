@@ -6,12 +6,15 @@ import shlex
 import threading
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.machines import (
+    Address,
     CommandAddress,
     Machine,
     Pace,
@@ -20,7 +23,7 @@ from cluster_reconciler.executors.machines import (
     Traits,
 )
 from cluster_reconciler.executors.node.batch.first_process import UNATTENDED
-from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
 from cluster_reconciler.executors.providers.common.first_process import (
     first_command,
     handover_words,
@@ -30,8 +33,9 @@ from cluster_reconciler.executors.providers.remote.agent.runner import full_path
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import SETTLE_TIME
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
-from cluster_reconciler.executors.providers.slurm import diagnosis, jobs, partitions
+from cluster_reconciler.executors.providers.slurm import allocations, diagnosis, jobs, partitions
 from cluster_reconciler.executors.providers.slurm.clients import Clients
+from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.limits import Limits
 from cluster_reconciler.executors.providers.slurm.records import Records
 from cluster_reconciler.executors.providers.slurm.request import (
@@ -43,7 +47,20 @@ from cluster_reconciler.executors.providers.slurm.request import (
 )
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.renting import Finding
-from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGroupSpec
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    BootstrapSessionSpec,
+    CommandEnded,
+    CreateDeferred,
+    DesiredNodeShape,
+    DestroyHandle,
+    Disposition,
+    FetchAnswer,
+    LeaseFacts,
+    LogicalNodeSpec,
+    RunId,
+    RunNodeGroupSpec,
+)
 
 HOSTS_S = 60.0
 """For so long one answer of `sinfo` serves all nodes."""
@@ -81,7 +98,7 @@ library.  It is left out once a job has failed without last words."""
 
 
 class SlurmMachines:
-    """See `Machines`.  A machine is a job on one host, and its tags are the job's comment."""
+    """See `Machines`.  A machine is a job or a host of one, and its tags are the comment."""
 
     kind = "slurm"
     settle_time: timedelta
@@ -111,6 +128,8 @@ class SlurmMachines:
         )
         self.close = clients.close
         self._limits = Limits(clients.output, self._all_hosts)
+        self.gangs: Gangs | None = None
+        self._allocations = allocations.Allocations(clients.output, self._machine)
         self._lock, self._asking = threading.Lock(), threading.Lock()
         self._hosts: tuple[float, list[partitions.Hosts]] | None = None
         self._listed: dict[str, jobs.Job] = {}
@@ -154,8 +173,21 @@ class SlurmMachines:
         words: Sequence[str],
         starter: Starter | None = None,
     ) -> str:
+        for_all = partial(self._allocations.submit, partial(self._sbatch, name), tags, words)
+        shared = self.gangs and self.gangs.create(tags, for_all)
+        return shared or self._sbatch(name, tags, words, starter)
+
+    def _sbatch(
+        self,
+        name: str,
+        tags: Mapping[str, str],
+        words: Sequence[str],
+        starter: Starter | None = None,
+    ) -> str:
         comment = json.dumps(dict(tags), separators=(",", ":"))
         script = self._script(comment, starter)
+        if allocations.size_of(tags) > 1:
+            script = allocations.script(first_command(self._python, _FIRST, self._timeout), comment)
         variable = (_PRIVATE, starter.private) if starter else None
         words = exporting(words, _PRIVATE) if starter else words
         name = self._prefix + name
@@ -211,7 +243,10 @@ class SlurmMachines:
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """See `Machines`.  Slurm lists a job for some minutes after its end."""
         ours = (job for job in self._jobs().values() if tags.items() <= job.tags.items())
-        return [job.machine(self._address(job), self._limits.misfit(job)) for job in ours]
+        return [one for job in ours for one in self._allocations.machines(job)]
+
+    def _machine(self, job: jobs.Job) -> Machine:
+        return job.machine(self._address(job), self._limits.misfit(job))
 
     def _jobs(self) -> Mapping[str, jobs.Job]:
         began = monotonic()
@@ -231,13 +266,13 @@ class SlurmMachines:
     def _address(self, job: jobs.Job) -> CommandAddress:
         return self._clients.step(job.id, job.host, handover_words(self._python, _FIRST))
 
-    def address(self, machine: str) -> CommandAddress | None:
+    def address(self, machine: str) -> Address | None:
         """See `Machines`."""
-        job = self._jobs().get(machine)
-        return self._address(job) if job and job.state == "RUNNING" else None
+        return next((one.address for one in self.list({}) if one.id == machine), None)
 
     def destroy(self, machine: str) -> bool:
         """See `Machines`.  Slurm uses ids again, so only a job that is recognised is cancelled."""
+        machine = (shared := allocations.shared_job(machine)) or machine
         with self._asking:
             # An id that this object has not made comes from a listing, or is older than all.
             if self._listed_at is None and machine not in self._submitted:
@@ -246,6 +281,8 @@ class SlurmMachines:
             job = self._listed.get(machine)
             if job.is_over if job else machine not in self._submitted:
                 return True
+        if shared and self.gangs and self.gangs.holders(shared):
+            return False
         if not (job and job.state == "COMPLETING" and job.restarts == "0"):
             self._clients.output("scancel", "--quiet", machine)
         return False
@@ -301,3 +338,35 @@ class SlurmProvider(MachinesProvider):
         super().__init__(
             machines, python=python, ssh_config=ssh_config, unattended=unattended, **others
         )
+        self._gangs = machines.gangs = Gangs(self._leases)
+
+    def watch_demand(self, run_id: RunId, demand: Demand) -> None:
+        """See `KeepsSlots`.  Without it, each member of a gang gets a job of its own."""
+        self._gangs.demands[run_id] = demand
+
+    def prepare_lease(
+        self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
+    ) -> CreateDeferred | None:
+        """See `Rents`."""
+        return self._gangs.prepare(identity, spec) or super().prepare_lease(
+            identity, spec, price_max
+        )
+
+    def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
+        """See `Provider`."""
+        if session.life and (end := self._gangs.refusal(context.identity, session.life)):
+            context.report(CommandEnded(context.session_id, end))
+        else:
+            super().start_bootstrap(session, context)
+
+    def fetch_outputs(
+        self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
+    ) -> FetchAnswer:
+        """See `FetchesOutputs`."""
+        return super().fetch_outputs(identity, lease, self._gangs.paths(identity, paths), folder)
+
+    def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
+        """See `Provider`."""
+        if job := allocations.shared_job(handle.lease_id):
+            self._gangs.leave(identity, job)
+        return super().destroy_lease(identity, handle)

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.durations import parse_duration
 from cluster_reconciler.executors.providers.common.resources import ResourceOptions
+from cluster_reconciler.messages import BootSpec, DesiredNodeShape
 
 _CLOCK = re.compile(r"(?:(\d{1,5})-)?(\d{1,6})(?::(\d\d?))?(?::(\d\d?))?", re.ASCII)
 _OPTION = re.compile(r"--([a-z][a-z-]*)(?:=(.*))?", re.ASCII | re.DOTALL)
@@ -27,6 +28,8 @@ _REFUSED = {
     "partition account qos time": "write the key of that name",
     "cpus-per-task": "write the key cpus",
 }
+_OF_A_WHOLE_JOB = ("nodes", "nodelist", "nodefile", "gpus", "licenses", "ntasks", "no-kill")
+"""With these options, and more tasks for each host, a job for all would give a member less."""
 
 
 class SlurmOptions(ResourceOptions, frozen=True):
@@ -96,6 +99,20 @@ def clash(options: SlurmOptions) -> str | None:
 def runs_srun(line: str) -> bool:
     """Whether the command line has that word."""
     return re.search(r"(?<![\w.-])srun\s", line) is not None
+
+
+def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
+    """Whether it is the member of a gang whose keys mean the same in one job for all."""
+    if boot.lifecycle is None or not boot.lifecycle.together:
+        return False
+    if re.search(r"\bsrun\s+-", " ".join((boot.start_swactor_command, *boot.args))):
+        return False  # In a job for all, a member's `srun` can start only one task.
+    with suppress(ValueError):  # The create says what is wrong.
+        for name, value in further_options(SlurmOptions.of(shape.options).sbatch):
+            has_tasks = name.startswith("ntasks") and (name, value) != ("ntasks-per-node", "1")
+            if has_tasks or any(one.startswith(name) for one in _OF_A_WHOLE_JOB):
+                return False
+    return True
 
 
 def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:

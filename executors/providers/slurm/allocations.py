@@ -1,0 +1,200 @@
+"""A job that holds a whole gang: its tags, its batch script, and the machines that it stands for.
+
+Member 1 of job 48 is the machine "48-1", on the job's second host.  The job has the tags of the
+member that has submitted it, and one more that gives the attempts of all.  So a listing alone tells
+whose machines they are.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.machines import Machine
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
+from cluster_reconciler.executors.providers.slurm.jobs import NOTE, Job
+from cluster_reconciler.messages import AttemptIdentity
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.shape import node_name
+
+GANG = "cluster-reconciler-gang"
+"""For each member in order, its attempt minus that in the tag `ATTEMPT`."""
+COMMENT_MAX = 700
+"""Slurm allows 1024 characters, and the batch script adds to them."""
+
+_SCRIPT = r"""#!/bin/sh
+cd 2>/dev/null
+trap : TERM
+export CLUSTER_RECONCILER_JWT="$SLURM_JWT"
+unset SLURM_JWT
+index=0
+for host in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do
+  {{
+    said=$(SLURM_EXTERNAL_LAUNCHER=1 srun --nodelist="$host" {step} 2>&1 >/dev/null)
+    echo $index $? "$(printf '%s\n' "$said" | grep -v ': task 0: ' | tail -n 1 | cut -c -200)"
+  }} &
+  index=$((index + 1))
+done | {{
+  worst=0 ended= why=
+  while read -r index code said; do
+    case $worst in 0 | 143) [ $code = 0 ] || worst=$code ;; esac
+    case $code in 1 | 2 | 126 | 127) why=${{why:-$said}} ;; esac
+    ended="$ended $index"
+    scontrol update JobId="$SLURM_JOB_ID" Comment={comment}"$ended;$why"
+  done
+  [ -n "$ended" ] && exit $worst
+}}
+"""
+"""Each first process is the task of a step, so it gets Slurm's TERM.  The job goes on until all
+have ended, so the comment says which have, and with what last words one has failed.  `srun`
+refuses to start with a token in its environment."""
+_STEP = (
+    "--nodes=1",
+    "--ntasks=1",
+    "--overlap",
+    "--whole",
+    "--cpu-bind=none",
+    "--mpi=none",
+    "--export=ALL",
+    "--input=none",
+    "--quiet",
+    "--job-name=cluster-reconciler-member",
+)
+_AS_A_JOB = r"""unset SRUN_DEBUG SLURMD_DEBUG $(env | sed -nE \
+  's/^(SLURM_(STEP|SRUN|..._BIND|DIST|LAUNCH|EXTERNAL|OVERLAP|NTASKS|NPROCS)[A-Z_]*)=.*/\1/p')
+export SLURM_NNODES=1 SLURM_NODELIST="$SLURMD_NODENAME" SLURM_JOB_NAME="$1"
+export SLURM_JOB_NUM_NODES=1 SLURM_JOB_NODELIST="$SLURMD_NODENAME"
+if file=$(mktemp || mktemp -p /tmp); then
+  echo "$SLURMD_NODENAME" >"$file"
+  exec 9<"$file"
+  rm "$file"
+  export SLURM_HOSTFILE=/proc/$$/fd/9
+fi
+shift
+[ -z "$CLUSTER_RECONCILER_JWT" ] || export SLURM_JWT="$CLUSTER_RECONCILER_JWT"
+unset CLUSTER_RECONCILER_JWT
+exec "$@"
+"""
+"""A member sees a job on one host.  Else its `srun` would start tasks on the hosts of the others,
+and libraries would prefer Slurm's ranks to those of the gang.  The file has no name, so nothing is
+left of it."""
+_HOSTS = 'scontrol show hostnames "$(squeue --noheader --jobs="$1" --format=%N)" | sed "s/^/host|/"'
+_BY_SIZE = re.compile(
+    r"Partition(NodeLimit|MaxNodes|Config)|(QOS|Assoc)(Max(?!Wall)\w+PerJob|\w+Node(Limit|Per))\w*"
+)
+"""With these reasons, jobs that share hosts or ask for less may start."""
+
+
+class TooLarge(Exception):
+    """One job cannot hold the gang, and none was made.  Its text says why."""
+
+
+def script(first: Sequence[str], comment: str) -> str:
+    """It runs the words `first` on each host."""
+    task = shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))
+    step = f'{" ".join(_STEP)} {task} "$SLURM_JOB_NAME" {shlex.join(first)}'
+    return _SCRIPT.format(step=step, comment=shlex.quote(comment + NOTE))
+
+
+def size_of(tags: Mapping[str, str]) -> int:
+    """How many members the job has.  0: it is that of one node."""
+    text = str(tags.get(GANG))
+    return text.count(",") + 1 if re.fullmatch(r"-?\d+(,-?\d+)*", text) else 0
+
+
+def machine_id(job: str, index: int) -> str:
+    """Of a member."""
+    return f"{job}-{index}"
+
+
+def shared_job(machine: str | None) -> str:
+    """The job of a member's machine.  Empty for any other machine."""
+    return (machine or "").rpartition("-")[0]
+
+
+class Allocations:
+    """Submits and lists such jobs.  For any thread.  Methods raise ProviderError."""
+
+    def __init__(self, output: Callable[..., str], plain: Callable[[Job], Machine]) -> None:
+        """`plain` makes the machine of a job that has one node."""
+        self._output, self._plain = output, plain
+        self._hosts: dict[tuple[str, str], Sequence[str]] = {}
+        """By the id and the time of the submission, because ids recur."""
+        self._options: dict[str, tuple[str, ...]] = {}
+        self._too_large: dict[tuple[str, ...], str] = {}
+        """The options of jobs that were accepted and could never start, and Slurm's reason."""
+
+    def submit(
+        self,
+        sbatch: Callable[[Mapping[str, str], Sequence[str]], str],
+        tags: Mapping[str, str],
+        words: Sequence[str],
+        members: Sequence[AttemptIdentity],
+    ) -> str:
+        """With the tags and options of one member.  Returns the job's id, or raises TooLarge."""
+        offsets = ",".join(str(one.attempt - int(tags[ATTEMPT])) for one in members)
+        tags, options = {**tags, GANG: offsets}, (*words, f"--nodes={len(members)}")
+        if len(json.dumps(tags)) > COMMENT_MAX:
+            raise TooLarge("the comment of one job cannot name so many members")
+        if reason := self._too_large.get(options):
+            raise TooLarge(f"one job on {len(members)} hosts could not start ({reason})")
+        try:
+            job = sbatch(tags, options)
+        except ProviderError as error:
+            if error.error.needs_user and members[1:]:
+                cause = error.cause_and_advice().cause
+                raise TooLarge(f"on {len(members)} hosts at once, {cause}") from error
+            raise
+        self._options[job] = options
+        return job
+
+    def machines(self, job: Job) -> Iterator[Machine]:
+        """Those of its members, or else that of the job itself."""
+        if not size_of(job.tags):
+            yield self._plain(job)
+            return
+        hosts, (ended, has_list, why) = self._hosts_of(job), job.note.partition(";")
+        if size_of(job.tags) == 1 or not has_list:
+            ended, why = "", job.note
+        for index, offset in enumerate(job.tags[GANG].split(",")):
+            host = hosts[index] if hosts else job.host
+            found = self._plain(job._replace(host=host, note=why))
+            cause = self._note_size(job) if found.never_starts else ""
+            if found.alive and str(index) in ended.split():
+                words = f": {why}; set `python` to a Python 3.8 or later of the compute nodes"
+                cause = f"its part of the job has ended on {host}{why and words}"
+            if cause:
+                found = Machine(job.id, job.name, {}, alive=False, cause=cause)
+            yield replace(
+                found,
+                id=machine_id(job.id, index),
+                tags=_tags_of(job.tags, index, int(offset)),
+                address=found.address if hosts else None,
+                cause=found.cause.replace("its host", "a host of its gang"),
+            )
+
+    def _note_size(self, job: Job) -> str:
+        """For a job that never starts: a cause of its end, if a job for each member may."""
+        if (size := size_of(job.tags)) == 1 or not _BY_SIZE.fullmatch(job.reason):
+            return ""
+        self._too_large[self._options.get(job.id, ())] = job.reason
+        return f"it cannot start on {size} hosts ({job.reason}), so each member gets a job"
+
+    def _hosts_of(self, job: Job) -> Sequence[str]:
+        """In the order of the batch script.  Empty until it runs, and if it has lost one."""
+        if (size := size_of(job.tags)) == 1:
+            return [job.host]
+        if (key := (job.id, job.submitted)) not in self._hosts and job.state == "RUNNING":
+            said = self._output("/bin/sh", "-c", _HOSTS, "sh", job.id)
+            if len(hosts := re.findall(r"(?m)^host\|(\S+)", said)) == size:
+                self._hosts[key] = hosts
+        return self._hosts.get(key, ())
+
+
+def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
+    """The digest is that of one member.  If that one is outdated, the job ends for all."""
+    own = {NODE: node_name(group_of(tags[NODE]), index), ATTEMPT: str(int(tags[ATTEMPT]) + offset)}
+    return {key: text for key, text in tags.items() if key != DIGEST or not offset} | own

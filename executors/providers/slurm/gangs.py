@@ -1,0 +1,208 @@
+"""Gets the members of a gang one job, and ends that job for all when it cannot serve them all.
+
+To the reconciler they stay nodes with a machine each.  Their creates are deferred until all have
+asked.  The last one submits the job, and the others then find their machines in it.
+
+Nothing here has to outlast the process.  The submitter's create is recorded before `sbatch`, the
+job's tags name all members, and the job is cancelled when no node holds a machine of it any more.
+Until then no destroy is confirmed, so the state file still has the members that have left.
+"""
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from time import monotonic
+from typing import Any, NamedTuple
+
+from cluster_reconciler.executors.fleet import Demand
+from cluster_reconciler.executors.node.batch.first_process import TERMINATED
+from cluster_reconciler.executors.provider import HearsLosses, Wait
+from cluster_reconciler.executors.providers.remote.batch.queue_poller import QueueRecord
+from cluster_reconciler.executors.providers.remote.machines.leases import Leases
+from cluster_reconciler.executors.providers.slurm.allocations import (
+    TooLarge,
+    machine_id,
+    shared_job,
+    size_of,
+)
+from cluster_reconciler.executors.providers.slurm.request import shares_job
+from cluster_reconciler.executors.text import printable
+from cluster_reconciler.messages import (
+    AttemptIdentity,
+    CreateDeferred,
+    DesiredNodeShape,
+    EndCause,
+    LifeEnd,
+    LifeSpec,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    RunId,
+    WaitKind,
+)
+from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.lifecycle import ALL_MADE
+from cluster_reconciler.messages.shape import node_name
+
+ASK_S, ASK_EACH_S = 0.1, 0.01
+"""Between two questions of a member, and so much longer for each member of its gang."""
+ASKED_S = 30.0
+"""A member that has not asked for so long may have been deleted."""
+
+Submit = Callable[[Sequence[AttemptIdentity]], str]
+"""Submits a job for these members, and returns its id.  Raises TooLarge or ProviderError."""
+
+
+class _Question(NamedTuple):
+    identity: AttemptIdentity
+    shape: DesiredNodeShape
+    at: float
+
+
+class Gangs:
+    """For any thread.  Nothing here blocks, except for a `Submit`."""
+
+    def __init__(self, leases: Leases[Any]) -> None:
+        self.demands: dict[RunId, Demand] = {}
+        self._records, self._listing = leases.records, leases.listing
+        self._runner = leases.records.runner
+        self._lock = threading.Lock()
+        self._asked: dict[tuple[RunId, LogicalNodeId], _Question] = {}
+        self._turns: dict[AttemptIdentity, Sequence[AttemptIdentity]] = {}
+        """Who submits next, and for whom.  It is not among those that have asked, so nobody else
+        submits for them until it knows that it has made nothing."""
+        self._unclaimed: dict[AttemptIdentity, str] = {}
+        """The machines of members that have not asked since their job was submitted."""
+
+    # -- the start --------------------------------------------------------------------------------
+
+    def prepare(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> CreateDeferred | None:
+        """Before each create.  None: it may follow."""
+        if not (spec.boot.lifecycle and spec.boot.lifecycle.together):
+            return None
+        if not (what := self._awaited(identity, spec)):
+            return None
+        self._runner.links.notices.waits(identity, Wait(what, kind=WaitKind.GANG))
+        return CreateDeferred(timedelta(seconds=ASK_S + ASK_EACH_S * self._count(identity)))
+
+    def _awaited(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> str | None:
+        with self._lock:
+            self._turns.pop(identity, None)
+            self._asked.pop((identity.run_id, identity.node), None)
+            if self._has_machine(identity):
+                return None
+            others = self._others(identity)
+            if job := next(filter(None, (shared_job(one.machine) for one in others)), ""):
+                self._end_for_all(job, f"{identity.node} needs a machine")
+                return f"the end of its gang's Slurm job {job}, which has no host for it"
+            # Members with a job of their own keep it.
+            has_own = any(not (one.is_ending or one.has_died) for one in others)
+            if (
+                has_own
+                or not (count := self._count(identity))
+                or not shares_job(spec.shape, spec.boot)
+            ):
+                return None
+            return self._gather(_Question(identity, spec.shape, monotonic()), count)
+
+    def _has_machine(self, identity: AttemptIdentity) -> bool:
+        """After a lost answer of `sbatch`, only a listing has it."""
+        listed = self._listing.newest(identity.run_id)
+        if listed and (found := listed.find(identity)) and found.alive and shared_job(found.id):
+            self._unclaimed.setdefault(identity, found.id)
+        return identity in self._unclaimed
+
+    def _others(self, identity: AttemptIdentity) -> list[QueueRecord]:
+        group, records = group_of(identity.node), self._records.of_run(identity.run_id)
+        others = (one for one in records if one.machine and one.identity != identity)
+        return [one for one in others if group_of(one.identity.node) == group]
+
+    def _gather(self, own: _Question, count: int) -> str | None:
+        run_id, node = own.identity.run_id, own.identity.node
+        self._asked[run_id, node], members = own, []
+        for name in (node_name(group_of(node), index) for index in range(count)):
+            one = self._asked.get((run_id, name))
+            if one is None or one.shape != own.shape or one.at < own.at - ASKED_S:
+                return f"{name}, because its gang asks for one Slurm job"
+            members.append(one.identity)
+        del self._asked[run_id, node]
+        if own.identity not in members:
+            return "its removal, because `count` was lowered"
+        self._turns[own.identity] = members
+        return None
+
+    def create(self, tags: Mapping[str, str], submit: Submit) -> str | None:
+        """The machine of the node with these tags.  None: it gets a job of its own."""
+        if (identity := self._runner.ownership.identity(tags)) is None:
+            return None
+        if members := self._turns.pop(identity, None):
+            try:
+                job = submit(members)
+            except TooLarge as why:
+                text = (
+                    f"each member of {group_of(identity.node)} gets a Slurm job of its own: {why}"
+                )
+                self._runner.links.notices.progress(printable(text))
+                return None
+            with self._lock:
+                for index, one in enumerate(members):
+                    self._unclaimed[one] = machine_id(job, index)
+                    self._asked.pop((one.run_id, one.node), None)
+        return self._unclaimed.pop(identity, None)
+
+    def _count(self, identity: AttemptIdentity) -> int:
+        """Of its group in the present shape.  0: that is not known."""
+        groups = demand.groups() if (demand := self.demands.get(identity.run_id)) else ()
+        return next((one.count for one in groups if one.group_id == group_of(identity.node)), 0)
+
+    # -- another `count` --------------------------------------------------------------------------
+
+    def refusal(self, identity: AttemptIdentity, life: LifeSpec) -> LifeEnd | None:
+        """A smaller gang would leave hosts of its job idle.  This end costs no try."""
+        size = self._size_of_job(identity)
+        if not size or life.variables.get("CLUSTER_RECONCILER_COUNT") in {None, str(size)}:
+            return None
+        reason = "its gang needs a new Slurm job, because `count` has changed"
+        return LifeEnd(life.number, EndCause.STOPPED, reason, is_last=True)
+
+    def paths(self, identity: AttemptIdentity, paths: Sequence[str]) -> Sequence[str]:
+        """Those of a fetch.  A member that moves only for that reason takes its other files along,
+        as after `gather_timeout`."""
+        if ALL_MADE in paths or self._size_of_job(identity) in {0, self._count(identity)}:
+            return paths
+        lifecycle = self._records.of(identity).lifecycle
+        if lifecycle.restart_on != "same-machine" or not self._goes_on(identity):
+            return paths
+        return *paths, ALL_MADE, *(f"{ALL_MADE}/{name}" for name in sorted(lifecycle.inputs))
+
+    def _size_of_job(self, identity: AttemptIdentity) -> int:
+        listed = self._records.of(identity).listed
+        return size_of(listed.tags) if listed else 0
+
+    def _goes_on(self, identity: AttemptIdentity) -> bool:
+        demand = self.demands.get(identity.run_id)
+        return demand is not None and demand.needs_slot(identity.node, self._runner.kind)
+
+    # -- the end ----------------------------------------------------------------------------------
+
+    def holders(self, job: str) -> list[QueueRecord]:
+        """The members that may still need it, if only for the fetch of their outputs."""
+        return [one for one in self._records.held() if shared_job(one.machine) == job]
+
+    def leave(self, identity: AttemptIdentity, job: str) -> None:
+        """Before each try of a destroy.  If a member has exited, a stopped one exits too, so that
+        Slurm's record has the gang's failure and no cancellation."""
+        own, others = self._records.of(identity), self._others(identity)
+        if own.exit_code is None and any(one.exit_code is not None for one in others):
+            own.exit_code = TERMINATED
+        self._end_for_all(job, f"{identity.node} has left it")
+
+    def _end_for_all(self, job: str, why: str) -> None:
+        """Make its members leave, and call this until they have.  The reconciler stops the commands
+        of a gang that is not whole, and the loss of an idle machine costs no try."""
+        notices = self._runner.links.notices
+        for identity in (one.identity for one in self.holders(job) if not one.has_died):
+            is_idle = self._goes_on(identity) and self.demands[identity.run_id].is_idle(
+                identity.node
+            )
+            if is_idle and isinstance(notices, HearsLosses):
+                notices.lost(identity, f"its gang needs a new Slurm job, because {why}")

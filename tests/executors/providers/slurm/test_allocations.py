@@ -1,0 +1,53 @@
+"""How the job of a gang is submitted and listed.  No cluster runs."""
+
+import json
+
+import pytest
+
+from cluster_reconciler import CommandAddress
+from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
+from cluster_reconciler.executors.providers.slurm.allocations import Allocations, TooLarge
+from cluster_reconciler.executors.providers.slurm.jobs import Job
+from cluster_reconciler.messages import AttemptIdentity
+
+TAGS = {NODE: "my-gang-1", ATTEMPT: "20", DIGEST: "2-abc"}
+
+
+def submitted(attempts, hosts="host|n1\nhost|n2\nhost|n3\n"):
+    """The object that has submitted job 7, and that job as it runs."""
+    made = Allocations(lambda *_: hosts, lambda job: job.machine(CommandAddress((), job.host)))
+    members = [AttemptIdentity(1, f"my-gang-{n}", one) for n, one in enumerate(attempts)]
+    sent = {}
+    made.submit(lambda tags, _: sent.update(tags) or "7", TAGS, (), members)
+    blank = Job(**dict.fromkeys(Job._fields, ""))
+    tags = json.loads(json.dumps(sent))
+    return made, blank._replace(id="7", state="RUNNING", host="n1", restarts="0", tags=tags)
+
+
+def test_a_listing_gives_each_member_its_attempt_and_host():
+    made, job = submitted([23, 20, 4])
+    assert [
+        (one.id, one.tags[NODE], one.tags[ATTEMPT], one.tags.get(DIGEST), one.address.peer_host)
+        for one in made.machines(job)
+    ] == [
+        ("7-0", "my-gang-0", "23", None, "n1"),
+        ("7-1", "my-gang-1", "20", "2-abc", "n2"),
+        ("7-2", "my-gang-2", "4", None, "n3"),
+    ]
+
+
+def test_a_member_whose_first_process_has_ended_is_not_alive_and_still_holds_its_host():
+    made, job = submitted([19, 20, 21])
+    found = [*made.machines(job._replace(note=" 2 0;"))]
+    assert [(one.alive, one.is_over) for one in found] == [(False, False), (True, False), (False, False)]  # fmt: skip
+
+
+def test_no_member_is_sent_to_a_host_that_may_be_another_members():
+    made, job = submitted([19, 20, 21], hosts="host|n1\nhost|n3\n")
+    assert [one.address for one in made.machines(job)] == [None] * 3
+
+
+def test_a_comment_names_a_hundred_members_but_not_a_thousand():
+    submitted(range(20, 120))
+    with pytest.raises(TooLarge):
+        submitted(range(20, 1020))

@@ -1,0 +1,370 @@
+"""A gang in one job, on a real cluster with three hosts and accounting."""
+
+import re
+import shutil
+from contextlib import contextmanager
+
+import pytest
+
+from tests.kits.cli.process_kit import until
+from tests.kits.schedulers.slurm_kit import project
+from tests.kits.ssh.hosts import lacks
+from tests.kits.ssh.outage_kit import released_build
+
+__all__ = ["project"]
+
+slow, proof = pytest.mark.slow, pytest.mark.proof
+
+SLURM = {"hosts": 3, "accounting": True}
+FINISH = 'unattended = "finish"'
+FACTS = "echo $RANK/$WORLD_SIZE $(uname -n) $MASTER_ADDR"
+WAITS = "echo $RANK >> ~/starts; until [ -e ~/go ]; do sleep 0.1; done"
+
+
+def gang(command=f"{FACTS} > result", count=2, more=""):
+    keys = f'count = {count}\ntogether = true\nrestart = "never"\noutputs = ["result"]\n{more}'
+    return f"{keys}\ncommand = '''{command}'''"
+
+
+def results(project):
+    return [path.read_text().strip() for path in sorted(project.folder.glob("outputs/w-*/result"))]
+
+
+def starts(slurm):
+    return sorted(path.read_text().split()) if (path := slurm.home / "starts").exists() else []
+
+
+def until_started(slurm, count=2):
+    until(lambda: len(starts(slurm)) >= count, lambda: slurm.admin("squeue"))
+
+
+@pytest.fixture
+def submitted(slurm):
+    """The number of hosts of each job that the test has submitted, in order."""
+    before = slurm.jobs("all")
+
+    def sizes():
+        listed = slurm.admin("squeue", "-ho%i %D %T %r", "--states=all", "--sort=i")
+        # Slurm also lists the jobs that it has refused.
+        found = re.findall(r"(?m)^(\d+) (\d+) (?!FAILED (?:BadConstraints|Partition))", listed)
+        return [int(size) for job, size in found if job not in before]
+
+    return sizes
+
+
+@contextmanager
+def partition(slurm, rule):
+    slurm.admin("scontrol", "create", "PartitionName=ruled", "Nodes=ALL", rule)
+    try:
+        yield 'partition = "ruled"'
+    finally:
+        slurm.clear()
+        slurm.admin("scontrol", "delete", "PartitionName=ruled")
+
+
+@slow
+def test_a_gang_runs_where_a_user_may_have_one_job_and_is_taken_over(project, slurm, submitted):
+    slurm.limit("MaxJobsPerUser=1")
+    facts = f"{FACTS} $CUDA_VISIBLE_DEVICES $SLURM_NNODES/$SLURM_NTASKS $(srun uname -n)"
+    project.write(gang(f"{WAITS}; {facts} > result", more="gpu = 2"), top=FINISH)
+    project.start("up")
+    until_started(slurm)
+
+    project.kill()
+    up = project.start("up")
+    (slurm.home / "go").touch()
+
+    assert up.wait() == 0, up.errors
+    assert results(project) == ["0/2 n1 n1 0,1 1/ n1", "1/2 n2 n1 0,1 1/ n2"]
+    assert (submitted(), starts(slurm), slurm.jobs()) == ([2], ["0", "1"], {})
+
+
+@proof
+@pytest.mark.parametrize("where", ["on a login node", "through ssh"])
+def test_each_member_has_its_own_log_and_exec_where_jobs_need_two_hosts(project, slurm, where):
+    with partition(slurm, "MinNodes=2") as key:
+        login = project.through_login() if where == "through ssh" else ""
+        project.write(gang(f"{FACTS}; {WAITS}", 3, f'{key}\nsbatch = "--export=NONE"'), login)
+        assert "group w: Slurm would accept its jobs" in project.run("doctor")
+        project.run("up", "-d")
+        nodes = project.until_ready()
+
+        [job] = slurm.jobs()
+        assert [node["machine"] for node in nodes] == [f"{job}-{n}" for n in range(3)]
+        assert "n3" in project.run("exec", "w-2", "--", "uname", "-n")
+        assert re.findall(r"\d/3 n\d", project.run("logs", "w-1")) == ["1/3 n2"]
+        project.run("down")
+        assert slurm.jobs() == {}
+
+
+@proof
+def test_no_member_holds_a_gpu_while_another_waits(project, slurm):
+    words = "--output=/dev/null", "--nodes=2", "--gres=gpu:4", "--wrap=sleep 500"
+    other = slurm.admin("sbatch", "--parsable", *words).strip()
+    slurm.until(lambda: slurm.jobs("RUNNING"))
+    project.write(gang(more="gpu = 4"))
+    up = project.start("up")
+
+    project.until_waiting("it waits for free resources")
+    assert [*slurm.jobs("RUNNING")] == [other]
+    slurm.admin("scancel", other)
+
+    assert up.wait() == 0 and len(results(project)) == 2
+
+
+@proof
+@pytest.mark.parametrize("host", ["n1", "n2"])
+def test_after_a_failed_host_the_gang_goes_on_from_its_outputs(project, slurm, submitted, host):
+    command = gang(f"echo try $CLUSTER_RECONCILER_TRY >> result; {WAITS}")
+    project.write(command.replace('"never"', '"on-failure"'), project.through_login())
+    up = project.start("up")
+    until_started(slurm)
+
+    slurm.fail_host(host)
+    until_started(slurm, 4)
+    (slurm.home / "go").touch()
+
+    assert up.wait() == 0, up.errors
+    assert "a host of its gang has failed (NODE_FAIL)" in up.out + up.errors
+    assert (results(project), len(submitted())) == (["try 1\ntry 2"] * 2, 2)
+
+
+@proof
+def test_a_member_that_loses_its_first_process_gets_all_a_new_job(project, slurm, submitted):
+    project.write(gang(f"{WAITS}; {FACTS} > result").replace('"never"', '"on-failure"'))
+    up = project.start("up")
+    until_started(slurm)
+
+    first = slurm.on_host("n2", "pgrep", "-of", "^python3 .*class FirstProcess").strip()
+    slurm.on_host("n2", "kill", "-KILL", first)
+    until_started(slurm, 4)
+    (slurm.home / "go").touch()
+
+    assert up.wait() == 0, up.errors
+    assert "its part of the job has ended on n2" in up.out + up.errors
+    assert "its gang needs a new Slurm job, because w-1 has left it" in up.out + up.errors
+    assert (submitted(), slurm.jobs()) == ([2, 2], {})
+
+
+@proof
+def test_a_command_that_fails_is_tried_again_in_the_same_job(project, submitted):
+    command = gang(f"[ $RANK$CLUSTER_RECONCILER_TRY != 11 ] && {FACTS} > result")
+    project.write(command.replace('"never"', '"on-failure"'))
+    project.run("up")
+    assert (len(results(project)), submitted()) == (2, [2])
+
+
+@proof
+def test_a_cancelled_gang_gets_time_to_save(project, slurm):
+    command = f"trap 'sleep 1; echo saved > result; exit 1' TERM; {WAITS}"
+    project.write(gang(command), project.through_login())
+    up = project.start("up")
+    until_started(slurm)
+
+    slurm.admin("scancel", *slurm.jobs())
+
+    assert up.wait() != 0 and "it was cancelled (CANCELLED)" in up.out + up.errors
+    assert results(project) == ["saved"] * 2
+
+
+@proof
+@pytest.mark.timeout(300)
+def test_a_gang_goes_on_in_a_new_job_after_its_wall_time(project, slurm, submitted):
+    slurm.limit("MaxJobsPerUser=1")
+    command = f"[ -e result ] && echo resumed >> result && exit; echo saved > result; {WAITS}"
+    project.write(gang(command, more='time = "1m"\nretries = 0').replace("never", "on-failure"))
+    up = project.start("up")
+
+    until(lambda: len(submitted()) == 2, lambda: up.errors, 120)
+
+    assert up.wait() == 0, up.errors
+    assert (results(project), submitted()) == (["saved\nresumed"] * 2, [2, 2])
+
+
+@proof
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3), (3, 2)])
+def test_another_count_gets_a_new_job_with_the_files_and_costs_no_try(
+    project, slurm, submitted, before, after
+):
+    slurm.limit("MaxJobsPerUser=1")
+    command = (
+        f"echo $WORLD_SIZE >> own; [ $WORLD_SIZE = {after} ] && cp own result && exit; {WAITS}"
+    )
+    project.write(gang(command, before))
+    up = project.start("up")
+    until_started(slurm, before)
+
+    project.write(gang(command, after))
+    project.run("apply", "--no-wait", "--yes")
+
+    assert up.wait() == 0, up.errors
+    assert (results(project)[0], submitted()) == (f"{before}\n{after}", [before, after])
+
+
+@proof
+def test_another_count_replaces_a_queued_job(project, slurm, submitted):
+    project.write(gang(count=3, more='sbatch = "--hold"'))
+    project.start("up")
+    project.until_waiting("JobHeldUser")
+
+    project.run("scale", "w=2", "--no-wait")
+
+    until(lambda: submitted() == [3, 2] and len(slurm.jobs()) == 1, submitted)
+
+
+@proof
+def test_a_gang_with_more_members_than_hosts_gets_a_job_for_each(project, submitted):
+    project.write(gang(count=4))
+    assert "so each member would get a job of its own" in " ".join(project.run("doctor").split())
+
+    said = project.run("up")
+
+    assert "each member of w gets a Slurm job of its own: on 4 hosts at once" in said
+    assert (len(results(project)), submitted()) == (4, [1] * 4)
+
+
+@proof
+@pytest.mark.parametrize("rule", ["MaxNodes=1", "MaxTRESPerJob=gres/gpu=1"])
+def test_a_gang_whose_job_could_never_start_gets_a_job_for_each(project, slurm, submitted, rule):
+    if "TRES" in rule:
+        slurm.limit(rule)
+    with partition(slurm, "State=UP" if "TRES" in rule else rule) as key:
+        project.write(gang(more=f"gpu = 1\n{key}"))
+        project.run("up", "--timeout", "60s")
+        assert (len(results(project)), submitted()) == (2, [2, 1, 1])
+
+
+@proof
+@pytest.mark.parametrize(
+    ("srun", "key"), [("srun", 'sbatch = "--ntasks=2"'), ("srun -n2 -c1", "cpus = 2")]
+)
+def test_members_with_several_tasks_keep_a_job_each(project, submitted, srun, key):
+    project.write(gang(f"{srun} echo task > result", more=key))
+    project.run("up")
+    assert (results(project), submitted()) == (["task\ntask"] * 2, [1, 1])
+
+
+@proof
+def test_a_refusal_that_has_nothing_to_do_with_the_size_ends_up(project, slurm):
+    project.write(gang(more='account = "nobody"'))
+    assert "check `account`" in project.run("up", code=2)
+    assert slurm.jobs() == {}
+
+
+@proof
+def test_a_host_without_python_is_explained(project):
+    project.write(gang(), 'python = "/opt/none/python3"')
+    project.start("up")
+    assert "/opt/none/python3: not found; set `python`" in project.until_failure()
+
+
+@proof
+@pytest.mark.parametrize("delay", [0, 15])
+def test_an_sbatch_whose_answer_is_lost_is_not_repeated(project, slurm, submitted, delay):
+    late = f'(sleep {delay}; $real "$@" < script) >/dev/null 2>&1 &'
+    lost = "echo 'sbatch: error: Socket timed out on send/recv operation' >&2; exit 1"
+    project.before("sbatch", f"cat > script; {late} {lost}")
+    project.write(gang())
+    project.run("up")
+    assert (len(results(project)), submitted(), slurm.jobs()) == (2, [2], {})
+
+
+@proof
+@pytest.mark.parametrize("then", ["up", "down"])
+def test_a_kill_during_sbatch_leaves_nothing_and_doubles_nothing(project, slurm, submitted, then):
+    project.before("sbatch", '$real "$@"; touch called; exec sleep 60')
+    project.write(gang(f"echo $RANK >> ~/starts; {FACTS} > result"))
+    project.start("up")
+    until((project.folder / "called").exists)
+
+    project.kill()
+    project.run(then)
+
+    assert (submitted(), slurm.jobs()) == ([2], {})
+    assert starts(slurm) == ["0", "1"] * (then == "up")
+
+
+@proof
+@pytest.mark.parametrize("then", ["up", "gc"])
+def test_without_the_state_folder_the_comment_tells_the_members(project, slurm, submitted, then):
+    project.write(gang(f"{WAITS}; {FACTS} > result", 3), top=FINISH)
+    project.start("up")
+    until_started(slurm, 3)
+
+    project.kill()
+    for name in ("runs", "slurm-jobs"):
+        shutil.rmtree(project.folder / "state/cluster-reconciler" / name)
+    if then == "up":
+        up = project.start("up")
+        project.until_ready()
+        (slurm.home / "go").touch()
+        assert up.wait() == 0 and len(results(project)) == 3
+    else:
+        project.run("gc", "cluster.toml", "--yes")
+
+    assert (submitted(), starts(slurm), slurm.jobs()) == ([3], ["0", "1", "2"], {})
+
+
+@proof
+@pytest.mark.timeout(300)
+def test_a_member_that_failed_without_a_reconciler_is_noticed(project, slurm):
+    project.write(
+        gang(f"{WAITS}; [ $RANK = 0 ] && exec sleep 600; exit 3"), project.through_login(), FINISH
+    )
+    project.start("up")
+    until_started(slurm)
+    project.kill()
+
+    (slurm.home / "go").touch()
+    slurm.until(lambda: "ended: " in slurm.admin("squeue", "-ho%k"))
+    said = project.run("up", code=5)
+
+    assert "exited with code 3" in said
+    assert (starts(slurm), slurm.jobs()) == (["0", "1"], {})
+
+
+@proof
+@pytest.mark.timeout(300)
+def test_a_gang_that_ends_without_a_reconciler_gives_its_job_back(project, slurm):
+    project.write(gang(f"{WAITS}; {FACTS} > result"), project.through_login(), FINISH)
+    project.start("up")
+    until_started(slurm)
+    [job] = slurm.jobs()
+    project.kill()
+
+    (slurm.home / "go").touch()
+    slurm.until(lambda: not slurm.jobs(), 200)
+    project.run("up")
+
+    assert slurm.record(job) == ("COMPLETED", "0:0")
+    assert (starts(slurm), len(results(project))) == (["0", "1"], 2)
+
+
+@proof
+@pytest.mark.parametrize(("code", "record"), [(0, "COMPLETED"), (3, "FAILED")])
+def test_slurm_records_how_the_gang_has_fared(project, slurm, code, record):
+    command = f"{WAITS}; [ $RANK = 1 ] && exit {code}; [ {code} = 0 ] || exec sleep 600"
+    project.write(gang(command), project.through_login())
+    up = project.start("up")
+    until_started(slurm)
+    [job] = slurm.jobs()
+
+    (slurm.home / "go").touch()
+
+    assert (up.wait(), slurm.record(job)) == (5 * bool(code), (record, f"{code}:0"))
+
+
+@proof
+def test_a_gang_with_a_job_for_each_member_outlives_the_upgrade(project, slurm, submitted):
+    release = released_build("cfbb0b7", project.folder / "release") or lacks("the history")
+    project.write(gang(f"{WAITS}; {FACTS} > result"), top='unattended = "5m"')
+    project.start("up", PYTHONPATH=str(release))
+    until_started(slurm)
+
+    project.kill()
+    up = project.start("up")
+    project.until_ready()
+    (slurm.home / "go").touch()
+
+    assert up.wait() == 0, up.errors
+    assert (submitted(), starts(slurm), len(results(project))) == ([1, 1], ["0", "1"], 2)
