@@ -81,7 +81,7 @@ class GroupKeys(login.SchedulerKeys, total=False):
         Key(
             "The size of each pod's disk, in GB.  Default: what the namespace allows.",
             bounds=(1, 100_000),
-            to="shape.disk_gb",
+            to="shape.options.pod_disk_gb",  # Released files may have a `shape.disk_gb`.
         ),
     ]
     pod_template: Annotated[

@@ -124,6 +124,7 @@ class PodOptions(ResourceOptions, frozen=True):
     """What Kubernetes reads of `shape.options`."""
 
     pod_template: str = ""
+    pod_disk_gb: str = ""
 
 
 def labels_of(tags: Mapping[str, str]) -> dict[str, str]:
@@ -167,7 +168,7 @@ def manifest_of(
     own.pop("terminationMessagePath", None)  # The first process leaves a job's result there.
     for container in (own, *spec["initContainers"]):
         container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
-    _add_resources(spec, own, options.resources, shape.disk_gb)
+    _add_resources(spec, own, options.resources, options.pod_disk_gb)
     _add_volumes(spec, own)
     if products:
         _require(
@@ -196,7 +197,7 @@ def protect(pod: Json, *, has_owner: bool) -> None:
         annotations.setdefault("cluster-autoscaler.kubernetes.io/safe-to-evict", "false")
 
 
-def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: int) -> None:
+def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: str) -> None:
     amounts = {
         "cpu": wanted.cpus and f"{round(wanted.cpus * 1000)}m",
         "memory": wanted.memory_bytes and f"{-(-wanted.memory_bytes // 1024)}Ki",

@@ -11,6 +11,7 @@ from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.docker import containers
 from cluster_reconciler.executors.providers.gpus.choice import requirement_of
+from cluster_reconciler.executors.providers.kubernetes.manifest import manifest_of
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.process.working_folder import ProcessOptions
 from cluster_reconciler.executors.providers.ssh.placement import SshOptions
@@ -179,3 +180,13 @@ def test_a_step_is_told_if_its_workdir_will_lack_the_outputs(first, second, lack
     assert main(["validate", written(f"{text}workdir = '{second}'")]) == 0
 
     assert ("lacks the outputs of a" in capsys.readouterr().out) == lacks
+
+
+@pytest.mark.parametrize(("key", "limit"), [("shape.disk_gb = 10", None), ("disk = 10", "10Gi")])
+def test_only_the_short_key_limits_the_disk_of_a_pod(key, limit):
+    text = f'[groups.w]\nprovider = "kubernetes"\nimage = "a"\ncommand = "true"\n{key}'
+    [group] = load_shape(written(text)).shape.groups
+
+    [container] = manifest_of("w", {}, group.shape, ["sh"], [])["spec"]["containers"]
+
+    assert container["resources"]["limits"].get("ephemeral-storage") == limit
