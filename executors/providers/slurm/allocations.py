@@ -8,6 +8,7 @@ whose machines they are.
 import json
 import re
 import shlex
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from cluster_reconciler.executors.machines import Machine
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
 from cluster_reconciler.executors.providers.slurm.jobs import NOTE, Job
+from cluster_reconciler.executors.providers.slurm.partitions import Hosts, of_partitions
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
@@ -118,9 +120,14 @@ def shared_job(machine: str | None) -> str:
 class Allocations:
     """Submits and lists such jobs.  For any thread.  Methods raise ProviderError."""
 
-    def __init__(self, output: Callable[..., str], plain: Callable[[Job], Machine]) -> None:
+    def __init__(
+        self,
+        output: Callable[..., str],
+        plain: Callable[[Job], Machine],
+        all_hosts: Callable[[], Sequence[Hosts]],
+    ) -> None:
         """`plain` makes the machine of a job that has one node."""
-        self._output, self._plain = output, plain
+        self._output, self._plain, self._all_hosts = output, plain, all_hosts
         self._hosts: dict[tuple[str, str], Sequence[str]] = {}
         """By the id and the time of the submission, because ids recur."""
         self._options: dict[str, tuple[str, ...]] = {}
@@ -141,6 +148,8 @@ class Allocations:
             raise TooLarge("the comment of one job cannot name so many members")
         if reason := self._too_large.get(options):
             raise TooLarge(f"one job on {len(members)} hosts could not start ({reason})")
+        if 0 < (most := self._most_hosts(words)) < len(members):
+            raise TooLarge(f"it has {len(members)} members, and its partition only {most} hosts")
         try:
             job = sbatch(tags, options)
         except ProviderError as error:
@@ -150,6 +159,15 @@ class Allocations:
             raise
         self._options[job] = options
         return job
+
+    def _most_hosts(self, words: Sequence[str]) -> int:
+        """Of the partitions that the options name.  0: none.  With several, Slurm may queue a job
+        that fits none, and its reason does not tell that."""
+        given = (word.partition("=")[2] for word in words if word.startswith("--partition="))
+        counts = Counter[str]()
+        for one in of_partitions(self._all_hosts(), names) if (names := next(given, "")) else ():
+            counts[one.partition] += one.number
+        return max(counts.values(), default=0)
 
     def machines(self, job: Job) -> Iterator[Machine]:
         """Those of its members, or else that of the job itself."""

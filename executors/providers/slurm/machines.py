@@ -129,7 +129,7 @@ class SlurmMachines:
         self.close = clients.close
         self._limits = Limits(clients.output, self._all_hosts)
         self.gangs: Gangs | None = None
-        self._allocations = allocations.Allocations(clients.output, self._machine)
+        self._allocations = allocations.Allocations(clients.output, self._machine, self._all_hosts)
         self._lock, self._asking = threading.Lock(), threading.Lock()
         self._hosts: tuple[float, list[partitions.Hosts]] | None = None
         self._listed: dict[str, jobs.Job] = {}

@@ -15,7 +15,9 @@ TAGS = {NODE: "my-gang-1", ATTEMPT: "20", DIGEST: "2-abc"}
 
 def submitted(attempts, hosts="host|n1\nhost|n2\nhost|n3\n"):
     """The object that has submitted job 7, and that job as it runs."""
-    made = Allocations(lambda *_: hosts, lambda job: job.machine(CommandAddress((), job.host)))
+    made = Allocations(
+        lambda *_: hosts, lambda job: job.machine(CommandAddress((), job.host)), list
+    )
     members = [AttemptIdentity(1, f"my-gang-{n}", one) for n, one in enumerate(attempts)]
     sent = {}
     made.submit(lambda tags, _: sent.update(tags) or "7", TAGS, (), members)

@@ -213,13 +213,14 @@ def test_another_count_replaces_a_queued_job(project, slurm, submitted):
 
 
 @proof
-def test_a_gang_with_more_members_than_hosts_gets_a_job_for_each(project, submitted):
-    project.write(gang(count=4))
+@pytest.mark.parametrize("key", ["", 'partition = "p,small"'])
+def test_a_gang_with_more_members_than_hosts_gets_a_job_for_each(project, submitted, key):
+    project.write(gang(count=4, more=key))
     assert "so each member would get a job of its own" in " ".join(project.run("doctor").split())
 
     said = project.run("up")
 
-    assert "each member of w gets a Slurm job of its own: on 4 hosts at once" in said
+    assert "each member of w gets a Slurm job of its own: " in said
     assert (len(results(project)), submitted()) == (4, [1] * 4)
 
 
