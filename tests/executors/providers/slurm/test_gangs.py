@@ -221,7 +221,8 @@ def test_a_gang_with_more_members_than_hosts_gets_a_job_for_each(project, submit
     said = project.run("up")
 
     assert "each member of w gets a Slurm job of its own: " in said
-    assert (len(results(project)), submitted()) == (4, [1] * 4)
+    assert len(results(project)) == 4
+    assert submitted() in ([1] * 4, [4, 1, 1, 1, 1])  # Some releases accept the first job.
 
 
 @proof

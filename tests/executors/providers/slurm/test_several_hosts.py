@@ -14,7 +14,8 @@ TWO_HOSTS = 'sbatch = "--nodes=2 --ntasks-per-node=1"\nrestart = "never"\noutput
 
 
 def tasks(script, before="true &&"):
-    return f"command = '''{before} srun sh -c '{script}' '''\n"
+    """The tasks of Slurm 26.05 inherit that the cluster's daemons ignore SIGINT."""
+    return f"command = '''{before} srun env --default-signal sh -c '{script}' '''\n"
 
 
 def written(project):
