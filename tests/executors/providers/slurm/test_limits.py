@@ -1,5 +1,6 @@
 """Jobs under the limits of a real Slurm cluster with accounting."""
 
+import re
 from contextlib import closing, contextmanager
 
 import pytest
@@ -11,6 +12,7 @@ from tests.kits.schedulers.slurm_kit import SERVICE, project
 __all__ = ["project"]
 
 pytestmark = pytest.mark.slow
+JOB = 'command = "true"\nrestart = "never"'
 PARTITIONS = "PartitionName=wide Nodes=ALL MinNodes=2\nPartitionName=narrow Nodes=ALL MaxNodes=1"
 SLURM = {"hosts": 2, "accounting": True, "settings": PARTITIONS}
 
@@ -46,7 +48,7 @@ def changed(slurm, do, undo):
 
 def test_up_ends_if_a_job_alone_is_above_the_limit_of_its_user(project, slurm):
     slurm.limit("MaxTRESPerUser=gres/gpu=1")
-    project.write('gpu = "A100:2"\ncommand = "true"\nrestart = "never"')
+    project.write(f'gpu = "A100:2"\n{JOB}')
 
     said = " ".join(project.run("up", code=2).split())
 
@@ -123,3 +125,48 @@ def test_a_submit_limit_is_a_wait(project, slurm):
     slurm.limit("MaxSubmitJobsPerUser=3")
 
     assert [node["last_failure"] for node in project.until_ready()] == [None] * 3
+
+
+@pytest.fixture
+def closed_partitions(slurm):
+    for line in (
+        "add qos high,free",
+        "add account physics,maths,guest",
+        "add account optics parent=physics",
+        "add user alice account=maths,guest,optics",
+        "modify user alice set qos+=free",
+    ):
+        slurm.admin("sacctmgr", "-i", *line.split())
+    slurm.until(lambda: "optics" in slurm.admin("scontrol", "show", "assoc", "users=alice"))
+    rules = {
+        "labs": "AllowAccounts=physics,maths", "staff": "DenyAccounts=guest",
+        "fast": "AllowQos=high", "paid": "DenyQos=free", "admins": "AllowGroups=daemon",
+    }  # fmt: skip
+    for name, rule in rules.items():
+        slurm.admin("scontrol", "create", f"PartitionName={name}", "Nodes=ALL", rule)
+    yield
+    for name in rules:
+        slurm.admin("scontrol", "delete", f"PartitionName={name}")
+
+
+@pytest.mark.usefixtures("closed_partitions")
+def test_doctor_finds_a_partition_that_forbids_the_account_qos_or_group(project):
+    groups = {
+        "a": ("labs", "guest", ""), "b": ("staff", "guest", ""), "c": ("fast", "", "free"),
+        "d": ("paid", "", "free"), "e": ("admins", "", ""), "f": ("labs", "", ""),
+        "g": ("labs", "Maths", ""), "h": ("labs,p", "guest", ""), "i": ("labs", "optics", ""),
+    }  # fmt: skip
+    table = '[groups.{}]\nprovider = "hpc"\npartition = "{}"\naccount = "{}"\nqos = "{}"\n{}\n'
+    project.write(f"{JOB}\n" + "".join(table.format(n, *keys, JOB) for n, keys in groups.items()))
+
+    said = " ".join(project.run("doctor", code=1).split())
+
+    assert "a: partition labs does not allow the account guest (AllowAccounts=physics," in said
+    assert "b: partition staff denies the account guest" in said
+    assert "c: partition fast does not allow the QoS free (AllowQos=high)" in said
+    assert "d: partition paid denies the QoS free" in said
+    assert re.search("e: (partition admins allows none of your|[^>]*User's group not permit)", said)
+    assert "f: partition labs does not allow every account" in said
+    assert "change `account` or `partition`" in said
+    assert "change `qos` or `partition`" in said
+    assert re.findall(r"group (\w): Slurm would accept", said) == ["w", "g", "h", "i"]

@@ -22,8 +22,8 @@ def site(tmp_path, monkeypatch):
     """Starts a cluster with further settings, and gives a project on it."""
     with ExitStack() as opened:
 
-        def start(settings):
-            slurm = opened.enter_context(Slurm(tmp_path / "slurm", settings))
+        def start(settings, hosts=0):
+            slurm = opened.enter_context(Slurm(tmp_path / "slurm", settings, hosts=hosts))
             monkeypatch.setenv("PATH", slurm.environment["PATH"])
             return opened.enter_context(closing(Project(tmp_path, slurm, monkeypatch)))
 
@@ -84,13 +84,14 @@ def test_a_job_has_the_functions_of_the_shell_and_no_variable_of_ours(project):
 
 
 @pytest.mark.proof
-def test_a_user_with_a_token_reaches_her_jobs(site, tmp_path):
+@pytest.mark.parametrize("gang", ["", "count = 2\ntogether = true"], ids=["one node", "a gang"])
+def test_a_user_with_a_token_reaches_her_jobs(site, tmp_path, gang):
     (key := tmp_path / "slurm/jwt.key").parent.mkdir()
     key.touch(0o600)
     key.write_text(secrets.token_hex(32))
-    project = site(f"AuthAltTypes=auth/jwt\nAuthAltParameters=jwt_key={INSIDE}/jwt.key")
+    project = site(f"AuthAltTypes=auth/jwt\nAuthAltParameters=jwt_key={INSIDE}/jwt.key", hosts=2)
     token = project.slurm.admin("scontrol", "token", "username=alice").strip().partition("=")[2]
-    project.write(f'command = "echo ran > result.txt"\n{RESULT}')
+    project.write(f'{gang}\ncommand = "echo ran > result.txt"\n{RESULT}')
 
     project.run("up", "--timeout", "40s", SLURM_JWT=token)
 

@@ -167,45 +167,6 @@ def test_a_batch_script_that_fails_is_explained(project):
     assert "/opt/none/python3: not found; set `python`" in reason
 
 
-@pytest.fixture
-def closed_partitions(slurm):
-    rules = {
-        "labs": "AllowAccounts=physics,maths", "staff": "DenyAccounts=guest",
-        "fast": "AllowQos=high", "paid": "DenyQos=free", "admins": "AllowGroups=daemon",
-    }  # fmt: skip
-    for name, rule in rules.items():
-        slurm.admin("scontrol", "create", f"PartitionName={name}", "Nodes=box", rule)
-    yield
-    for name in rules:
-        slurm.admin("scontrol", "delete", f"PartitionName={name}")
-
-
-@slow
-@pytest.mark.usefixtures("closed_partitions")
-def test_doctor_finds_a_partition_that_forbids_the_account_qos_or_group(project):
-    groups = {
-        "a": ("labs", "guest", ""), "b": ("staff", "guest", ""), "c": ("fast", "", "free"),
-        "d": ("paid", "", "free"), "e": ("admins", "", ""), "f": ("labs", "", ""),
-        "g": ("labs", "Maths", ""), "h": ("labs,p", "guest", ""), "i": ("labs", "optics", ""),
-    }  # fmt: skip
-    table = '[groups.{}]\nprovider = "hpc"\npartition = "{}"\naccount = "{}"\nqos = "{}"\n{}\n'
-    project.write(f"{JOB}\n" + "".join(table.format(n, *keys, JOB) for n, keys in groups.items()))
-    # The cluster keeps no accounts, so a stand-in says which are below which.
-    project.before("sacctmgr", 'case "$*" in *physics*) echo physics; echo optics; esac; exit')
-
-    said = " ".join(project.run("doctor", code=1).split())
-
-    assert "a: partition labs does not allow the account guest (AllowAccounts=physics," in said
-    assert "b: partition staff denies the account guest" in said
-    assert "c: partition fast does not allow the QoS free (AllowQos=high)" in said
-    assert "d: partition paid denies the QoS free" in said
-    assert re.search("e: (partition admins allows none of your|[^>]*User's group not permit)", said)
-    assert "f: partition labs does not allow every account" in said
-    assert "change `account` or `partition`" in said
-    assert "change `qos` or `partition`" in said
-    assert re.findall(r"group (\w): Slurm would accept", said) == ["w", "g", "h", "i"]
-
-
 @slow
 def test_doctor_tries_each_group_and_submits_nothing(project, slurm):
     others = {"long": 'time = "2h"', "big": 'memory = "1t"', "rare": 'gpu = "A100:8"'}
