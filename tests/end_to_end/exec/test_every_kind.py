@@ -11,14 +11,16 @@ import pytest
 from tests.kits.cli.process_kit import until
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.exec_streams import SLEEP, sleepers
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.slow
 
 ODD = "-a $(touch no) 'b\" *;\n\\é"
 
 
-@pytest.fixture(scope="module", params=["process", "ssh", "docker"])
+@pytest.fixture(scope="module", params=["ssh", *proofs("process", "docker")])
 def kind(request):
+    """The command line is the same for all.  tests/executors/providers/exec has what differs."""
     return request.param
 
 

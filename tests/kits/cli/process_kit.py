@@ -17,10 +17,11 @@ MODULE = ("-m", "cluster_reconciler.actors")
 
 
 def until(holds, about=lambda: "", seconds=DEADLINE_S):
-    deadline = time.monotonic() + seconds
+    began = time.monotonic()
     while not holds():
-        assert time.monotonic() < deadline, about()
-        time.sleep(0.01)
+        waited = time.monotonic() - began
+        assert waited < seconds, about()
+        time.sleep(min(0.01 + waited / 20, 0.5))  # Many conditions start a program.
 
 
 class Command:

@@ -235,12 +235,12 @@ class Box(ExitStack):
 
     def until(self, condition, seconds=90):
         """Fails with the end of each server's log."""
-        end = time.monotonic() + seconds
+        began = time.monotonic()
         while not (found := condition()):
-            if time.monotonic() > end:
+            if (waited := time.monotonic() - began) > seconds:
                 logs = (self.folder / f"{name}.log" for name in self._servers)
                 pytest.fail("".join(f"\n== {log.name}\n{log.read_text()[-1500:]}" for log in logs))
-            time.sleep(0.1)
+            time.sleep(min(0.1 + waited / 20, 0.5))  # Most conditions start a program.
         return found
 
 

@@ -6,26 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import MachinesProvider
-from cluster_reconciler.executors.conformance import LAWS, Subject, check, machine_laws
+from cluster_reconciler.executors.conformance import Subject, check
 from cluster_reconciler.executors.machines import Pace
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION
 from tests.kits.clouds.rack import Rack
+from tests.kits.conformance.shares import OF_A_KIND, others
 from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.slow
-
-OF_THE_CLOUD = [
-    *(law for law in LAWS if hasattr(machine_laws, f"law_{law}")),
-    "a_node_joins",
-    "a_start_on_a_destroyed_machine_fails",
-    "a_secret_is_in_no_answer",
-    "a_secret_is_in_no_error",
-    "a_running_life_is_taken_over",
-    "outputs_are_fetched",
-]
-ON_A_MACHINE = [law for law in LAWS if law not in OF_THE_CLOUD]
-"""These concern code that all rented machines share, so CI checks them at the fake Vast.ai."""
 
 
 def hasty_machines():
@@ -57,6 +46,6 @@ def subject(tmp_path, monkeypatch):
         assert not cloud.billing()
 
 
-@pytest.mark.parametrize("law", [*OF_THE_CLOUD, *proofs(*ON_A_MACHINE)])
+@pytest.mark.parametrize("law", [*OF_A_KIND, *proofs(*others(OF_A_KIND))])
 def test_the_law_holds(subject, law):
     check(law, subject)

@@ -25,9 +25,10 @@ from cluster_reconciler import (
     KubernetesProvider,
     ProviderError,
 )
-from cluster_reconciler.executors.conformance import LAWS, Subject, check
+from cluster_reconciler.executors.conformance import Subject, check
 from cluster_reconciler.executors.providers.kubernetes import kubeconfig, states
 from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
+from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
@@ -261,8 +262,15 @@ def check_at_once(laws):
 @slow
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("hasty")
-def test_all_laws_hold(kubernetes):
-    check_at_once(LAWS)
+@pytest.mark.parametrize(
+    "laws",
+    [
+        pytest.param([*OF_A_KIND, *OF_A_MACHINE], id="of pods"),
+        pytest.param(others(OF_A_KIND, OF_A_MACHINE), id="of shared code", marks=proof),
+    ],
+)
+def test_the_laws_hold(kubernetes, laws):
+    check_at_once(laws)
 
     assert not kubernetes.pods()
 

@@ -3,27 +3,35 @@
 import pytest
 
 from cluster_reconciler import DesiredNodeShape
-from cluster_reconciler.executors.conformance import ProviderLaws, Subject
+from cluster_reconciler.executors.conformance import Subject, check
 from cluster_reconciler.executors.providers.remote.agent import node
 from cluster_reconciler.executors.providers.remote.machines import listing
 from cluster_reconciler.executors.providers.vast import VastProvider
 from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.vast_kit import environment
+from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
+from tests.kits.variants import proofs
 
 pytestmark = pytest.mark.slow
 
 
-class TestVast(ProviderLaws):
-    @pytest.fixture
-    def subject(self, tmp_path, monkeypatch):
-        for name, value in environment(tmp_path).items():
-            monkeypatch.setenv(name, value)
-        monkeypatch.setattr(listing, "AGE_S", 0.05)
-        monkeypatch.setattr(listing, "GAP_S", 0.05)
-        monkeypatch.setattr(node, "RECONNECT_S", 0.2)  # For machines that listings still have.
-        shape = DesiredNodeShape("pytorch/pytorch", options={"join_after": "0.2", "gpu": "4090"})
-        with Rack(tmp_path / "rack") as rack, FakeVast(rack, speed=200, lag=0.05) as fake:
-            yield Subject(lambda: VastProvider(unattended=60, **fake.settings()), shape, 30, 0.3)
-            assert not fake.existing()
-            assert not fake.faults
+@pytest.fixture
+def subject(tmp_path, monkeypatch):
+    for name, value in environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(listing, "AGE_S", 0.05)
+    monkeypatch.setattr(listing, "GAP_S", 0.05)
+    monkeypatch.setattr(node, "RECONNECT_S", 0.2)  # For machines that listings still have.
+    shape = DesiredNodeShape("pytorch/pytorch", options={"join_after": "0.2", "gpu": "4090"})
+    with Rack(tmp_path / "rack") as rack, FakeVast(rack, speed=200, lag=0.05) as fake:
+        yield Subject(lambda: VastProvider(unattended=60, **fake.settings()), shape, 30, 0.3)
+        assert not fake.existing()
+        assert not fake.faults
+
+
+@pytest.mark.parametrize(
+    "law", [*OF_A_KIND, *OF_A_MACHINE, *proofs(*others(OF_A_KIND, OF_A_MACHINE))]
+)
+def test_the_law_holds(subject, law):
+    check(law, subject)

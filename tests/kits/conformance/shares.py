@@ -1,0 +1,40 @@
+"""Which laws CI checks for which kind.
+
+SSH hosts, Slurm, Kubernetes and the clouds run the same agent and keeper.  CI checks all laws on SSH
+hosts, and again on Slurm for the provider that the others share.  For those, the rest are proofs.
+"""
+
+from cluster_reconciler.executors.conformance import LAWS, machine_laws
+
+OF_A_KIND = [
+    *(law for law in LAWS if hasattr(machine_laws, f"law_{law}")),
+    "a_node_joins",
+    "a_start_on_a_destroyed_machine_fails",
+    "a_secret_is_in_no_answer",
+    "a_secret_is_in_no_error",
+    "a_running_life_is_taken_over",
+    "outputs_are_fetched",
+]
+"""These call the kind's own code."""
+OF_A_MACHINE = [
+    "variables_arrive_unchanged",
+    "an_exit_code_is_that_of_the_command",
+    "an_end_after_the_hand_over_is_noticed",
+    "cancel_ends_every_process",
+    "destroy_ends_every_process",
+    "a_secret_is_on_no_command_line",
+    "a_description_is_text_without_secrets",
+    "a_listing_has_the_digest",
+    "an_expected_machine_may_be_gone",
+    "a_running_node_is_taken_over",
+    "an_ended_command_is_not_run_again",
+    "the_end_of_a_life_keeps_the_machine",
+    "the_main_process_gets_the_stop_signal_first",
+    "a_visit_runs_as_the_node_does",
+    "files_are_copied_after_a_crash",
+]
+"""These depend on what a machine is, such as a pod, and on how it is entered."""
+
+
+def others(*checked):
+    return [law for law in LAWS if not any(law in laws for laws in checked)]
