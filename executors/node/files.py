@@ -313,9 +313,16 @@ def own_outputs(
     os.close(os.open(workdir, os.O_RDONLY))  # Else a disk that is away would look like no result.
     versions, is_fetched, unchanged = found["versions"], re.compile(found["fetched"]).search, []
 
+    began = os.stat(os.path.join(folder, FOUND_FILE)).st_mtime_ns
+
+    def is_unchanged(path: str, full: str) -> bool:
+        if any(covers(glob, path) for glob in found["outputs"]) or os.path.isdir(full):
+            return path in versions and versions[path] == version_of(full)
+        return version_of(full)[-1] < began  # This output was declared after the start.
+
     def is_foreign(path: str) -> object:
         with suppress(OSError):
-            if path in versions and versions[path] == version_of(os.path.join(workdir, path)):
+            if is_unchanged(path, os.path.join(workdir, path)):
                 unchanged.append(path)
                 return True
         return is_fetched(f"/{path}/") or left_out(path)

@@ -34,7 +34,7 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
             with suppress(OSError):
                 if since is None or entry.mtime_ns < since:
                     found[entry.path] = version_of(full)
-    record = {"versions": found, "fetched": in_place["fetched"]}
+    record = {"versions": found, "fetched": in_place["fetched"], "outputs": in_place["outputs"]}
     write_anew(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)
     write_anew(os.path.join(folder, WORKDIR_FILE), os.fsencode(workdir), sync=True)
 

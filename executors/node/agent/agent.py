@@ -27,6 +27,7 @@ from cluster_reconciler.executors.node.agent.stored_start import (
     corrected,
     has_begun,
     is_starting,
+    prepare,
     prepare_keeper,
     store,
     withdraw,
@@ -330,8 +331,7 @@ class Agent:
         name, folder = request["name"], self._directories.folder(request["name"])
         if has_begun(folder):
             return {"has_begun": True}
-        self._directories.claim(name, request["tags"], None)
-        self._directories.release(name)
+        prepare(self._directories, name, request["tags"])
         return {"has_begun": False, "code": delivered(folder), "inputs": delivered(folder, INPUTS)}
 
     def on_store_start(self, request: Message) -> None:

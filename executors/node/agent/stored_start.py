@@ -1,5 +1,6 @@
 """A start that waits in a node's folder on a shared disk, for a machine that is still queued.
 
+    FOLDER/stored-start.due       the folder was made for such a start
     FOLDER/stored-start           the program whose `main` is below, and the request for the start
     FOLDER/stored-start.taken     the same, once the machine has renamed it
     FOLDER/stored-start.bypassed  a reconciler has reached the machine, which may have another disk
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Spec
 
 STORED = "stored-start"
-TAKEN, BYPASSED = f"{STORED}.taken", f"{STORED}.bypassed"
+DUE, TAKEN, BYPASSED = (f"{STORED}.{word}" for word in ("due", "taken", "bypassed"))
 STARTING_S = 60.0
 """After so long, a start that was taken and has not begun its life is believed to have failed."""
 
@@ -80,6 +81,13 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     OF_KEEPER.after_setup = note
     OF_KEEPER.has_outputs = partial(has_unfetched, folder, directories.work(name))
     return spec  # type: ignore[no-any-return]
+
+
+def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> None:
+    """Make the directory of a machine that is queued.  Raises OSError."""
+    directories.claim(name, tags, None)
+    directories.release(name)
+    write_anew(os.path.join(directories.folder(name), DUE), b"")
 
 
 def store(folder: str, data: bytes) -> None:
@@ -130,7 +138,7 @@ def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
         **outcome,
         "exists": outcome["exists"] and not is_elsewhere,
         "is_quiet": outcome["is_quiet"] and (has(STATE_FILE) or not has(TAKEN)),
-        "has_stored_start": has(STORED) or has(TAKEN),
+        "has_stored_start": has(DUE),
     }
 
 

@@ -349,7 +349,7 @@ class Keeper:
             cause, reason = "exit", self._exit_reason(command)
             if over.cause != "exit":  # Otherwise other processes may have printed since the exit.
                 self._reason = self._shell.mask.text(reason)
-        ran = command.ran() if command else None
+        ran = begun.ran() if (begun := command or self._setup) else None
         if self._setup is not None and self._reason and cause in {"exit", "time_limit"}:
             self._reason = f"`setup` {self._reason}"
         self._end = new_end(number, cause, self._reason or STOPPED, code, ran)

@@ -1,6 +1,9 @@
 """With `unattended = "finish"`, a job in Slurm's queue needs no reconciler."""
 
 import json
+import os
+import signal
+import sys
 
 import pytest
 
@@ -186,6 +189,7 @@ def test_a_retry_on_the_same_machine_does_not_repeat_the_setup(alice):
 
     # then the file of the setup does not count as a result that must be kept
     assert (runs(alice), alice.left()) == (["setup", "command", "command"], [])
+    assert "may still run" not in alice("events")
 
 
 @proof
@@ -318,3 +322,132 @@ def test_its_workdir_is_looked_at_when_its_turn_comes(alice, is_there):
         alice.run("mv", "away", "lab")
         assert state == "FAILED"
         assert "no folder that it can enter" in results(alice, code=5)[0]["error"]
+
+
+@proof
+def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
+    # given a reconciler that hears of the exit and the cancellation together
+    write(alice, 'command = "until [ -e ~/go ]; do sleep 0.1; done"\nrestart = "never"')
+    up = alice.up()
+    wait_until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it runs", 60)
+    os.kill(up.pid, signal.SIGSTOP)
+    (alice.cluster.home / "go").touch()
+    [record] = paths_under(alice.cluster.home, "state.json")
+    wait_until(lambda: '"ended"' in record.read_text(), "it has exited", 60)
+    alice.cluster.admin("scancel", *alice.machines())
+    wait_until(lambda: not alice.machines(), "the job has ended", 60)
+
+    # when
+    os.kill(up.pid, signal.SIGCONT)
+    up.outer.send_signal(signal.SIGCONT)  # `nsenter` stops with its child.
+
+    # then
+    assert up.outer.wait(60) == 5
+
+
+@proof
+def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
+    # given
+    (alice.folder / "vars").write_text("LR=old\n")
+    write(alice, f'{HELD}\nenv_file = "vars"\ncommand = "echo $LR >>~/runs"\nrestart = "never"')
+    up = submit(alice)
+    before = alice.machines()
+
+    # when
+    (alice.folder / "vars").write_text("LR=new\n")
+    alice("restart job-0 --no-wait")
+    wait_until(lambda: alice.machines() not in ([], before), "it is submitted again", 60)
+    run_to_the_end(alice, alice.machines())
+
+    # then
+    assert (up.outer.wait(60), runs(alice)) == (0, ["new"])
+
+
+@proof
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_an_old_file_is_no_result_of_an_output_that_is_added_later(alice, is_queued):
+    # given
+    alice.run("sh", "-c", "mkdir lab; echo old >lab/model")
+    command = "echo command >>~/runs; until [ -e ~/go ]; do sleep 0.1; done; echo new >b"
+    group = f'{HELD}\nworkdir = "lab"\ncommand = "{command}"\nrestart = "never"\noutputs = '
+    write(alice, group + '["b"]')
+    up = submit(alice)
+    if not is_queued:
+        alice.cluster.admin("scontrol", "release", *alice.machines())
+        wait_until(lambda: runs(alice), "it runs", 60)
+
+    # when
+    write(alice, group + '["b", "model"]')
+    alice("apply --yes --no-wait")
+    alice.cluster.admin("scontrol", "release", *alice.machines(), check=False)
+    (alice.cluster.home / "go").touch()
+
+    # then
+    assert (up.outer.wait(60), alice.nodes()[0]["missing_outputs"]) == (0, ["model"])
+    assert (alice.folder / "outputs/job-0/b").read_text() == "new\n"
+
+
+def up_with(patch):
+    """The words for an `up` in which this Python has run first."""
+    program = f"{patch}\nimport runpy; runpy.run_module('cluster_reconciler', run_name='__main__')"
+    return sys.executable, "-c", program, "up"
+
+
+ENDLESS_STORING = """
+import asyncio, os
+from cluster_reconciler.executors.providers.remote.agent.node import Node
+async def store_start(*_):
+    {}
+Node.store_start = store_start
+"""
+
+
+@proof
+def test_a_job_whose_turn_comes_during_its_upload_runs(alice):
+    # given
+    write(alice, 'copy = "."\ncommand = "echo command >>~/runs"\nrestart = "never"')
+    earlier = alice.cluster.jobs("all")
+
+    # when
+    alice.run(*up_with(ENDLESS_STORING.format("await asyncio.Event().wait()")))
+
+    # then
+    assert (runs(alice), len(alice.cluster.jobs("all").keys() - earlier.keys())) == (["command"], 1)
+
+
+@proof
+def test_a_job_whose_start_was_never_stored_loses_no_try(alice):
+    # given a reconciler that has died just before
+    write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
+    alice.run(*up_with(ENDLESS_STORING.format("os._exit(9)")), code=9)
+    [first] = alice.machines()
+    alice.cluster.admin("scancel", first)
+
+    # when
+    up = alice.up()
+    wait_until(lambda: alice.machines() not in ([], [first]), "it is submitted again", 60)
+    run_to_the_end(alice, alice.machines())
+
+    # then
+    assert (up.outer.wait(60), runs(alice)) == (0, ["command"])
+
+
+@proof
+def test_a_setup_that_outlasts_the_wall_time_uses_up_a_try(alice):
+    setup = "echo setup >>~/runs; sleep 600"
+    write(alice, f'time = "1m"\nsetup = "{setup}"\ncommand = "true"\nrestart = "never"')
+
+    alice("up", code=5)
+
+    assert runs(alice) == ["setup"]
+
+
+@proof
+def test_a_job_that_can_never_start_ends_the_first_up_despite_slow_listings(alice):
+    write(alice, 'time = "5h"\ncommand = "true"\nrestart = "never"')
+    with (alice.folder / "cluster.toml").open("a") as file:
+        file.write('poll_interval = "11s"\n')
+
+    code = alice.up().outer.wait(100)
+
+    assert (code != 0, "lower `time`" in alice.log.read_text()) == (True, True)

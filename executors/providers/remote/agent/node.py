@@ -1,7 +1,6 @@
 """One node on a machine: starts it or attaches to it, follows it through outages, and ends it."""
 
 import asyncio
-import json
 import math
 import os
 import threading
@@ -498,7 +497,8 @@ class Node:
 
     async def show_silence(self) -> float:
         """See `OutageTimeout`.  Hosts have their own ways out, which the runtime names."""
-        if self._may_run and self.timeout.outlasts_period and not self._is_shared:
+        is_silent = self._may_run and self.link.fault is not None  # Else it is the first login.
+        if is_silent and self.timeout.outlasts_period and not self._is_shared:
             node = self.user.node
             self._warn_of_silence(
                 f"{node} may still run on {self.link.name}, which does not answer; unless its "
@@ -663,10 +663,7 @@ class Node:
             if name not in session.context.env
         }
         request = self._start_request(session, {"CLUSTER_RECONCILER_SLOT": "0", **env})
-        secrets, request["spec"]["secrets"] = session.spec["secrets"], []
-        text = json.dumps(request)
-        if any(json.dumps(secret)[1:-1] in text for secret in secrets):
-            raise ProviderError("its command or `setup` has a secret; pass that in `env`")
+        request["spec"]["secrets"] = []
         await self.link.ask("store_start", name=self.name, program=program, request=request)
 
     def _start_request(self, session: Session, env: dict[str, str]) -> Message:

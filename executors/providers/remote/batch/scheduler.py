@@ -173,12 +173,13 @@ class Scheduler:
             return False
         if record.cause:
             return self._stored.has_news(record, machine)
-        if record.starts_alone and record.listed is None and not self._listing.is_slow:
+        if record.starts_alone and record.listed is None:
             self._poller.meet(record.identity.run_id)
-        if (found := record.listed) is None:  # Only a listing tells that it will never start.
-            return bool(record.starts_alone) and self._listing.is_slow
-        is_early = found.is_queued or record.is_new
-        return bool(record.starts_alone) and is_early and found.alive and not found.never_starts
+        # Only a listing tells that it will never start.
+        if not (record.starts_alone and (found := record.listed) and found.alive):
+            return False
+        is_early = (found.is_queued or record.is_new) and not found.never_starts
+        return is_early and self._stored.prepare(record, machine)
 
     def _look_up(self, record: QueueRecord, machine: str) -> Lookup:
         if record.cause:  # A machine that is being ended gets no command, although it answers.

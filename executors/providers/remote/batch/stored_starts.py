@@ -8,9 +8,11 @@ when the machine is listed as running, and reads the end from the disk if the ma
 
 import asyncio
 import base64
+import hmac
 import json
 import math
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -27,7 +29,8 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
     python_line,
     stored_start_program,
 )
-from cluster_reconciler.executors.providers.digest import digest_of, life_digest
+from cluster_reconciler.executors.providers.digest import life_digest
+from cluster_reconciler.executors.providers.remote.agent.link import Unreachable
 from cluster_reconciler.executors.providers.remote.agent.node import Node, Session
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
     UNLISTED,
@@ -37,6 +40,7 @@ from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
 from cluster_reconciler.executors.providers.remote.machines.leases import Leases
 from cluster_reconciler.executors.providers.remote.machines.shared_disk import SharedDisk
 from cluster_reconciler.executors.providers.remote.pacing import in_background
+from cluster_reconciler.executors.providers.state_dir import user_text
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
     parts_to_hide,
@@ -81,6 +85,10 @@ class Awaiting(Struct):
     context: BootstrapContext
     storing: asyncio.Task[None] | None = None
     is_stored: bool = False
+    is_due: bool = False
+    """It is to be stored again."""
+    is_told: bool = False
+    """People know that its machine cannot start."""
     running_since: float = math.inf
 
 
@@ -115,11 +123,20 @@ class StoredStarts:
         python = shlex.quote(python_line(settings.python))
         names = {"stored": STORED, "taken": TAKEN, "life": LIFE_FILE}
         script = _STARTER.format(folder=shlex.quote(folder), python=python, **names)
-        return Starter(script, private, _digest_of_variables(boot))
+        return Starter(script, private, _tag_of(env))
 
     def has_session(self, record: QueueRecord) -> bool:
         """Whether this process has started one."""
         return record.identity in self._latest
+
+    def prepare(self, record: QueueRecord, machine: str) -> bool:
+        """Make its folder before its life begins, so that the disk can tell later that nothing has
+        run.  False: that is not possible now."""
+        with suppress(ProviderError):
+            tags = self._runner.tags(record.identity, record.spec)
+            self._links.run(self._disk.ask("prepare_start", record, machine, tags=tags))
+            record.has_stored_start = True
+        return record.has_stored_start
 
     def has_news(self, record: QueueRecord, machine: str) -> bool:
         """Whether a session can tell how a machine has fared that was over before this process."""
@@ -141,48 +158,76 @@ class StoredStarts:
             return False
         record.has_stored_start = True
         self._awaiting[record.identity] = waits = Awaiting(asked, context)
-        if not record.cause:
-            session = self._runner.new_session(record.spec, asked, context, "")
-
-            async def begin() -> None:
-                waits.storing = asyncio.create_task(self._store(record, waits, session))
-
-            self._links.run(begin())
+        self._begin_storing(record, waits)
         return True
 
+    def _begin_storing(self, record: QueueRecord, waits: Awaiting) -> None:
+        session = self._runner.new_session(record.spec, waits.asked, waits.context, "")
+
+        async def begin() -> None:
+            is_current = self._awaiting.get(record.identity) is waits and not record.cause
+            if is_current and waits.storing is None:
+                waits.is_due = False
+                waits.storing = asyncio.create_task(self._store(record, waits, session))
+
+        self._links.run(begin())
+
     async def _store(self, record: QueueRecord, waits: Awaiting, session: Session) -> None:
-        identity, asked, life = record.identity, waits.asked, session.life or ANY_LIFE
+        asked, life = waits.asked, session.life or ANY_LIFE
+        is_fit = record.starts_alone == _tag_of(waits.context.env) and _may_start(asked.boot)
         record.waits(Wait("the storing of its start on the shared disk"))
-        is_fit = record.starts_alone == _digest_of_variables(asked.boot) and _may_start(asked.boot)
-        if not is_fit and life != ANY_LIFE:
-            why = "its queued job was submitted with another `env`, or for another kind of group"
-            session.end_life(LifeEnd(life, EndCause.STOPPED, why, is_last=True))
-            return
         try:
-            if life != ANY_LIFE:  # That is whatever an earlier process has stored.
+            if life != ANY_LIFE and is_fit:  # Any life is whatever an earlier process has stored.
                 async with self._disk.on_login_host(record, asked.lease_id) as node:
                     program = await asyncio.to_thread(stored_start_program)
                     await node.store_start(session, base64.b64encode(program).decode())
+            elif life != ANY_LIFE:
+                found = await self._disk.ask("withdraw", record, asked.lease_id, life=0)
+                if found["is_unused"]:
+                    why = "its queued job has other variables, or is for another kind of group"
+                    session.end_life(LifeEnd(life, EndCause.STOPPED, why, is_last=True))
+                    return
             waits.is_stored = True
+        except Unreachable:
+            waits.is_due = True
         except ProviderError as error:
-            logger.warning("{} starts only while a reconciler runs: {}", identity.node, error)
+            logger.warning(
+                "{} starts only while a reconciler runs: {}", record.identity.node, error
+            )
         waits.storing = None
-        in_background("stored start", partial(self.follow, record))
+        in_background("stored start", partial(self._show_or_attach, record, waits))
 
     def follow(self, record: QueueRecord) -> None:
-        """After each listing: show its wait, or attach."""
-        waits, found = self._awaiting.get(record.identity), record.listed
-        if waits is None or waits.storing is not None or record.cause:
+        """After each listing."""
+        if (waits := self._awaiting.get(record.identity)) is None or record.cause:
+            return
+        boot, amended = waits.asked.boot, self._runner.amended.get(record.identity)
+        if amended is not None and amended != boot.lifecycle:
+            waits.asked = replace(waits.asked, boot=replace(boot, lifecycle=amended))
+            waits.is_due = True
+        if waits.is_due and waits.storing is None:
+            with suppress(ProviderError):  # It is closed.
+                self._begin_storing(record, waits)
+        self._show_or_attach(record, waits)
+
+    def _show_or_attach(self, record: QueueRecord, waits: Awaiting) -> None:
+        found, is_storing = record.listed, waits.storing is not None
+        if self._awaiting.get(record.identity) is not waits or record.cause:
             return
         if found is not None and found.alive and found.address is not None:
             waits.running_since = min(waits.running_since, now := monotonic())
-            is_young = now < waits.running_since + BRIEF_S
-            if not (is_young and waits.is_stored and len(self._leases.records) > FEW):
+            may_wait = is_storing or (waits.is_stored and len(self._leases.records) > FEW)
+            # A long upload goes on over the machine's own link, without which that would end.
+            if not may_wait or now >= waits.running_since + BRIEF_S:
                 in_background("attach", partial(self._attach, record, waits))
+        elif is_storing:
+            return
         elif found is not None and found.never_starts:
-            why = found.waiting or found.cause
-            what = f"a change, since its machine cannot start: {why}"
-            record.waits(Wait(what, kind=WaitKind.NEVER_STARTS))
+            why = f"its machine cannot start: {found.waiting or found.cause}"
+            record.waits(Wait(f"a change, since {why}", kind=WaitKind.NEVER_STARTS))
+            if not waits.is_told:
+                waits.is_told = True
+                logger.warning("{}: {}", record.identity.node, why)
         else:
             wait = wait_in_queue(found) if found and found.is_queued else UNLISTED
             record.waits(replace(wait, starts_alone=waits.is_stored))
@@ -190,6 +235,7 @@ class StoredStarts:
     def _attach(self, record: QueueRecord, waits: Awaiting) -> None:
         with record.lock, suppress(ProviderError):  # The next listing tries again.
             if self._awaiting.get(record.identity) is waits:
+                self._links.run(_cancel(waits))
                 record.waits(None)
                 self._leases.start(waits.asked, waits.context)
                 del self._awaiting[record.identity]
@@ -257,7 +303,8 @@ class StoredStarts:
         with suppress(ProviderError):  # The stop asks again.
             end = self._links.run(self._end_on_disk(record, asked, reason))
         record.waits(None)
-        if end is None:
+        code = record.listed.exit_code if record.listed else None
+        if end is None or (record.exit.is_unreliable(end) and code != end.exit_code):
             context.lost(reason)
             return
         if record.host and not record.has_had_login:
@@ -308,6 +355,7 @@ def _tell_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
     context.report(BootstrapObserved(context.session_id, stage, endpoint=endpoint))
 
 
-def _digest_of_variables(boot: BootSpec) -> str:
-    """Of what the shape says, and not of the secrets that it names."""
-    return digest_of(BootSpec(env=boot.env, env_file=boot.env_file))
+def _tag_of(env: Mapping[str, str]) -> str:
+    """With a key, because other users can read tags, and could try out short secrets."""
+    text = json.dumps({**env}, sort_keys=True).encode()
+    return hmac.new(user_text(create=True).encode(), text, "sha256").hexdigest()[:16]
