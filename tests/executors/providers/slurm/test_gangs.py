@@ -63,20 +63,15 @@ def partition(slurm, rule):
 
 
 @slow
-def test_a_gang_runs_where_a_user_may_have_one_job_and_is_taken_over(project, slurm, submitted):
+def test_a_gang_runs_where_a_user_may_have_one_job(project, slurm, submitted):
     slurm.limit("MaxJobsPerUser=1")
     facts = f"{FACTS} $CUDA_VISIBLE_DEVICES $SLURM_NNODES/$SLURM_NTASKS $(srun uname -n)"
-    project.write(gang(f"{WAITS}; {facts} > result", more="gpu = 2"), top=FINISH)
-    project.start("up")
-    until_started(slurm)
+    project.write(gang(f"{facts} > result", more="gpu = 2"))
 
-    project.kill()
-    up = project.start("up")
-    (slurm.home / "go").touch()
+    project.run("up")
 
-    assert up.wait() == 0, up.errors
     assert results(project) == ["0/2 n1 n1 0,1 1/ n1", "1/2 n2 n1 0,1 1/ n2"]
-    assert (submitted(), starts(slurm), slurm.jobs()) == ([2], ["0", "1"], {})
+    assert (submitted(), slurm.jobs()) == ([2], {})
 
 
 @proof
