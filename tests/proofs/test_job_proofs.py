@@ -65,7 +65,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("seed", range(16))
-@pytest.mark.slow
+@pytest.mark.proof  # The quick proofs do this and more.
 def test_a_scenario_with_kills_keeps_all_laws_and_finishes(seed):
     assert run(with_kills(draw_jobs(seed)), Mode.LIVENESS).failure is None
 
@@ -126,7 +126,7 @@ def test_a_law_of_the_budget_finds_its_fault(plant, monkeypatch):
     assert any(re.search(said, one.failure.text) for one in outcomes if one.failure)
 
 
-@pytest.mark.slow
+@pytest.mark.proof  # The quick proofs do this and more.
 def test_a_service_has_a_way_home_from_a_kill_at_any_place():
     _, found = searched(replace(one_with_lives("service", faults=1), kills=1), states_max=1_500)
 

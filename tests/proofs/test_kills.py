@@ -46,7 +46,7 @@ def test_a_found_node_whose_addresses_are_lost_is_never_started_without_them(see
     assert first_failure([seed], Mode.SAFETY) is None
 
 
-@pytest.mark.slow
+@pytest.mark.proof  # The quick proofs do this and more.
 def test_one_node_has_a_way_home_from_a_kill_at_any_place():
     _, found = searched(ONE_KILL)
 
