@@ -133,9 +133,11 @@ def _warn_of_repeated_rows(
     had = {(node.group, identity_of(node.values)): node.state for node in results.nodes}
     done = sum(had.get(task) == "succeeded" for task in wanted)
     if done and wanted - had.keys():
+        is_in_place = any(group.shape.options.get("workdir") for group in shape.groups)
+        later = "" if is_in_place else ", also if you end this start"
         say(
             f"warning: this start repeats {counted(done, 'task')} of the last run; "
-            "`up --failed` runs only what is new or has not succeeded, also if you end this start"
+            f"`up --failed` runs only what is new or has not succeeded{later}"
         )
 
 

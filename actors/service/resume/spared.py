@@ -48,11 +48,7 @@ def with_spared(
             for job in (*later.nodes, *later.removed)
             if job.result in {"succeeded", "failed"} or job.outputs or job.checkpoint
         )
-        kept = [
-            job
-            for job in _same_work(earlier, shape)
-            if taken.isdisjoint(_claims([job])) and (place_of(job) or "") == home_of(job)
-        ]
+        kept = _same_work(earlier, shape, taken)
         claimed = _claims(kept)
         nodes, removed = (
             tuple(job for job in some if claimed.isdisjoint(_claims([job])))
@@ -63,9 +59,9 @@ def with_spared(
     return results, sources
 
 
-def _same_work(earlier: RunStatus, shape: ClusterShape) -> list[NodeView]:
-    """Its successes that the shape would only repeat.  The work of a job includes that of the steps
-    before it, and without a `matrix` the size of its group."""
+def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> list[NodeView]:
+    """Its successes that nothing has replaced, and that the shape would only repeat.  The work of a
+    job includes that of its gang and the steps before it, and without a `matrix` its `count`."""
     groups = {group.group_id: group for group in shape.groups}
     found: list[NodeView] = []
     whole: set[str] = set()
@@ -80,21 +76,25 @@ def _same_work(earlier: RunStatus, shape: ClusterShape) -> list[NodeView]:
             job
             for job in jobs
             if job.state == "succeeded" and (job.code, job.command_digest) == version
+            if taken.isdisjoint(_claims([job])) and (place_of(job) or "") == home_of(job)
         ]
-        found += (job for job in same if _task(job) in wanted)
         if is_alike and same == jobs:
             whole.add(name)
+        if name in whole or not (group.boot.lifecycle and group.boot.lifecycle.together):
+            found += (job for job in same if _task(job) in wanted)
     return found
 
 
 def _version(group: RunNodeGroupSpec, shape: ClusterShape) -> tuple[str | None, str] | None:
-    """None: its folder cannot be read, which the start reports."""
+    """None: nobody can tell.  An edit in a `workdir` may be the very reason for the plain `up`."""
+    if group.shape.options.get("workdir"):
+        return None
     fingerprint = None
     if has_snapshots(group):
         started_files.recall()
         try:
             fingerprint = code.fingerprint(group.shape.options[COPY], left_out_of(group, shape))
-        except ProviderError:
+        except ProviderError:  # The start reports that.
             return None
     return fingerprint, command_digest(group.boot, group.shape.image)
 

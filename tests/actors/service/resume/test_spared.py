@@ -85,3 +85,31 @@ def test_the_repeat_of_a_complete_run_is_meant(shape):
 
 def test_a_run_that_has_continued_another_has_the_last_word(shape):
     assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
+
+
+def shape_with(text):
+    Path("c.toml").write_text(text.replace("JOB", "command = 'go'\nrestart = 'never'"))
+    return load("c.toml").loaded.shape
+
+
+def test_a_step_is_not_kept_if_the_job_before_it_has_a_new_result(shape):
+    groups = "[groups.t]\nJOB\ncopy = 'code'\n[groups.u]\nJOB\ncopy = 'code'\n"
+    shape = shape_with(f"{groups}[groups.best]\nJOB\ncopy = 'code'\nafter = ['t']")
+    first = [success(shape, "t-0"), job("u-0", result="failed"), success(shape, "best-0")]
+
+    assert spared(shape, first, [success(shape, "t-0"), job("u-0"), job("best-0")]) == []
+
+
+def test_a_gang_is_not_put_together_from_two_runs(shape):
+    gang = "[groups.t]\nJOB\ncopy = 'code'\ncount = 2\ntogether = true\n"
+    shape = shape_with(f"{gang}[groups.u]\nJOB\ncopy = 'code'")
+    first = [success(shape, "t-0"), success(shape, "t-1"), job("u-0", result="failed")]
+
+    assert spared(shape, first, [success(shape, "t-0"), job("t-1"), job("u-0")]) == []
+
+
+def test_a_success_in_a_workdir_is_not_kept_since_its_code_may_have_been_edited(shape):
+    shape = shape_with("[groups.t]\nJOB\nworkdir = 'code'\ncount = 2")
+    first = [success(shape, "t-0", code=None), job("t-1", result="failed")]
+
+    assert spared(shape, first, [job("t-0"), job("t-1")]) == []
