@@ -11,13 +11,14 @@ a disk that it does not see.  Functions raise OSError.
 from __future__ import annotations
 
 import os
+import stat
 import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.logs import write_anew
 from cluster_reconciler.executors.node.machine import names_in, opened, read_file
 from cluster_reconciler.executors.node.trees.cache import is_stored
-from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
+from cluster_reconciler.executors.node.trees.delivery import INPUTS, brought, deliver, delivered
 from cluster_reconciler.executors.node.trees.listing import (
     BadStream,
     Source,
@@ -82,6 +83,8 @@ def deliver_deferred(folder: str, work: str) -> None:
             entries = unpacked([listed])
         except (ValueError, BadStream) as error:
             raise OSError(f"{path} cannot be read") from error
+        inputs = set(brought(folder, INPUTS))  # They win, as if they had come after the code.
+        entries = [one for one in entries if stat.S_ISDIR(one.mode) or one.path not in inputs]
         sources = {one.key: Source(f"{os.fsdecode(files)}/{one.key}") for one in entries}
         deliver(Tree(entries, sources), folder, work, os.fsdecode(version))
 

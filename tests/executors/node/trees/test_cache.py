@@ -127,3 +127,19 @@ def test_shared_code_stays_while_its_run_has_a_node_or_may_be_queued(tmp_path):
     shared_code.drop(str(tmp_path), "long", {"long"})
 
     assert sorted(os.listdir(tmp_path / "code")) == ["long", "queued"]
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_code_that_a_queued_job_copies_late_does_not_replace_its_inputs(tmp_path, is_link):
+    for name, text in {"code/train": "code", "old/t-0/m": "old", "in/outputs/t-0/m": "new"}.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    (os.symlink if is_link else os.rename)(tmp_path / "old", tmp_path / "code/outputs")
+    code, work = tree_of(tmp_path / "code"), tmp_path / "work"
+    shared_code.share(folder := str(tmp_path / "node"), "run")
+    shared_code.SharedCode(folder, "run", code.entries).defer(code, folder, "v1")
+    deliver(tree_of(tmp_path / "in"), folder, str(work), "all", "inputs")
+
+    shared_code.deliver_deferred(folder, str(work))
+
+    assert [(work / name).read_text() for name in ("train", "outputs/t-0/m")] == ["code", "new"]
