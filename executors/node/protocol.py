@@ -87,8 +87,8 @@ class InPlace(TypedDict):
     """By their paths in it: folders that must be the reconciler's own, if they exist.  A network
     file system shows the same numbers on all its hosts."""
     outputs: list[str]
-    own_since: int | None
-    """From this mtime on, in ns, outputs are the job's own from an earlier machine."""
+    own: list[str]
+    """The files that the job has written on an earlier machine."""
     fetched: str
     """See `outputs.fetched_in`."""
 

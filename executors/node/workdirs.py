@@ -25,14 +25,14 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
     if workdir_of(folder):
         return
     # Versions are compared, and not times: the clock of that disk may differ from all others.
-    found, since = {}, in_place["own_since"]
+    found, own = {}, set(in_place["own"])
     is_fetched = re.compile(in_place["fetched"]).search
     for entry in list_outputs(
         workdir, in_place["outputs"], lambda at: is_fetched(f"/{at}/")
     ).entries:
         if not os.path.isdir(full := os.path.join(workdir, entry.path)):
             with suppress(OSError):
-                if since is None or entry.mtime_ns < since:
+                if entry.path not in own:
                     found[entry.path] = version_of(full)
     record = {"versions": found, "fetched": in_place["fetched"], "outputs": in_place["outputs"]}
     write_anew(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)

@@ -2,7 +2,8 @@
 
 A plain `up` begins all jobs anew, also if the run before has done a part of them.  If that was a
 mistake and is ended, those successes hold until a job has left something in their place.  A plain
-`up` after a run that had done all is taken as meant, because data may have changed unseen.
+`up` after a run that had done all is taken as meant, because data may have changed unseen.  So is
+any `up` of a shape without a `matrix`, for which released versions continue only the last run.
 """
 
 from collections.abc import Iterable, Sequence
@@ -37,7 +38,8 @@ def with_spared(
     taken: set[_Task] = set()
     sources: dict[str, RunFolder] = {}
     later = results
-    for run, before in pairwise(runs):
+    is_sweep = any(group.matrix for group in shape.groups)
+    for run, before in pairwise(runs if is_sweep else ()):
         if run.is_continuation() or (earlier := before.results()) is None:
             break
         successes = [job for job in jobs_of(earlier) if job.state == "succeeded"]

@@ -16,13 +16,12 @@ def in_place(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdent
     folders = {f"outputs/{os.path.basename(one)}": one for one in life.inputs}
     if workdir.endswith(SAME_FOLDER):
         folders = {"": workdir, **folders}
-    inodes, own_since = {}, None
+    inodes, own = {}, []
     for name, folder in folders.items():
         with suppress(OSError):
             inodes[name] = os.stat(folder).st_ino
     with suppress(OSError, ValueError):  # It resumes nothing.
-        files = (one for _, one in content_of(life.resumes) if not one.is_dir())
-        own_since = min(one.stat(follow_symlinks=False).st_mtime_ns for one in files)
+        own = [path for path, one in content_of(life.resumes) if not one.is_dir()]
     fetched = fetched_in(os.path.expanduser(workdir), f"{lifecycle.outputs_to}/{identity.node}")
     outputs = [*lifecycle.outputs]
-    return {"inodes": inodes, "outputs": outputs, "own_since": own_since, "fetched": fetched}
+    return {"inodes": inodes, "outputs": outputs, "own": own, "fetched": fetched}
