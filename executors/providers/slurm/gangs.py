@@ -59,12 +59,12 @@ class _Question(NamedTuple):
 
 
 class Gangs:
-    """For any thread.  Nothing here blocks, except for a `Submit`."""
+    """For any thread.  Nothing here blocks, except for a `Submit` and `leave`."""
 
     def __init__(self, leases: Leases[Any]) -> None:
         self.demands: dict[RunId, Demand] = {}
         self._records, self._listing = leases.records, leases.listing
-        self._runner = leases.records.runner
+        self._runner, self._expiry = leases.records.runner, leases.expiry
         self._lock = threading.Lock()
         self._asked: dict[tuple[RunId, LogicalNodeId], _Question] = {}
         self._turns: dict[AttemptIdentity, Sequence[AttemptIdentity]] = {}
@@ -72,6 +72,8 @@ class Gangs:
         submits for them until it knows that it has made nothing."""
         self._unclaimed: dict[AttemptIdentity, str] = {}
         """The machines of members that have not asked since their job was submitted."""
+        self._staying: set[str] = set()
+        """The jobs in which the first process of a member that has left goes on."""
 
     # -- the start --------------------------------------------------------------------------------
 
@@ -188,13 +190,30 @@ class Gangs:
         """The members that may still need it, if only for the fetch of their outputs."""
         return [one for one in self._records.held() if shared_job(one.machine) == job]
 
-    def leave(self, identity: AttemptIdentity, job: str) -> None:
-        """Before each try of a destroy.  If a member has exited, a stopped one exits too, so that
-        Slurm's record has the gang's failure and no cancellation."""
-        own, others = self._records.of(identity), self._others(identity)
-        if own.exit_code is None and any(one.exit_code is not None for one in others):
-            own.exit_code = TERMINATED
-        self._end_for_all(job, f"{identity.node} has left it")
+    def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
+        """Before each try of a destroy.  Slurm's record is to have the gang's result and no
+        cancellation, so after a member's failure a stopped one exits too."""
+        own: QueueRecord = self._records.of(identity)
+        codes = {one.exit_code for one in self._others(identity)} - {None}
+        if own.exit_code is None and codes and not own.is_ending:
+            if any(codes):
+                own.exit_code = TERMINATED
+            elif self._expiry.has_succeeded(own, machine):  # An earlier process has seen that.
+                own.exit_code = 0
+        self._end_for_all(shared_job(machine), f"{identity.node} has left it")
+        return own
+
+    def needs_cancel(self, left: QueueRecord, job: str) -> bool:
+        """After the first try.  The last to leave may just exit, which does not end a job in which
+        another stays.  With a slow listing, nobody would try again."""
+        is_alive = left.listed is None or left.listed.alive
+        with self._lock:
+            if left.is_ending and is_alive and not left.exits:
+                self._staying.add(job)
+            is_due = job in self._staying and not self.holders(job)
+            if is_due:
+                self._staying.remove(job)
+            return is_due
 
     def _end_for_all(self, job: str, why: str) -> None:
         """Make its members leave, and call this until they have.  The reconciler stops the commands

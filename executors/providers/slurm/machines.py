@@ -367,6 +367,12 @@ class SlurmProvider(MachinesProvider):
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
         """See `Provider`."""
-        if job := allocations.shared_job(handle.lease_id):
-            self._gangs.leave(identity, job)
-        return super().destroy_lease(identity, handle)
+        if not (job := allocations.shared_job(handle.lease_id)):
+            return super().destroy_lease(identity, handle)
+        record = self._gangs.leave(identity, handle.lease_id)
+        was_held = not record.is_ending
+        try:
+            return super().destroy_lease(identity, handle)
+        finally:
+            if was_held and self._gangs.needs_cancel(record, job):
+                self._machines.destroy(handle.lease_id)

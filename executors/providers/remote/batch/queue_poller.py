@@ -80,6 +80,8 @@ class QueueRecord(LeaseRecord):
     """With `is_ending`: certainly no command runs there."""
     exit_code: int | None = None
     """Of its latest command, if that has exited by itself."""
+    exits: bool = False
+    """With `is_ending`: it has promised to end by itself, with that code."""
     exit: PendingExit = field(default_factory=PendingExit)
 
     @property

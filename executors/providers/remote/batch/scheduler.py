@@ -308,9 +308,9 @@ class Scheduler:
         if not record.is_ending:
             if self.leases.rescues(record, machine):
                 return False
-            exits = self._lets_exit(record)
+            record.exits = self._lets_exit(record)
             record.is_quiet = self.leases.remove_node(record, machine)
-            if exits:  # It is destroyed only if that does not happen.
+            if record.exits:  # It is destroyed only if that does not happen.
                 with self._poller.changing(identity):
                     record.destroyed_at = monotonic()
                     record.destroy_again_at = monotonic() + DESTROY_AGAIN_S

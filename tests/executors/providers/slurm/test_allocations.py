@@ -1,12 +1,16 @@
 """How the job of a gang is submitted and listed.  No cluster runs."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from cluster_reconciler import CommandAddress
 from cluster_reconciler.executors.providers.common.ownership import ATTEMPT, DIGEST, NODE
+from cluster_reconciler.executors.providers.remote.batch.queue_poller import QueueRecord
+from cluster_reconciler.executors.providers.remote.machines.records import Records
 from cluster_reconciler.executors.providers.slurm.allocations import Allocations, TooLarge
+from cluster_reconciler.executors.providers.slurm.gangs import Gangs
 from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.messages import AttemptIdentity
 
@@ -47,6 +51,22 @@ def test_a_member_whose_first_process_has_ended_is_not_alive_and_still_holds_its
 def test_no_member_is_sent_to_a_host_that_may_be_another_members():
     made, job = submitted([19, 20, 21], hosts="host|n1\nhost|n3\n")
     assert [one.address for one in made.machines(job)] == [None] * 3
+
+
+@pytest.mark.parametrize(("first_exits", "is_cancelled"), [(False, True), (True, False)])
+def test_the_last_to_exit_cancels_a_job_in_which_another_stays(first_exits, is_cancelled):
+    records = Records(QueueRecord, None, None)
+    gangs = Gangs(SimpleNamespace(records=records, listing=None, expiry=None))
+    for index in range(2):
+        identity = AttemptIdentity(1, f"w-{index}", index)
+        records[identity] = records.new(identity, machine=f"7-{index}")
+
+    answers = []
+    for record, exits in zip(records.values(), (first_exits, True), strict=True):
+        record.is_ending, record.exits = True, exits
+        answers.append(gangs.needs_cancel(record, "7"))
+
+    assert answers == [False, is_cancelled]
 
 
 def test_a_comment_names_a_hundred_members_but_not_a_thousand():

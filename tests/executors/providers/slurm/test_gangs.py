@@ -351,6 +351,37 @@ def test_slurm_records_how_the_gang_has_fared(project, slurm, code, record):
     assert (up.wait(), slurm.record(job)) == (5 * bool(code), (record, f"{code}:0"))
 
 
+def with_one_member_done(project, slurm, provider=""):
+    """Returns the job."""
+    command = f"[ $RANK = 0 ] || {{ {WAITS}; }}; {FACTS} > result"
+    project.write(gang(command), project.through_login() + provider, 'unattended = "10m"')
+    project.start("up")
+    project.until(lambda nodes: [node["exit_code"] for node in nodes] == [0, None])
+    [job] = slurm.jobs()
+    return job
+
+
+@proof
+def test_slurm_records_a_success_of_which_an_earlier_reconciler_has_seen_a_part(project, slurm):
+    job = with_one_member_done(project, slurm)
+    project.kill()
+    up = project.start("up")
+    project.until(lambda nodes: "2 kept" in up.errors and nodes[1]["state"] == "running")
+
+    (slurm.home / "go").touch()
+
+    assert (up.wait(), slurm.record(job)) == (0, ("COMPLETED", "0:0"))
+
+
+@proof
+def test_with_a_slow_listing_down_cancels_a_job_in_which_one_member_is_done(project, slurm):
+    job = with_one_member_done(project, slurm, 'poll_interval = "11s"')
+
+    project.run("down")
+
+    assert slurm.record(job)[0].startswith("CANCELLED")
+
+
 @proof
 def test_a_gang_with_a_job_for_each_member_outlives_the_upgrade(project, slurm, submitted):
     release = released_build("cfbb0b7", project.folder / "release") or lacks("the history")
