@@ -5,7 +5,7 @@ asked.  The last one submits the job, and the others then find their machines in
 
 Nothing here has to outlast the process.  The submitter's create is recorded before `sbatch`, the
 job's tags name all members, and the job is cancelled when no node holds a machine of it any more.
-Until then no destroy is confirmed, so the state file still has the members that have left.
+Until then the state file has a member that holds it.
 """
 
 import threading
