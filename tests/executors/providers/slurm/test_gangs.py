@@ -349,6 +349,8 @@ def test_slurm_records_how_the_gang_has_fared(project, slurm, code, record):
     (slurm.home / "go").touch()
 
     assert (up.wait(), slurm.record(job)) == (5 * bool(code), (record, f"{code}:0"))
+    steps = slurm.admin("sacct", "-nPj", job, "-oJobName,State")
+    assert {*re.findall(r"(?m)^cluster-reconciler\|(\w+)", steps)} == {"COMPLETED"}
 
 
 def with_one_member_done(project, slurm, provider=""):
