@@ -88,6 +88,7 @@ _BY_SIZE = re.compile(
     r"Partition(NodeLimit|MaxNodes|Config)|(QOS|Assoc)(Max(?!Wall)\w+PerJob|\w+Node(Limit|Per))\w*"
 )
 """With these reasons, jobs that share hosts or ask for less may start."""
+_LACKS_HOSTS = re.compile("ReqNodeNotAvail|NodeDown|Nodes required|Resources")
 
 
 class TooLarge(Exception):
@@ -184,6 +185,9 @@ class Allocations:
             if found.alive and str(index) in ended.split():
                 words = f": {why}; set `python` to a Python 3.8 or later of the compute nodes"
                 cause = f"its part of the job has ended on {host}{why and words}"
+            if found.is_queued and size_of(job.tags) > 1 and _LACKS_HOSTS.match(job.reason):
+                way_out = 'with sbatch = "--nodes=1", the members may share the other hosts'
+                found = replace(found, waiting=f"{found.waiting}; {way_out}")
             if cause:
                 found = Machine(job.id, job.name, {}, alive=False, cause=cause)
             yield replace(

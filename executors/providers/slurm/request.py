@@ -4,9 +4,10 @@ Each reader raises ValueError with what it expected, and after a semicolon what 
 """
 
 import math
+import os
 import re
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 
 from cluster_reconciler.executors.durations import parse_duration
@@ -105,7 +106,11 @@ def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
     """Whether it is the member of a gang whose keys mean the same in one job for all."""
     if boot.lifecycle is None or not boot.lifecycle.together:
         return False
-    if re.search(r"\bsrun\s+-", " ".join((boot.start_swactor_command, *boot.args))):
+    lines = " ".join(
+        (boot.start_swactor_command, *boot.args, boot.lifecycle.setup, boot.before_stop)
+    )
+    folder = shape.options.get("copy") or shape.options.get("workdir", "")
+    if any(re.search(r"\bsrun\s+-", text) for text in (lines, *_scripts(lines, folder))):
         return False  # In a job for all, a member's `srun` can start only one task.
     with suppress(ValueError):  # The create says what is wrong.
         for name, value in further_options(SlurmOptions.of(shape.options).sbatch):
@@ -113,6 +118,15 @@ def shares_job(shape: DesiredNodeShape, boot: BootSpec) -> bool:
             if has_tasks or any(one.startswith(name) for one in _OF_A_WHOLE_JOB):
                 return False
     return True
+
+
+def _scripts(lines: str, folder: str) -> Iterator[str]:
+    """The beginnings of the files on this machine that these command lines name."""
+    for word in re.findall(r"[\w~./-]+", lines):
+        path = os.path.join(folder, os.path.expanduser(word))
+        if os.path.isabs(path) and os.path.isfile(path):
+            with suppress(OSError), open(path, "rb") as file:
+                yield file.read(65_536).decode(errors="replace")
 
 
 def excluding(words: Sequence[str], hosts: Collection[str]) -> list[str]:

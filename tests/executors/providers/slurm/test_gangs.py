@@ -242,6 +242,23 @@ def test_members_with_several_tasks_keep_a_job_each(project, submitted, srun, ke
 
 
 @proof
+def test_so_do_members_whose_script_starts_several_tasks(project, submitted):
+    (project.folder / "code").mkdir()
+    (project.folder / "code/t.sh").write_text("srun -n2 -c1 echo task > result")
+    project.write(gang("sh t.sh", more='cpus = 2\ncopy = "code"'))
+    project.run("up")
+    assert (results(project), submitted()) == (["task\ntask"] * 2, [1, 1])
+
+
+@proof
+def test_a_gang_that_needs_a_host_which_is_down_names_the_way_out(project, slurm):
+    slurm.fail_host("n3")
+    project.write(gang(count=3))
+    project.start("up")
+    assert len(project.until_waiting('sbatch = "--nodes=1"')) == 3
+
+
+@proof
 def test_a_refusal_that_has_nothing_to_do_with_the_size_ends_up(project, slurm):
     project.write(gang(more='account = "nobody"'))
     assert "check `account`" in project.run("up", code=2)
