@@ -147,6 +147,7 @@ PROOFS = {
         """tests.proofs.scheduler_kills slurm --seed SEED
         tests.proofs.scheduler_kills kubernetes --seed SEED
         tests.proofs.scheduler_costs slurm
+        tests.proofs.slurm_jobs
         tests.proofs.scheduler_costs kubernetes""",
     ),
     "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),
