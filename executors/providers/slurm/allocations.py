@@ -185,7 +185,7 @@ class Allocations:
             if found.alive and str(index) in ended.split():
                 words = f": {why}; set `python` to a Python 3.8 or later of the compute nodes"
                 cause = f"its part of the job has ended on {host}{why and words}"
-            if found.is_queued and size_of(job.tags) > 1 and _LACKS_HOSTS.match(job.reason):
+            if found.is_queued and size_of(job.tags) > 1 and _LACKS_HOSTS.match(job.reason_code):
                 way_out = 'with sbatch = "--nodes=1", the members may share the other hosts'
                 found = replace(found, waiting=f"{found.waiting}; {way_out}")
             if cause:
@@ -200,10 +200,10 @@ class Allocations:
 
     def _note_size(self, job: Job) -> str:
         """For a job that never starts: a cause of its end, if a job for each member may."""
-        if (size := size_of(job.tags)) == 1 or not _BY_SIZE.fullmatch(job.reason):
+        if (size := size_of(job.tags)) == 1 or not _BY_SIZE.fullmatch(job.reason_code):
             return ""
-        self._too_large[self._options.get(job.id, ())] = job.reason
-        return f"it cannot start on {size} hosts ({job.reason}), so each member gets a job"
+        self._too_large[self._options.get(job.id, ())] = job.reason_code
+        return f"it cannot start on {size} hosts ({job.reason_code}), so each member gets a job"
 
     def _hosts_of(self, job: Job) -> Sequence[str]:
         """In the order of the batch script.  Empty until it runs, and if it has lost one."""

@@ -124,7 +124,7 @@ class Job(NamedTuple):
     account: str
     asked: str
     """Its resources, as in "cpu=2,mem=1G,node=1,gres/gpu=2"."""
-    reason: str
+    reason_code: str
     name: str
     tags: dict[str, str]
     note: str
@@ -163,7 +163,7 @@ class Job(NamedTuple):
     @property
     def own_code(self) -> int | None:
         """Of its batch script, unless Slurm has ended that."""
-        is_own = self.state in {"COMPLETED", "FAILED"} or self.reason == "NonZeroExitCode"
+        is_own = self.state in {"COMPLETED", "FAILED"} or self.reason_code == "NonZeroExitCode"
         code, signal = self.code_and_signal
         return code if is_own and not signal else None
 
@@ -176,7 +176,7 @@ class Job(NamedTuple):
             return machine(alive=False, cause=cause, is_over=over, host=host, exit_code=code)
         if self.state in {"RUNNING", "SIGNALING", "RESIZING"}:
             return machine(address=address, host=self.host, time_left=self._left())
-        never = misfit or _words(_NEVER, self.reason) if self.state == "PENDING" else None
+        never = misfit or _words(_NEVER, self.reason_code) if self.state == "PENDING" else None
         return machine(
             waiting=f"Slurm job {self.id} {self._wait(never)}",
             is_queued=True,
@@ -189,13 +189,13 @@ class Job(NamedTuple):
     def _wait(self, never: str | None) -> str:
         if never:
             cause, advice = split_cause(never)
-            return f"is queued, but {cause} ({self.reason}); {advice}"
+            return f"is queued, but {cause} ({self.reason_code}); {advice}"
         if self.state != "PENDING":
             return f"{_PAUSES.get(self.state, 'does not run')} ({self.state})"
-        words = _words(_WAITS, self.reason)
+        words = _words(_WAITS, self.reason_code)
         text = "is queued" + (f": {words.format(id=self.id)}" if words else "")
-        if self.reason != "None":
-            text += f" ({self.reason})"
+        if self.reason_code != "None":
+            text += f" ({self.reason_code})"
         if self.start.isdecimal() and int(self.start) > time.time():
             text += time.strftime(
                 ", expected to start %b %d %H:%M", time.localtime(int(self.start))
@@ -206,7 +206,7 @@ class Job(NamedTuple):
         """Empty while it may still run."""
         state = self.state
         if state in {"COMPLETING", "STAGE_OUT"}:  # These hide the state in which it has ended.
-            reason = self.reason.partition(":")[0]  # As in "RaisedSignal:9(Killed)".
+            reason = self.reason_code.partition(":")[0]  # As in "RaisedSignal:9(Killed)".
             state = _ENDS_BY_REASON.get(reason, "FAILED" if self.note else "CANCELLED")
         if state == "CANCELLED" and self.preempted_at.isdecimal():
             state = "PREEMPTED"
@@ -225,7 +225,7 @@ class Job(NamedTuple):
             return f"its batch script has failed on {self.host}: {said}{advice}"
         how = f" with exit code {code}" if code else f" with signal {signal}" if signal else ""
         known = cause_of_exit(code) if code else ""
-        return known or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason})"
+        return known or f"{_ENDS['FAILED']}{how} (FAILED, {self.reason_code})"
 
     def _left(self) -> float | None:
         if self.preempted_at.isdecimal() and self.end.isdecimal():  # It is in its grace time.

@@ -41,15 +41,15 @@ class Limits:
         return ""
 
     def _misfits(self, job: Job) -> Iterator[str]:
-        if job.reason in {"PartitionConfig", "PartitionTimeLimit"}:
+        if job.reason_code in {"PartitionConfig", "PartitionTimeLimit"}:
             hosts, seconds = self._all_hosts(), seconds_on_clock(job.time_limit)
             yield partitions.time_above_limit(hosts, job.partitions, job.time_limit, seconds)
-        if job.reason in {"PartitionConfig", "PartitionNodeLimit"}:
+        if job.reason_code in {"PartitionConfig", "PartitionNodeLimit"}:
             yield self._by_size(job)
-        if job.reason.startswith("AssocGrp"):
+        if job.reason_code.startswith("AssocGrp"):
             yield self._by_account(job)
         for reasons, (limit, whom) in _OF_A_QOS.items():
-            if re.fullmatch(reasons, job.reason):
+            if re.fullmatch(reasons, job.reason_code):
                 yield self._by_qos(job, limit, whom)
 
     def _by_size(self, job: Job) -> str:
