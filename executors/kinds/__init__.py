@@ -76,6 +76,7 @@ def remote_group_keys() -> dict[str, Key]:
     """Those of `all_group_keys` that make sense for nodes on any other machine."""
     remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
     keys = {name: key for kind in remote for name, key in kind.group_keys.items()}
+    keys["disk"] = kind_of("vast").group_keys["disk"]  # That of pods goes to an option of theirs.
     return {name: key for name, key in keys.items() if name != "workdir"}
 
 

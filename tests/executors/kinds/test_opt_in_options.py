@@ -190,3 +190,11 @@ def test_only_the_short_key_limits_the_disk_of_a_pod(key, limit):
     [container] = manifest_of("w", {}, group.shape, ["sh"], [])["spec"]["containers"]
 
     assert container["resources"]["limits"].get("ephemeral-storage") == limit
+
+
+def test_the_disk_of_a_plug_in_is_in_its_shape():
+    text = '[providers.shop]\nkind = "shop:Shop"\n[groups.w]\nprovider = "shop"\ncommand = "true"'
+
+    [group] = load_shape(written(f"{text}\ndisk = 50")).shape.groups
+
+    assert (group.shape.disk_gb, dict(group.shape.options)) == (50, {})
