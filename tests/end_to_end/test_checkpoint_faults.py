@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.kits.clouds.vast_kit import PROGRAM, Project
-from tests.kits.ssh.hosts import QUICK, Lab, free_port
+from tests.kits.ports import free_port
+from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.slow_line import SlowLine
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
@@ -53,8 +54,8 @@ class Training(Project):
     def staged(self):
         return sum(one.stat().st_size for one in self.outputs.glob("checkpoints/*/.f*/content/*"))
 
-    def says(self, text, times=1, seconds=45):
-        self.until(lambda: self.said().count(text) >= times, f"{text} ({times})", seconds)
+    def says(self, text, times=1):
+        self.until(lambda: self.said().count(text) >= times, f"{text} ({times})")
 
     def has_copied(self, times):
         self.says("copied its checkpoints", times)

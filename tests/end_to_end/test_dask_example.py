@@ -3,7 +3,6 @@
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections import Counter
@@ -13,8 +12,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.kits.cli.process_kit import MODULE, Command, until, up
+from tests.kits.cli.process_kit import MODULE, Command, up
+from tests.kits.ports import free_port
 from tests.kits.ssh.hosts import QUICK, Lab, lacks
+from tests.kits.waiting import until
 
 __all__ = ["up"]
 
@@ -73,8 +74,7 @@ PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 @pytest.fixture
 def port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
+    return free_port()
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
-from tests.kits.cli.process_kit import until
 from tests.kits.exec_kit import PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -87,11 +87,11 @@ class Night(User):
         """The job still makes progress after so long."""
         time.sleep(seconds)
         before = self.count("beats")
-        until(lambda: self.count("beats") > before, lambda: self.count("starts"), 60)
+        until(lambda: self.count("beats") > before, lambda: self.count("starts"))
 
     def let_it_end(self):
         (self.seen / "go").touch()
-        until((self.seen / "done").exists, seconds=60)
+        until((self.seen / "done").exists)
 
     def has_the_model_made_once(self):
         model = self.folder / "outputs/job-0/model"
@@ -163,7 +163,7 @@ def test_a_night_on_a_host_with_a_frozen_and_a_killed_reconciler(night):
     first.kill()
     first.wait()
     second = night.up("--unattended=finish")
-    until(lambda: night.info()["running"] == 1, seconds=60)
+    until(lambda: night.info()["running"] == 1)
 
     # when the next one is frozen until the host has hung up, and the period has passed
     second.send_signal(signal.SIGSTOP)
@@ -225,7 +225,7 @@ def test_without_the_key_a_job_ends_with_its_reconciler_again(night):
         time.sleep(1)
         return night.count("beats") == before
 
-    until(stands_still, seconds=30)
+    until(stands_still)
     assert not night.info()["finishes_jobs"]
 
 
@@ -269,7 +269,7 @@ def test_a_silent_job_starts_elsewhere_only_when_the_user_says_so(night, returns
         assert night.has_the_model_made_once()
     else:
         night("hosts gone", silent.name)
-        until(lambda: night.count("starts") == 2, seconds=60)
+        until(lambda: night.count("starts") == 2)
         silent.plug(is_in=True)
         night.let_it_end()
         second.wait(90)
@@ -283,7 +283,7 @@ def test_a_host_that_falls_silent_during_a_start_keeps_its_job(night, is_killed)
     check = f"touch {night.seen}/checks; until test -f {night.seen}/cut; do sleep 0.1; done"
     night.write(f"{FINISH}\nretry.join_timeout = 8", f"verify = ['{check}']\nverify_time = 4")
     with night.starts("up", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as up:
-        until((night.seen / "checks").exists, seconds=60)
+        until((night.seen / "checks").exists)
         silent.plug(is_in=False)
         (night.seen / "cut").touch()
 
@@ -294,7 +294,7 @@ def test_a_host_that_falls_silent_during_a_start_keeps_its_job(night, is_killed)
             up.wait()
             up = night.up()  # noqa: PLW2901 - its successor
         silent.plug(is_in=True)
-        until(lambda: night.info()["running"] == 1, seconds=60)
+        until(lambda: night.info()["running"] == 1)
         night.let_it_end()
 
         # then

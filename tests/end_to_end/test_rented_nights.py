@@ -15,7 +15,7 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 slow, proof = pytest.mark.slow, pytest.mark.proof
 pytestmark = pytest.mark.timeout(300)
@@ -123,7 +123,7 @@ def leave(cloud, how):
 def end_and_stop(cloud, box, code=0):
     """Without the stop after a job, the machine would bill for 15 minutes."""
     box.run(f"echo {code} >/run/code")
-    wait_until(cloud.is_stopped, "the machine stops")
+    until(cloud.is_stopped, "the machine stops")
 
 
 def morning(cloud, how):
@@ -186,11 +186,11 @@ def test_a_keeper_that_stalls_holds_its_machine_until_its_deadline(cloud, limit)
     box.run(f"kill -STOP {keeper}")
     stalled_at = time.time()
 
-    wait_until(lambda: time.time() > stalled_at + 3 * STATED_S, "its last renewal is long over")
+    until(lambda: time.time() > stalled_at + 3 * STATED_S, "its last renewal is long over")
     assert not cloud.is_stopped()
 
     if limit:
-        wait_until(cloud.is_stopped, "the deadline has come", 60)
+        until(cloud.is_stopped, "the deadline has come")
     else:
         box.run(f"kill -CONT {keeper}")
         end_and_stop(cloud, box)
@@ -205,12 +205,12 @@ def test_a_long_night_is_shown_and_estimated_at_the_price_of_the_disk(cloud):
     box, project = start(cloud), cloud.project
     leave(cloud, "killed")
     left_at = time.time()
-    wait_until(lambda: time.time() > left_at + 3 * STATED_S, "the job outlasts its timer")
+    until(lambda: time.time() > left_at + 3 * STATED_S, "the job outlasts its timer")
     end_and_stop(cloud, box)
 
     shown = [project.run(verb)[1] for verb in ("ps", "status")]
     project.run("gc", "cluster.toml", "--yes")
-    wait_until(lambda: time.time() > cloud.stops()[0] + 30, "the night is over")
+    until(lambda: time.time() > cloud.stops()[0] + 30, "the night is over")
     code, said = project.run("up")
 
     assert all(re.search(r"its disk costs \$0\.\d+ a day", " ".join(x.split())) for x in shown)
@@ -229,7 +229,7 @@ def test_a_weekend_does_not_spend_the_total_and_the_queued_job_runs(cloud, how):
     leave(cloud, "frozen" if how == "frozen" else "killed")
     left_at = time.time()
     end_and_stop(cloud, box)
-    wait_until(lambda: time.time() > left_at + 85, "the total would be spent", 100)
+    until(lambda: time.time() > left_at + 85, "the total would be spent")
 
     code, said = morning(cloud, how)
 
@@ -311,7 +311,7 @@ def test_a_hanging_job_saves_before_the_budget_ends_and_its_checkpoint_waits(clo
     start(cloud, top="budget = { total = 0.30 }")
     leave(cloud, "killed")
 
-    wait_until(cloud.is_stopped, "the machine stops", 60)
+    until(cloud.is_stopped, "the machine stops")
     assert cloud.cost() < 0.30 + 0.03
     code, said = cloud.project.run("up")
 
@@ -379,7 +379,7 @@ def test_a_started_machine_stays_for_a_long_fetch_and_stops_when_that_is_left(cl
         project.until(lambda: arrived(cloud) > 2 * STATED_S * 10**6, "the fetch outlasts the timer")
         assert len(cloud.stops()) == 1
         leave(cloud, "killed")
-        wait_until(cloud.is_stopped, "the machine stops again")
+        until(cloud.is_stopped, "the machine stops again")
 
     code, said = project.run("up")
 
@@ -403,7 +403,7 @@ def test_without_finish_a_fetch_outlasts_a_standstill_beyond_fetch_timeout(cloud
         project.until(lambda: arrived(cloud) > 10**6, "the fetch has begun")
         leave(cloud, "frozen")
         frozen_at = time.time()
-        wait_until(lambda: time.time() > frozen_at + 30, "fetch_timeout is over", 60)
+        until(lambda: time.time() > frozen_at + 30, "fetch_timeout is over")
     code, said = morning(cloud, "frozen")
 
     assert code == 0, said
@@ -419,7 +419,7 @@ def test_a_budget_that_ends_during_a_fetch_stops_the_machine_until_down(cloud):
 
     with slow_link(box):
         project.until(lambda: "budget.total is reached" in project.said(), "the fetch is paused")
-        wait_until(cloud.is_stopped, "the machine stops")
+        until(cloud.is_stopped, "the machine stops")
         assert cloud.cost() < 0.30 + 0.05
         leave(cloud, "killed")  # In place of the drain's two minutes.
     code, said = project.run("down")
@@ -468,7 +468,7 @@ def test_without_finish_the_quote_is_true_and_a_loss_is_put_down_to_the_timer(cl
     os.kill(pid, signal.SIGSTOP if how == "frozen" else signal.SIGKILL)
     try:
         cloud.machines()[0].box.run("echo 0 >/run/code")
-        wait_until(lambda: not cloud.left(), "it destroys itself")
+        until(lambda: not cloud.left(), "it destroys itself")
     finally:
         if how == "frozen":
             os.kill(pid, signal.SIGCONT)
@@ -491,12 +491,12 @@ def test_after_the_key_has_expired_the_timer_ends_the_machine_and_the_estimate(c
     cloud.fake.key = "another"
 
     cloud.machines()[0].box.run("echo 0 >/run/code")
-    wait_until(lambda: not cloud.left(), "it destroys itself", 40)
+    until(lambda: not cloud.left(), "it destroys itself")
 
     def estimate():
         return json.loads(project.run("status", "--json")[1])["run"]["spend"]["total"]
 
-    wait_until(lambda: abs(estimate() - estimate()) < 0.0005, "at most the disk still counts")
+    until(lambda: abs(estimate() - estimate()) < 0.0005, "at most the disk still counts")
     assert (model(cloud), cloud.machines()[0].destroyed_by) == (["ran"], "itself")
     assert estimate() == pytest.approx(cloud.cost(), abs=0.1)
 

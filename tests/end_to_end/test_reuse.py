@@ -10,9 +10,10 @@ from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.control.customer import shop
 from tests.kits.control.fixtures import user
 from tests.kits.exec_kit import User
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.reuse_kit import GRID, assert_took_turns, write_code
 from tests.kits.ssh.hosts import Lab
+from tests.kits.waiting import until
 
 __all__ = ["shop", "user"]
 
@@ -108,7 +109,7 @@ def test_in_the_morning_a_stopped_machine_gives_its_result_and_the_rest_goes_on(
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.kill()
     machine.box.run("touch /run/go")
-    wait_until(lambda: machine.status == "exited", "the machine stops")
+    until(lambda: machine.status == "exited", "the machine stops")
 
     code, said = project.run("up", "--logs")
 
@@ -122,7 +123,7 @@ def test_a_reconciler_that_has_slept_does_the_same(project):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.process.send_signal(signal.SIGSTOP)
     machine.box.run("touch /run/go")
-    wait_until(lambda: machine.status == "exited", "the machine stops")
+    until(lambda: machine.status == "exited", "the machine stops")
 
     project.process.send_signal(signal.SIGCONT)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 SHAPE = """
 name = "job"

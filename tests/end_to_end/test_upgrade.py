@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.clouds import vast_kit
 from tests.kits.clouds.fake_vast import FakeVast
 from tests.kits.clouds.rack import Rack
@@ -24,6 +23,7 @@ from tests.kits.schedulers.fixtures import no_settings_of_the_user
 from tests.kits.schedulers.slurm_cluster import Slurm
 from tests.kits.ssh.hosts import QUICK, Lab, lacks
 from tests.kits.ssh.outage_kit import released_build
+from tests.kits.waiting import until
 
 __all__ = ["no_settings_of_the_user"]
 

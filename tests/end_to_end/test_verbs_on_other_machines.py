@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
-from tests.kits.cli.process_kit import until
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.proof
 

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 GROUP = """
@@ -49,7 +49,7 @@ def test_each_up_runs_the_edited_code_anew_on_the_same_machine_until_that_is_giv
     assert "set up" in [line["event"]["line"] for line in lines if "event" in line], said
     assert (code, lines[-1]["results"][0]["state"]) == (0, "succeeded"), said
     assert (outputs / "worker-0/model").read_text() == "third\n"
-    wait_until(lambda: not project.fake.existing(), "the machine is given back")
+    until(lambda: not project.fake.existing(), "the machine is given back")
     assert (project.run("wait")[0], len(project.fake.rentals)) == (0, 1)
 
 

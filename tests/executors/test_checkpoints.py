@@ -13,7 +13,7 @@ from cluster_reconciler.executors.node.agent.send_checkpoints import _Held
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.trees.listing import content_of
 from cluster_reconciler.messages import LifeSpec
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 PATHS = ["ckpt"]
 
@@ -81,7 +81,7 @@ def test_a_retry_must_do_more_than_begin_beside_the_files_of_the_try_before(tmp_
     write(torn := tmp_path / "work/ckpt/model", "half")
     record_life(tmp_path, begun := torn.stat().st_ctime + 0.001)
     settings = tmp_path / "work/ckpt/args.json"
-    wait_until(lambda: write(settings) or settings.stat().st_ctime > begun, "the clock moves")
+    until(lambda: write(settings) or settings.stat().st_ctime > begun, "the clock moves")
     assert not probe(tmp_path)
 
     with monkeypatch.context() as later:

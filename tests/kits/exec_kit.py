@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -93,10 +93,10 @@ class Terminal:
         return self.seen
 
     def shows(self, text):
-        until(lambda: text.encode() in self._read(), lambda: self.seen, 30)
+        until(lambda: text.encode() in self._read(), lambda: self.seen)
 
     def exit_code(self):
-        until(lambda: (self._read(), self.process.poll())[1] is not None, lambda: self.seen, 30)
+        until(lambda: (self._read(), self.process.poll())[1] is not None, lambda: self.seen)
         self._read()
         return self.process.returncode
 

@@ -83,14 +83,6 @@ def is_closed(port):
         return client.connect_ex(("127.0.0.1", port)) != 0
 
 
-def reserved_port():
-    """A socket that keeps its port from others, except from a server that is told to use it."""
-    holder = socket.socket()
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("127.0.0.1", 0))
-    return holder
-
-
 def program(name):
     if (path := shutil.which(name)) is None:
         (pytest.fail if os.environ.get("REQUIRE_SERVICES") == "1" else pytest.skip)(f"needs {name}")

@@ -7,8 +7,8 @@ from datetime import timedelta
 
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.messages import AttemptIdentity
+from tests.kits.waiting import DEADLINE_S
 
-TIMEOUT_S = 10.0
 NEVER = timedelta(hours=1)
 NODE = AttemptIdentity(7, "worker-0", 1)
 JOINED = ("joined", NODE, 5, "me")
@@ -40,12 +40,12 @@ class World:
 
     def wait_told(self, count):
         with self.changed:
-            assert self.changed.wait_for(lambda: len(self.told) >= count, TIMEOUT_S), self.told
+            assert self.changed.wait_for(lambda: len(self.told) >= count, DEADLINE_S), self.told
             return list(self.told)
 
     def connect(self):
         host, _, port = self.listener.address.rpartition(":")
-        connected = socket.create_connection((host.strip("[]"), int(port)), TIMEOUT_S)
+        connected = socket.create_connection((host.strip("[]"), int(port)), DEADLINE_S)
         self.sockets.append(connected)
         return connected
 

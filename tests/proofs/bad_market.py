@@ -60,11 +60,15 @@ def prepare(project, torch):
 
 def disturb(project):
     fake, copies = project.fake, project.folder / "outputs/checkpoints"
-    project.until(lambda: [*copies.rglob("checkpoint-*.pt")], "a checkpoint is copied", PATIENCE)
+    project.until(
+        lambda: [*copies.rglob("checkpoint-*.pt")], "a checkpoint is copied", takes_s=PATIENCE
+    )
     fake.outbid(fake.running()[0].id)
-    project.until(lambda: "resuming after step" in project.said(), "it resumes", PATIENCE)
+    project.until(lambda: "resuming after step" in project.said(), "it resumes", takes_s=PATIENCE)
     fake.expired, refused = fake.sessions[:1], len(fake.calls("destroy"))
-    project.until(lambda: fake.calls("destroy")[refused:], "the destroy is refused", PATIENCE)
+    project.until(
+        lambda: fake.calls("destroy")[refused:], "the destroy is refused", takes_s=PATIENCE
+    )
     project.until(lambda: "`vastai tfa login`" in project.run("status")[1], "it says what to do")
     print(project.run("status")[1], end="")
     assert len(fake.existing()) == 1, "the machine has gone without a login"

@@ -24,9 +24,9 @@ from cluster_reconciler.executors.checkpoints import CopyOrder
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from cluster_reconciler.executors.providers.remote.agent import checkpoints
 from cluster_reconciler.executors.providers.ssh.provider import SshProvider
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.lives_kit import Job
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 WAYS = "overwrite", "rename", "rotate", "stall", "restless"
@@ -79,7 +79,7 @@ def copies_of(way, provider, folder, count, seed):
     while counts["copies"] < count:
         prune = partial(keep_two, last)
         order = CopyOrder(1, ("ckpt",), f"{folder}/{way}", last, 30, threading.Event(), prune)
-        wait_until(partial(provider.has_new_checkpoints, job.identity, order), "it saves")
+        until(partial(provider.has_new_checkpoints, job.identity, order), "it saves")
         time.sleep(chance.uniform(0, 0.6))
         with suppress(OSError), tempfile.TemporaryDirectory(dir=folder) as plain:
             work = f"{provider.describe_node(job.identity)['directory']}/work"

@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster_reconciler.executors.node.machine import read
-from tests.kits.docker.engines import until
 from tests.kits.gpus.kit import Bench, parent_of
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 PAIRS = "process", "ssh", "docker", "remote", "process+ssh", "ssh+docker", "docker+process"
@@ -46,7 +46,7 @@ def compete(bench, kinds, faults, chance):
             states = [node["state"] for run in runs for node in run.nodes()]
             return states.count("running") == len(bench.commands()) == 4
 
-        until(is_settled, 120)
+        until(is_settled)
 
     for run in runs:
         run.up(*UNATTENDED)

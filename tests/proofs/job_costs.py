@@ -32,7 +32,7 @@ from cluster_reconciler.messages import (
     NodeObserved,
     SafetyTick,
 )
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 GANG_SECONDS_MAX, PLANNING_TIMES_MAX = 2, 2
@@ -63,7 +63,7 @@ def gang(folder, options):
             cluster.wait_converged(60)
             crashed = time.time()
             (folder / f"crash-{done % 3}").write_text("\n")
-            wait_until(lambda: starts.read_text().count("\n") == 3 * (done + 1), "all run again")
+            until(lambda: starts.read_text().count("\n") == 3 * (done + 1), "all run again")
             last = max(float(line.split()[1]) for line in starts.read_text().splitlines())
             seconds.append(last - crashed - BACKOFF)
     is_met = max(seconds) <= GANG_SECONDS_MAX

@@ -15,7 +15,7 @@ from pathlib import Path
 from cluster_reconciler.executors.node.checkpoints import QUIET_S
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 EVERY_S, SAVE_S, COPIES, BASE_BYTES = 60, 50, 4, 50 * 10**6
@@ -49,7 +49,7 @@ def next_copy(project, known):
     def folders():
         return re.findall(r"copied its checkpoints to (\S+)", project.said())
 
-    project.until(lambda: len(folders()) > known, "a copy arrives", 3 * EVERY_S)
+    project.until(lambda: len(folders()) > known, "a copy arrives", takes_s=3 * EVERY_S)
     return float(Path(project.folder, folders()[known], "ckpt/time").read_text())
 
 
@@ -89,7 +89,7 @@ def billed_after_the_job(project, box, stopped_at):
     project.process.kill()
     project.process.wait()
     box.run("touch /run/end")
-    wait_until(stopped_at, "the machine stops", 2 * BILLED_S_MAX)
+    until(stopped_at, "the machine stops", takes_s=2 * BILLED_S_MAX)
     stopped = stopped_at()[0]
     code, said = project.run("up")
     assert code == 0, said

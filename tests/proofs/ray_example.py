@@ -17,7 +17,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.kits.cli.process_kit import Command, until
+from tests.kits.cli.process_kit import Command
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 RAY = "ray==2.61.0"
@@ -103,7 +104,7 @@ def trial(folder, programs):
     running.send(signal.SIGINT)
     assert running.wait() in (0, 130), running.errors
     assert not running.leases()
-    until(lambda: not others(), others, 5)
+    until(lambda: not others(), others)
     say("nothing is left")
     for line in running.errors.splitlines():
         if "WARNING" in line:

@@ -28,8 +28,9 @@ from pathlib import Path
 
 from cluster_reconciler import list_runs
 from cluster_reconciler.executors.node.machine import read, stat
-from tests.kits.process.process_kit import wait_until
-from tests.kits.ssh.hosts import IP, Lab, free_port
+from tests.kits.ports import free_port
+from tests.kits.ssh.hosts import IP, Lab
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "train"
@@ -63,7 +64,7 @@ class Project:
         self.until(lambda: self.process.pid in {run.pid for run in list_runs()}, "it has the run")
 
     def until(self, holds, what):
-        wait_until(lambda: self.process.poll() is not None or holds(), what, PATIENCE)
+        until(lambda: self.process.poll() is not None or holds(), what, takes_s=PATIENCE)
         assert self.process.returncode is None, f"`up` ended before: {what}"
 
     def kill(self):
@@ -146,7 +147,7 @@ def disturb_once(project):
     """Each start of the gang imports torch three times, so a build has time for one restart."""
     pid, checkpoint = after_a_checkpoint(project, 0)
     os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not read(pid, "cmdline"), "rank 0 ends")
+    until(lambda: not read(pid, "cmdline"), "rank 0 ends")
     checkpoint.unlink()
     print("killed rank 0, and deleted its checkpoint", flush=True)
 
@@ -170,7 +171,7 @@ def wipe_machine(project, rank):
     if host is None:
         keeper = int(stat(pid)[1])
         os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: not read(keeper, "cmdline"), "nothing writes to its folder")
+        until(lambda: not read(keeper, "cmdline"), "nothing writes to its folder")
     else:
         host.power_off()
     shutil.rmtree(checkpoint.parents[1])

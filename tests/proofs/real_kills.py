@@ -21,8 +21,8 @@ from pathlib import Path
 from cluster_reconciler import connect, list_runs
 from cluster_reconciler.executors.node.machine import read
 from tests.kits.docker.engines import IMAGE, own_engine
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import Lab
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 KINDS = ("process", "ssh", "docker")
@@ -101,7 +101,7 @@ class Trial:
     def kill(self, pid, within):
         time.sleep(self.chance.uniform(0, within))
         os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: not read(pid, "cmdline"), "it ends")
+        until(lambda: not read(pid, "cmdline"), "it ends")
         self.kills += 1
 
     def up(self, python=sys.executable):
@@ -120,7 +120,7 @@ class Trial:
             with subprocess.Popen(
                 words, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT
             ) as one:
-                wait_until(lambda: list_runs()[0].pid == one.pid, "it has the run")
+                until(lambda: list_runs()[0].pid == one.pid, "it has the run")
                 self.kill(one.pid, min(self.seconds, default=2))
         began = time.monotonic()
         said = self.up()

@@ -17,11 +17,11 @@ from contextlib import contextmanager
 
 from cluster_reconciler import Cluster, ReadyCheck, SshProvider, list_runs
 from cluster_reconciler.executors.node.machine import descendants, stat
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh import outage_kit
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, states, workers
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
@@ -97,7 +97,7 @@ def tasks(lab):
 
     def of_host():
         """Its sshd is process 1 there, and so collects all that ends."""
-        wait_until(lambda: len(descendants(host.sshd.pid)) == 1, "only sshd is left")
+        until(lambda: len(descendants(host.sshd.pid)) == 1, "only sshd is left")
         [sshd] = descendants(host.sshd.pid)
         return sum(map(int, stat(sshd)[11:15])) / os.sysconf("SC_CLK_TCK")
 
@@ -157,7 +157,7 @@ def partition(lab):
         print("after a minute:", *states(cluster))
         for host in hosts[:3]:
             host.plug(True)
-        wait_until(lambda: states(cluster) == ["running"] * 5, "it heals")
+        until(lambda: states(cluster) == ["running"] * 5, "it heals")
         time.sleep(70)  # What the old connections had sent arrives only now.
         assert [host.processes("sleep") for host in hosts] == before
         print(f"healed: the same 5 processes, {restarts(cluster)} restarts")
@@ -171,7 +171,7 @@ def power(lab):
         hosts[0].power_off()
         print(failure(cluster), "->", cluster.wait_converged(60).nodes[0].details["host"])
         hosts[0].power_on()
-        wait_until(lambda: not hosts[0].places(), "its old place is removed")
+        until(lambda: not hosts[0].places(), "its old place is removed")
 
 
 def typed(lab, line, code=0, *, shows=True):
@@ -213,7 +213,7 @@ def outage(lab):
         typed(lab, "hosts")
 
         hosts[0].power_on()
-        wait_until(lambda: not hosts[0].places(), "its old place is removed")
+        until(lambda: not hosts[0].places(), "its old place is removed")
         typed(lab, "scale w=3 -q")
         await_commands(hosts, [1, 1, 1])
         typed(lab, "hosts")
@@ -231,7 +231,7 @@ def restart(lab):
         await_commands(hosts, [1, 1, 1])
 
         hosts[0].plug(True)
-        wait_until(lambda: not hosts[0].processes("sleep"), "its old node is ended", 60)
+        until(lambda: not hosts[0].processes("sleep"), "its old node is ended")
     print(f"after a `down` that waits for a host, `up -d` takes {seconds:.0f} s")
 
 

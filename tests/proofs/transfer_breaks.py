@@ -13,11 +13,11 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.trees import described, random_tree
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 RATE, LARGE_BYTES = 4 * 10**6, 12 * 10**6
@@ -68,7 +68,7 @@ class Trial:
         assert self.fetched.exists()
         self.check_outputs()
         assert not list(self.folder.glob("outputs/.fetching*"))
-        wait_until(lambda: not self.host.processes(), "its processes end")
+        until(lambda: not self.host.processes(), "its processes end")
         assert not self.host.places()
         assert not list(self.host.home.glob(".local/state/*/*/cache"))
 

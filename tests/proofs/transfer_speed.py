@@ -25,11 +25,11 @@ from types import SimpleNamespace
 from cluster_reconciler import SshProvider
 from cluster_reconciler.executors.node.machine import descendants, read
 from cluster_reconciler.messages import CommandEnded
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import Lab
 from tests.kits.ssh.lives_kit import Job
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
+from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 
@@ -86,7 +86,7 @@ def small(folder, lab, options):
 
 def upload(job, source):
     heard = job.start(1, "true", resumes=str(source))
-    wait_until(lambda: any(type(one) is CommandEnded for one in heard.observed), "its end", 900)
+    until(lambda: any(type(one) is CommandEnded for one in heard.observed), "its end", takes_s=900)
     assert job.stop(1).is_success, heard.observed
 
 
@@ -100,7 +100,7 @@ def both_ways(title, folder, lab, rounds):
                 there = timed(upload, job, source)
                 back = timed(job.fetch, folder / "out/ours")
             job.destroy()
-        wait_until(lambda: not host.processes(), "the cache is removed", 900)
+        until(lambda: not host.processes(), "the cache is removed", takes_s=900)
         subprocess.check_call(["diff", "-rq", source, folder / "out/ours"])
         remote = f"{host.name}:{folder}/out/there/"
         theirs = [
@@ -126,7 +126,7 @@ def edit(folder, lab, options):
     def apply(text):
         script.write_text(text)
         command("apply", "--yes")
-        wait_until(lambda: (host.home / "seen").read_text() == text, "it runs the edit")
+        until(lambda: (host.home / "seen").read_text() == text, "it runs the edit")
 
     line, script = SlowLine(lab, host := lab.hosts[0]), folder / "app/train.py"
     noise(folder / "app/weights", 300)

@@ -42,7 +42,7 @@ def rates(folder, options):
         fake, began = project.fake, time.monotonic()
         project.write(f"count = {options.nodes}\n{SERVICE}", "budget = { per_hour = 100 }")
         project.up()
-        project.until(lambda: "converged: " in project.said(), "all run", PATIENCE)
+        project.until(lambda: "converged: " in project.said(), "all run", takes_s=PATIENCE)
         took = time.monotonic() - began
         times = [rental.began - time.time() + took for rental in fake.rentals.values()]
         calls = {name: len(fake.calls(name)) for name in ("search", "create", "list", "attach")}
@@ -83,10 +83,14 @@ def kills(folder, options):
                 print(f"kill {kill}: {len(fake.rentals)} rentals", flush=True)
         converged = project.said().count("converged: ")
         project.up()
-        project.until(lambda: project.said().count("converged: ") > converged, "all run", PATIENCE)
+        project.until(
+            lambda: project.said().count("converged: ") > converged, "all run", takes_s=PATIENCE
+        )
         surplus = len(fake.existing()) - options.nodes
         life = options.life * len(fake.rentals)
-        project.until(lambda: rented_seconds(fake) >= life, "the mean life", life + PATIENCE)
+        project.until(
+            lambda: rented_seconds(fake) >= life, "the mean life", takes_s=life + PATIENCE
+        )
         code, said = project.run("down", seconds=PATIENCE)
         print(said.splitlines()[-1])
         estimate = float(re.findall(r"about \$([\d,.]+) of", said)[-1].replace(",", ""))
@@ -139,7 +143,7 @@ def train(folder, options, *, is_outbid):
         project.write(f"{MACHINE}spot = true\n{steps}\n{group}", "budget = { total = 5 }")
         project.up()
         if is_outbid:
-            project.until(lambda: "step 100:" in project.said(), "it trains", PATIENCE)
+            project.until(lambda: "step 100:" in project.said(), "it trains", takes_s=PATIENCE)
             fake.outbid(fake.running()[0].id)
         code = project.process.wait(PATIENCE)
         assert (code, len(fake.rentals), fake.existing()) == (0, 1 + is_outbid, [])

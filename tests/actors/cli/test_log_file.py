@@ -11,7 +11,7 @@ from loguru import logger
 from cluster_reconciler.actors.cli.log import configure_log, restore_log
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.system.log import traceback_text
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -22,9 +22,9 @@ from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.shape import first_node
 from cluster_reconciler.messages.spec_changes import SpecChange, change_between
-from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import shop
 from tests.kits.control.jobs import starts, write_jobs
+from tests.kits.waiting import until
 
 __all__ = ["shop"]
 

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.control.run_dir import journal
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import Journal, OutputReader
 from cluster_reconciler.actors.control.server import CLIENTS_MAX, Server
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from cluster_reconciler import RequestRefused, connect, list_runs
 from cluster_reconciler.actors.control.client.launch import PROGRAM
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 
 def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):

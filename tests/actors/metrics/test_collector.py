@@ -23,8 +23,8 @@ from tests.kits.metrics_kit import (
     find_idle_nodes_at_once,
     promtool,
 )
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import identity, start, started
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -34,7 +34,7 @@ def all_running(cluster, restarts=0):
         nodes = cluster.status().nodes
         return all(n.ready for n in nodes) and sum(n.restarts for n in nodes) == restarts
 
-    wait_until(holds, f"all nodes run after {restarts} restarts")
+    until(holds, f"all nodes run after {restarts} restarts")
 
 
 def test_each_group_has_every_state_and_no_label_names_a_node():
@@ -120,7 +120,7 @@ def test_a_rolling_update_whose_new_node_fails_is_stalled():
         new = replace(old, boot=BootSpec(start_swactor_command="new"))
         cluster.update_desired(shape(new, generation=2))
 
-        wait_until(lambda: collected(cluster)("stalled") == 1, "the change is stalled")
+        until(lambda: collected(cluster)("stalled") == 1, "the change is stalled")
 
 
 def test_provider_calls_are_counted_from_the_start_with_errors_and_those_that_hang():
@@ -129,13 +129,13 @@ def test_provider_calls_are_counted_from_the_start_with_errors_and_those_that_ha
     stuck = provider.script.create("g-1").hang()
     with start(provider, count=2, lease_check=0.01) as cluster:
         stuck.wait_until_reached()
-        wait_until(lambda: cluster.status().counts.ready == 1, "g-0 runs")
+        until(lambda: cluster.status().counts.ready == 1, "g-0 runs")
         during = collected(cluster)
         stuck.release()
         cluster.wait_converged(20)
         after = collected(cluster)
         listings = "provider_call_duration_seconds_count"
-        wait_until(lambda: collected(cluster)(listings, operation="list_leases"), "a listing")
+        until(lambda: collected(cluster)(listings, operation="list_leases"), "a listing")
 
     assert [page("provider_calls_in_progress", **create) for page in (during, after)] == [1, 0]
     assert after("provider_call_errors_total", **create) == 2
@@ -163,12 +163,12 @@ def rented(monkeypatch):
     two = replace(shape(group(count=2)), budget=budget)
     with started(MeasuringProvider(), shape=two) as cluster:
         measured = lambda: all(n.usage and n.usage.cpu for n in cluster.status().nodes)
-        wait_until(measured, "both are measured")
+        until(measured, "both are measured")
         yield cluster
 
 
 def test_the_use_of_a_group_is_summed_and_its_idle_paid_node_stands_out(rented):
-    wait_until(lambda: rented.status().nodes[0].is_idle, "g-0 is idle")
+    until(lambda: rented.status().nodes[0].is_idle, "g-0 is idle")
 
     page = collected(rented)
 
@@ -178,7 +178,7 @@ def test_the_use_of_a_group_is_summed_and_its_idle_paid_node_stands_out(rented):
 
 
 def test_the_spend_and_the_budget_are_in_dollars_and_seconds(rented):
-    wait_until(lambda: collected(rented)("spend_dollars") > 0, "something is spent")
+    until(lambda: collected(rented)("spend_dollars") > 0, "something is spent")
 
     page = collected(rented)
 

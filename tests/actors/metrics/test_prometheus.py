@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler import Budget, serve_metrics
 from cluster_reconciler.actors.testing.words import group, shape
-from tests.kits.cli.process_kit import until
 from tests.kits.metrics_kit import (
     MeasuringProvider,
     find_idle_nodes_at_once,
@@ -20,9 +19,10 @@ from tests.kits.metrics_kit import (
     program,
     promtool,
     request,
-    reserved_port,
 )
+from tests.kits.ports import free_port
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -45,8 +45,8 @@ def prometheus(folder, manual, target):
         assert status in {200, 503}, text
         return json.loads(text)["data"]["result"] if status == 200 else []
 
-    with reserved_port() as holder, (folder / "log").open("w") as log:
-        port = holder.getsockname()[1]
+    port = free_port()
+    with (folder / "log").open("w") as log:
         words = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
         words = [program("prometheus"), *words, f"--web.listen-address=127.0.0.1:{port}"]
         with subprocess.Popen(words, cwd=folder, stdout=log, stderr=log) as process:

@@ -13,8 +13,10 @@ import pytest
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
 from tests.kits.cli import selling_plug_in
-from tests.kits.cli.process_kit import command, until  # noqa: F401
-from tests.kits.metrics_kit import is_closed, promtool, reserved_port, scraped
+from tests.kits.cli.process_kit import command  # noqa: F401
+from tests.kits.metrics_kit import is_closed, promtool, scraped
+from tests.kits.ports import free_port
+from tests.kits.waiting import until
 
 # ruff: noqa: F811
 
@@ -128,17 +130,16 @@ def test_a_background_run_serves_metrics_and_ends_although_its_port_is_lost(
     (tmp_path / "cluster.toml").write_text(STEADY)
     refused = command("up", "-d", "--metrics", taken, SECRET="hunter2")
     assert refused.wait() == 2 and "the port is in use" in refused.errors
-    with reserved_port() as holder:
-        port = holder.getsockname()[1]
-        up = command("up", "-d", "--metrics", port, SECRET="hunter2")
-        assert up.wait() == 0 and port_of(up) == port
-        until(lambda: scraped(port).states("web") == {"running": 1})
-        (record,) = up.state.glob("**/run.json")
-        folder = RunFolder(record.parent)
-        os.kill(folder.pid(), signal.SIGKILL)
-        until(lambda: is_closed(port) and folder.pid() is None)
-        holder.listen()
+    port = free_port()
+    up = command("up", "-d", "--metrics", port, SECRET="hunter2")
+    assert up.wait() == 0 and port_of(up) == port
+    until(lambda: scraped(port).states("web") == {"running": 1})
+    (record,) = up.state.glob("**/run.json")
+    folder = RunFolder(record.parent)
+    os.kill(folder.pid(), signal.SIGKILL)
+    until(lambda: is_closed(port) and folder.pid() is None)
 
+    with socket.create_server(("127.0.0.1", port)):
         if ends == "down":
             ending = command("down")
         else:

@@ -7,8 +7,8 @@ import loguru
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.log import logger
 from tests.kits.log_kit import SECONDS_MAX
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import nodes, start
+from tests.kits.waiting import until
 
 
 def test_a_cluster_runs_answers_and_drains_while_a_sink_blocks():
@@ -64,4 +64,4 @@ def test_a_cluster_goes_on_while_the_programs_swarm_blocks():
 
         # then the swarm hears of each when it goes on
         free.set()
-        wait_until(lambda: retired == ["g-2", "g-1"], "both nodes are retired")
+        until(lambda: retired == ["g-2", "g-1"], "both nodes are retired")

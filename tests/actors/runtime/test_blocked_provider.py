@@ -13,8 +13,8 @@ from cluster_reconciler.actors import Cluster
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from cluster_reconciler.messages import BootSpec, Lifecycle
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import QUICK
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -82,7 +82,7 @@ def test_whichever_call_of_a_provider_blocks_nobody_else_waits(kind, monkeypatch
 
     def wait_for(name, count, holds):
         done = lambda: sum(map(bool, map(holds, of(name)))) == count
-        wait_until(done, f"{count} of {name}", SECONDS_MAX)
+        until(done, f"{count} of {name}")
 
     try:
         # The working group becomes ready, and the refusing one shows why it does not.

@@ -25,9 +25,9 @@ from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, ShapeRefused
 from tests.kits.log_kit import logged
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started, wait_for_threads
 from tests.kits.trace.replay_kit import proved
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -151,7 +151,7 @@ def test_a_call_during_a_close_fails_once_and_has_no_effect(began, caplog, monke
         assert reached.wait(10)
         if not began:
             asking.append(pool.submit(cluster.update_desired, nodes(2, generation=2)))
-            wait_until(lambda: cluster._actor.depth > 0, "the update is queued")
+            until(lambda: cluster._actor.depth > 0, "the update is queued")
 
         # When the cluster is closed, and the driver goes on later
         cluster.close(drain=False)

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import ShapeRefused
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import nodes, start, started
 from tests.kits.trace.replay_kit import proved
+from tests.kits.waiting import until
 
 
 def test_orders_of_many_callers_all_count_and_leave_the_generation_to_the_caller(tmp_path):
@@ -55,7 +55,7 @@ def test_the_next_process_keeps_a_stop_and_changes_one_node_at_a_time(tmp_path):
     changed = replace(nodes(4), groups=(replace(nodes(4).groups[0], role="b", max_unavailable=1),))
 
     with start(provider, shape=changed, store=store, debug_invariants=True) as cluster:
-        wait_until(lambda: cluster.status().counts.ready == 2, "two nodes are attached")
+        until(lambda: cluster.status().counts.ready == 2, "two nodes are attached")
 
         assert cluster.shape.stopped == ("g-3",)
         assert [node.attempt for node in cluster.status().nodes[1:]] == [2, 3, None]

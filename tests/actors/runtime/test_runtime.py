@@ -27,7 +27,6 @@ from cluster_reconciler.messages import (
     ShapeError,
     ShapeRefused,
 )
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import (
     QUICK,
     first,
@@ -37,6 +36,7 @@ from tests.kits.runtime.cluster_kit import (
     started,
     wait_for_threads,
 )
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -80,7 +80,7 @@ def test_not_converged_names_the_node_that_fails():
         )
 
     with start(provider, count=2) as cluster:
-        wait_until(names_its_failures_and_wait, "g-0 is ready, g-1 fails")
+        until(names_its_failures_and_wait, "g-0 is ready, g-1 fails")
 
 
 def test_not_converged_says_that_a_lost_node_waits_for_its_restart():
@@ -90,7 +90,7 @@ def test_not_converged_says_that_a_lost_node_waits_for_its_restart():
         with pytest.raises(NotConverged, match="its power failed") as raised:
             cluster.wait_converged(timeout=0.1)
         assert not raised.value.status.converged
-        wait_until(lambda: cluster.status().counts.backing_off == 1, "it waits")
+        until(lambda: cluster.status().counts.backing_off == 1, "it waits")
         with pytest.raises(NotConverged) as raised:
             cluster.wait_converged(timeout=0)
         assert re.fullmatch(
@@ -147,7 +147,7 @@ def test_one_hanging_call_delays_nobody_else():
     provider = MemoryProvider()
     hang = provider.script.create("g-0").hang()
     with start(provider, count=5) as cluster:
-        wait_until(lambda: cluster.status().counts.ready == 4, "the other four")
+        until(lambda: cluster.status().counts.ready == 4, "the other four")
         with pytest.raises(NotConverged, match="4 of 5 nodes are running"):
             cluster.wait_converged(timeout=0.1)
         assert cluster.status().nodes[0].waits_for == "its machine, op(1,1)"

@@ -22,7 +22,7 @@ from cluster_reconciler.actors.service.resume.run_identity import folder_of
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.messages.codes import WaitKind
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 
 @pytest.mark.slow

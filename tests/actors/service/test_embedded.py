@@ -13,8 +13,8 @@ from cluster_reconciler import (
     list_runs,
     load_shape,
 )
-from tests.kits.cli.process_kit import until
 from tests.kits.runtime.cluster_kit import nodes, start, started, wait_for_threads
+from tests.kits.waiting import until
 
 
 def test_a_file_is_run_with_its_providers_and_has_the_faults_of_validate(user):

@@ -9,9 +9,9 @@ from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused, RunFailed
-from tests.kits.cli.process_kit import until
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 UNTIL_GO = "until [ -e {here}/go ]; do sleep 0.01; done; echo 1 > out; "
 NEVER = 'restart = "never"\n'

@@ -11,9 +11,9 @@ import pytest
 from cluster_reconciler import Cluster, connect, load_shape
 from cluster_reconciler.actors.control.errors import RunFailed
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, commands_dir
-from tests.kits.cli.process_kit import until
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

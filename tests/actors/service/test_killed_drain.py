@@ -9,7 +9,7 @@ from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.store.file import RunStore
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client.selection import find_run
 from tests.kits.control.jobs import starts
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +58,7 @@ def start_by_mistake(user, values, line, more=""):
     write_grid(user, values, line, more)
     Path("hold").touch()
     assert "--failed" in user("up -d")
-    wait_until(Path("held").exists, "a runs again")
+    until(Path("held").exists, "a runs again")
     user("down")
     Path("hold").unlink()
 
@@ -126,7 +126,7 @@ def test_a_later_step_does_not_keep_its_result_through_the_end_of_a_reconciler(u
     write_grid(user, "ab", line, best)
     if way != "edited after a kill":
         user("apply --yes --no-wait")
-        wait_until(lambda: "b" in starts(), "b runs")
+        until(lambda: "b" in starts(), "b runs")
 
     # when the next reconciler finishes that row, then the step has it too
     user("down") if way == "down" else user.kill()
@@ -144,14 +144,14 @@ def test_a_removed_row_that_a_drain_overtakes_keeps_its_outputs(user):
     line = f"{hold}; test $x = a -o -e {user.folder}/go || {{ {run}; }}"
     write_grid(user, "ab", line)
     user("up -d --keep")
-    wait_until(Path("on").exists, "b runs")
+    until(Path("on").exists, "b runs")
     write_grid(user, "a", line)
     user("apply --yes --no-wait")
     folder = find_run(None)
 
     with ThreadPoolExecutor() as pool:
         ending = pool.submit(connect().down)
-        wait_until(folder.results, "the drain has begun")
+        until(folder.results, "the drain has begun")
         Path("go").touch()
         ending.result()
 
@@ -171,7 +171,7 @@ def test_an_applied_grid_keeps_its_tasks_through_a_kill(user, loses_store):
     user("wait")
     assert "edit matrix" in user("scale t=5", code=2)
     folder = find_run(None)
-    wait_until(lambda: folder.last_status().run.succeeded == 3, "the status is stored")
+    until(lambda: folder.last_status().run.succeeded == 3, "the status is stored")
 
     # when its reconciler is killed, and the grid is edited again
     user.kill()

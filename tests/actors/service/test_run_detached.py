@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

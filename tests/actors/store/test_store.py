@@ -16,9 +16,9 @@ from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import JobResult, Life
 from cluster_reconciler.messages import ClusterShape
 from tests.kits.decider.lives_kit import grid
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
 from tests.kits.runtime.keeping import Keeping
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 GOLDEN = Path(__file__).with_name("store_version_1.json")
@@ -96,8 +96,8 @@ def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
         assert len(store.read().attempts) == 1
         assert store.read().next_attempt > 3
         mended.set()
-        wait_until(lambda: not cluster.status().warnings, "the end of the warning")
-        wait_until(lambda: len(store.read().attempts) == 3, "the file")
+        until(lambda: not cluster.status().warnings, "the end of the warning")
+        until(lambda: len(store.read().attempts) == 3, "the file")
 
 
 def test_a_file_in_use_or_of_another_run_and_a_folder_are_left_alone(store):

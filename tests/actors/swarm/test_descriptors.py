@@ -9,8 +9,8 @@ import time
 from contextlib import ExitStack
 
 from cluster_reconciler.actors.swarm.frames import Hello, encode
+from tests.kits.waiting import DEADLINE_S
 
-TIMEOUT_S = 20.0
 CROWD = 80
 LISTENER = """
 import json, resource, sys, time
@@ -43,7 +43,7 @@ def test_silent_connections_that_take_every_descriptor_keep_no_node_out_and_cost
         host, _, port = address.rpartition(":")
 
         def connect():
-            return ends.enter_context(socket.create_connection((host, int(port)), TIMEOUT_S))
+            return ends.enter_context(socket.create_connection((host, int(port)), DEADLINE_S))
 
         def processor_s():
             child.stdin.write("\n")
@@ -60,4 +60,4 @@ def test_silent_connections_that_take_every_descriptor_keep_no_node_out_and_cost
         assert b'"type":"welcome"' in node.recv(1000)
         assert processor_s() - before < 0.1 + (time.monotonic() - began) / 2
         child.stdin.close()
-        assert child.wait(TIMEOUT_S) == 0
+        assert child.wait(DEADLINE_S) == 0

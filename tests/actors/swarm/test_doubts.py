@@ -7,10 +7,10 @@ import pytest
 from cluster_reconciler.actors import EventKind, NotConverged
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import first, identity, started
 from tests.kits.swarm_kit import WELCOME, World
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -31,7 +31,7 @@ def connected(grace=60):
 def test_a_node_whose_machine_is_there_may_come_back_after_its_grace():
     with connected() as (world, provider, cluster):
         world.sockets[0].close()
-        wait_until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
+        until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
         assert cluster.status().warnings[0].startswith("nothing is heard of g-0; ")
 
         assert world.present(identity=NODE)[1] == WELCOME

@@ -15,10 +15,10 @@ from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmListenE
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.executors.log import logger
 from tests.kits.log_kit import logged
-from tests.kits.process.process_kit import wait_until
-from tests.kits.swarm_kit import JOINED, NEVER, NODE, TIMEOUT_S, WELCOME, World, receive, send
+from tests.kits.swarm_kit import JOINED, NEVER, NODE, WELCOME, World, receive, send
+from tests.kits.waiting import DEADLINE_S, until
 
-PATIENCE = timedelta(seconds=TIMEOUT_S)
+PATIENCE = timedelta(seconds=DEADLINE_S)
 
 
 def refused(reason):
@@ -119,7 +119,7 @@ def test_after_a_delay_of_the_listener_itself_every_grace_starts_again(world):
     with logged("WARNING") as lines:
         clock.advance(timedelta(hours=1))
         listener._loop.wake()
-        wait_until(lambda: "held up; every grace begins anew" in "".join(lines), "a warning")
+        until(lambda: "held up; every grace begins anew" in "".join(lines), "a warning")
     assert listener.is_alive(NODE)
 
     # a member that stays silent is lost 60 s later, in steps that are no delay
@@ -127,7 +127,7 @@ def test_after_a_delay_of_the_listener_itself_every_grace_starts_again(world):
         judged = listener._judge_at
         clock.advance(timedelta(seconds=10))
         listener._loop.wake()
-        wait_until(lambda judged=judged: listener._judge_at > judged, "the next judgement")
+        until(lambda judged=judged: listener._judge_at > judged, "the next judgement")
     assert world.wait_told(2)[1] == ("lost", NODE, "no heartbeat for 60 s")
 
 
@@ -188,7 +188,7 @@ def test_a_heartbeat_ends_a_doubt_however_it_is_spelled(world, frame):
 
     member.sendall(frame)
 
-    wait_until(lambda: listener.is_alive(NODE), "the end of the doubt")
+    until(lambda: listener.is_alive(NODE), "the end of the doubt")
 
 
 def test_a_hello_that_comes_byte_by_byte_must_be_complete_in_time(world):
@@ -203,7 +203,7 @@ def test_a_hello_that_comes_byte_by_byte_must_be_complete_in_time(world):
             return True
         return False
 
-    wait_until(is_refused, "the end of the connection")
+    until(is_refused, "the end of the connection")
     assert world.told == []
 
 
@@ -241,16 +241,16 @@ def test_closing_does_not_wait_for_a_callback_that_hangs(world):
 
     def stuck(*_what):
         entered.set()
-        release.wait(TIMEOUT_S)
+        release.wait(DEADLINE_S)
 
     listener = world.listen(joined=stuck)
     world.present()
-    assert entered.wait(TIMEOUT_S)
+    assert entered.wait(DEADLINE_S)
     began = time.monotonic()
     listener.close(timedelta(milliseconds=50))
     took = time.monotonic() - began
     release.set()
-    assert took < TIMEOUT_S / 2
+    assert took < DEADLINE_S / 2
 
 
 @pytest.mark.parametrize("started", [False, True])

@@ -10,10 +10,10 @@ from cluster_reconciler.actors.system.actor import ActorStartFailed, ActorSystem
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.messages import NodeLost, NodeObserved
 from tests.kits.log_kit import logged
+from tests.kits.waiting import DEADLINE_S
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
-TIMEOUT_S = 10.0
-PATIENCE = timedelta(seconds=TIMEOUT_S)
+PATIENCE = timedelta(seconds=DEADLINE_S)
 SECRET = "hunter2-of-the-environment"
 
 
@@ -62,7 +62,7 @@ def leave():
 def is_handled(actor):
     handled = threading.Event()
     actor.tell(handled.set)
-    return handled.wait(TIMEOUT_S)
+    return handled.wait(DEADLINE_S)
 
 
 def test_a_message_that_fails_is_logged_without_variables_and_the_actor_goes_on(system, log):
@@ -153,18 +153,18 @@ def test_each_message_that_races_with_the_stop_is_handled_or_reported(system):
     actor.start_contained()
 
     def tell_many():
-        gate.wait(TIMEOUT_S)
+        gate.wait(DEADLINE_S)
         for number in range(250):
             actor.tell(number)
 
     tellers = [threading.Thread(target=tell_many) for _ in range(4)]
     for teller in tellers:
         teller.start()
-    gate.wait(TIMEOUT_S)
+    gate.wait(DEADLINE_S)
     actor.stop()
     assert actor.join(PATIENCE)
     for teller in tellers:
-        teller.join(TIMEOUT_S)
+        teller.join(DEADLINE_S)
     assert len(actor.seen) + system.undelivered == 1000
 
 

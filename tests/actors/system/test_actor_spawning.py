@@ -17,10 +17,9 @@ from cluster_reconciler.actors.system.spawning import (
     ThreadSpawner,
 )
 from cluster_reconciler.executors.log import logger
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import DEADLINE_S, until
 
-TIMEOUT_S = 10.0
-PATIENCE = timedelta(seconds=TIMEOUT_S)
+PATIENCE = timedelta(seconds=DEADLINE_S)
 
 
 class Notes:
@@ -76,7 +75,7 @@ def test_a_thread_goes_on_after_failures_and_its_death_is_reported(system):
     handle = ThreadSpawner(system).spawn("a", Notes("a", said), died)
     for message in ("fail", "recurse", "exit", "never"):
         handle.tell(message)
-    assert told.wait(TIMEOUT_S)
+    assert told.wait(DEADLINE_S)
     assert said == ["a:fail", "a:recurse", "a:exit"]
     assert deaths == ["actor a died: SystemExit(1) in handling str"]
     handle.tell("this does not raise")
@@ -106,7 +105,7 @@ def test_many_short_threads_leave_none_behind_and_are_numbered_in_order(system, 
             handle.tell(message)
         handle.stop()
         if number % 4 == 3:  # Up to four at a time.
-            assert notes.done.wait(TIMEOUT_S)
+            assert notes.done.wait(DEADLINE_S)
     assert system.stop(PATIENCE) == ()
     logger.complete()
     assert threading.active_count() == before
@@ -161,12 +160,12 @@ def test_a_system_stops_the_newest_actor_first_and_names_those_that_hang(system)
     class Blocked:
         def handle(self, _message):
             entered.set()
-            release.wait(TIMEOUT_S)
+            release.wait(DEADLINE_S)
 
     for name in ("driver", "executor"):
         Ends(system, name).start_contained()
     ThreadSpawner(system).spawn("stuck", Blocked(), nobody).tell("go")
-    assert entered.wait(TIMEOUT_S)
+    assert entered.wait(DEADLINE_S)
 
     assert system.stop(timedelta(milliseconds=200)) == ("stuck",)
     assert ended == ["executor", "driver"]
@@ -182,19 +181,19 @@ def test_two_live_actors_of_one_name_are_refused(system):
 
 
 def test_a_free_thread_takes_the_next_work_and_a_busy_one_delays_none(monkeypatch):
-    monkeypatch.setattr(threads, "LINGER_S", TIMEOUT_S)
+    monkeypatch.setattr(threads, "LINGER_S", DEADLINE_S)
     pool, ran, go = threads.ReusedThreads(), SimpleQueue(), threading.Event()
 
     def run(name, then=bool):
         pool.run(name, lambda: (ran.put(threading.current_thread()), then()), THREAD_STACK_BYTES)
-        return ran.get(timeout=TIMEOUT_S)
+        return ran.get(timeout=DEADLINE_S)
 
     first = run("short")
-    wait_until(lambda: pool._free, "a free thread")
+    until(lambda: pool._free, "a free thread")
 
     assert run("stuck", go.wait) is first and first.name == "stuck"
     other = run("beside it")
     assert other is not first
     pool.close()
     go.set()
-    wait_until(lambda: not (first.is_alive() or other.is_alive()), "the end of both")
+    until(lambda: not (first.is_alive() or other.is_alive()), "the end of both")

@@ -7,11 +7,10 @@ import pytest
 
 from cluster_reconciler.actors.system.clock import END_OF_TIME, ManualClock, SystemClock
 from cluster_reconciler.actors.system.timers import ManualTimers, ThreadTimers
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import DEADLINE_S, until
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
-TIMEOUT_S = 10.0
 
 
 class Timers(ManualTimers):
@@ -38,7 +37,7 @@ def timers():
 def threaded():
     timers = ThreadTimers(SystemClock())
     yield timers
-    assert timers.close(timedelta(seconds=TIMEOUT_S))
+    assert timers.close(timedelta(seconds=DEADLINE_S))
 
 
 def nothing():
@@ -107,17 +106,17 @@ def test_the_thread_goes_on_after_callbacks_that_raise_and_calls_earlier_timers_
     threaded.schedule("bad", now, lambda: [].remove(1))
     threaded.schedule("exit", now, leave)
     threaded.schedule("good", soon(), done.set)
-    assert done.wait(TIMEOUT_S)
+    assert done.wait(DEADLINE_S)
     again = threading.Event()  # The thread now waits for a day.
     threaded.schedule("sooner", soon(), again.set)
-    assert again.wait(TIMEOUT_S)
+    assert again.wait(DEADLINE_S)
 
 
 def test_the_thread_is_woken_only_for_a_timer_that_it_would_miss(threaded, monkeypatch):
     tomorrow, done, woken = datetime.now(UTC) + timedelta(days=1), threading.Event(), []
     monkeypatch.setattr("cluster_reconciler.actors.system.timers.FIRST_WAIT", timedelta(hours=1))
     threaded.schedule("key", tomorrow, nothing)
-    wait_until(lambda: threaded._sleeps_until, "the thread sleeps")
+    until(lambda: threaded._sleeps_until, "the thread sleeps")
     notify = threaded._changed.notify
     monkeypatch.setattr(threaded._changed, "notify", lambda *n: woken.append(notify(*n)))
 
@@ -125,7 +124,7 @@ def test_the_thread_is_woken_only_for_a_timer_that_it_would_miss(threaded, monke
     threaded.schedule("key", tomorrow + SECOND, nothing)
     assert not woken
     threaded.schedule("key", soon(), done.set)
-    assert done.wait(TIMEOUT_S)
+    assert done.wait(DEADLINE_S)
 
 
 def test_closing_waits_no_longer_than_it_may_and_later_timers_are_ignored():
@@ -134,14 +133,14 @@ def test_closing_waits_no_longer_than_it_may_and_later_timers_are_ignored():
 
     def stuck():
         entered.set()
-        release.wait(TIMEOUT_S)
+        release.wait(DEADLINE_S)
 
     timers.schedule("end of time", END_OF_TIME, nothing)
     timers.schedule("key", datetime.now(UTC), stuck)
-    assert entered.wait(TIMEOUT_S)
+    assert entered.wait(DEADLINE_S)
     assert not timers.close(timedelta(milliseconds=10))
     release.set()
-    assert timers.close(timedelta(seconds=TIMEOUT_S))
+    assert timers.close(timedelta(seconds=DEADLINE_S))
     timers.schedule("key", datetime.now(UTC), nothing)
     assert "timers-of-this-test" not in [thread.name for thread in threading.enumerate()]
     assert timers.close(timedelta(0))

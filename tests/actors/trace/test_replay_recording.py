@@ -11,9 +11,9 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.messages import Drain, RunPass, Trigger, UpdateDesired, kind_of
 from tests.kits.log_kit import logged
-from tests.kits.process.process_kit import wait_until
 from tests.kits.trace.replay_kit import closed, lines_of, proved, replayed, report
 from tests.kits.trace.trace_kit import Recording
+from tests.kits.waiting import until
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ def test_without_a_checksum_the_run_goes_on_and_the_replay_compares_less(
     monkeypatch.setattr(f"cluster_reconciler.actors.trace.recording.{name}", fails)
     with logged("ERROR") as errors:
         [create] = run.begin()
-        wait_until(lambda: run.path.read_bytes().count(b"\n") == 4, "the first lines")
+        until(lambda: run.path.read_bytes().count(b"\n") == 4, "the first lines")
         monkeypatch.undo()
         run.settle([create])
         assert any(text in error for error in errors)

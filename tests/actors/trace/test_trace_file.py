@@ -49,7 +49,7 @@ from cluster_reconciler.messages import (
     UpdateDesired,
 )
 from tests.kits.log_kit import SECONDS_MAX, logged
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 NOW = datetime(2026, 1, 1, 12, 30, 1, 234_567, tzinfo=UTC)
 NODE, KIND = "worker-0", "memory"
@@ -139,7 +139,7 @@ def test_a_line_whose_checksums_are_given_is_written_in_its_turn(path):
 def test_a_line_is_in_the_file_without_a_further_one_and_only_its_owner_may_read_it(path):
     traced = begin(path, Trigger())
     # A killed process loses what is younger than this.
-    wait_until(lambda: path.read_bytes().count(b"\n") == 2, "both lines")
+    until(lambda: path.read_bytes().count(b"\n") == 2, "both lines")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     traced.close()
     traced.close()

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import UsageView
 from cluster_reconciler.actors.control.client.connection import Connection
-from tests.kits.cli.process_kit import until
 from tests.kits.runtime import cluster_kit
+from tests.kits.waiting import until
 from tests.kits.web.page_kit import Desk, chromium, expect, own_network, tab
 from tests.kits.web.web_kit import Site, dashboard, simulated
 

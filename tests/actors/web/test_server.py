@@ -16,8 +16,8 @@ from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.web import logs, runs
 from cluster_reconciler.executors.providers import ssh_agents
-from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import shop
+from tests.kits.waiting import until
 from tests.kits.web.web_kit import simulated
 
 __all__ = ["shop"]

@@ -11,7 +11,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.kits.cli.process_kit import command, until
+from tests.kits.cli.process_kit import command
+from tests.kits.waiting import until
 from tests.kits.web.web_kit import Site
 
 __all__ = ["command"]
@@ -30,7 +31,7 @@ def test_it_opens_a_browser_without_showing_the_token_and_ctrl_c_leaves_the_run(
 
     # when the dashboard is opened
     server = command("dashboard", "--open", "--json", "-r", "other", **environment)
-    until(noted.exists, lambda: server.errors, 60)
+    until(noted.exists, lambda: server.errors)
     report = json.loads(server.out)
     site = Site(report["port"], report["url"].partition("#token=")[2])
 

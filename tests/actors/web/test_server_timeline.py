@@ -10,9 +10,9 @@ from cluster_reconciler.actors.web import history
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import WaitKind
-from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import shop
 from tests.kits.runtime.cluster_kit import identity, start
+from tests.kits.waiting import until
 from tests.kits.web.web_kit import simulated
 
 __all__ = ["shop"]
@@ -72,7 +72,7 @@ class Timeline:
 
     def becomes(self, node, phases):
         """The texts of these phases."""
-        until(lambda: self.phases(node) == phases, lambda: self.phases(node), 30)
+        until(lambda: self.phases(node) == phases, lambda: self.phases(node))
         return [span["text"] for span in self.spans(node)]
 
 

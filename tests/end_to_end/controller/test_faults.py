@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.ssh.controller import PROGRAM, laptop_in
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.proof
 

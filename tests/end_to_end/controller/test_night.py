@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
-from tests.kits.cli.process_kit import until
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.waiting import until
 from tests.kits.webhook import webhook
 
 SWEEP = """

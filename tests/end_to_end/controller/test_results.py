@@ -10,10 +10,10 @@ import subprocess
 import pytest
 
 from cluster_reconciler.executors.node.machine import descendants
-from tests.kits.cli.process_kit import until
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import REGION, SECRET
 from tests.kits.ssh.controller import laptop_in
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.proof
 

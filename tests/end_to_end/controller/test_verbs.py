@@ -11,11 +11,11 @@ import urllib.request
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.ports import free_port
 from tests.kits.ssh.controller import PROGRAM
-from tests.kits.ssh.hosts import free_port
+from tests.kits.waiting import until
 
 SERVICE = """
 name = "web"

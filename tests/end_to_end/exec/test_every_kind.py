@@ -8,10 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
 from tests.kits.exec_streams import SLEEP, sleepers
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

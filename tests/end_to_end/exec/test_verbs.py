@@ -15,9 +15,9 @@ from cluster_reconciler import connect
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.server import CLIENTS_MAX
 from cluster_reconciler.executors.node import sync
-from tests.kits.cli.process_kit import until
 from tests.kits.exec_kit import echo_server, rest_of, user_with_run
-from tests.kits.ssh.hosts import free_port
+from tests.kits.ports import free_port
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.kits.clouds.ec2_kit import project_at_ec2
-from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.alice import CLUSTERS, alice_on
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
 
@@ -27,9 +27,9 @@ def test_on_a_scheduler(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         alice.write(f"{JOB}provider = 'cluster'")
         up = alice.up("--logs")
-        wait_until(lambda: "copied its checkpoints" in alice.log.read_text(), "a copy", 120)
+        until(lambda: "copied its checkpoints" in alice.log.read_text(), "a copy")
         alice("exec job-0 -- touch go")
-        wait_until(lambda: "| saving" in alice.log.read_text(), "it saves")
+        until(lambda: "| saving" in alice.log.read_text(), "it saves")
 
         remove = ["scancel"] if alice.is_slurm else ["kubectl", "delete", "--wait=false", "pod"]
         alice.run(*remove, *alice.machines())

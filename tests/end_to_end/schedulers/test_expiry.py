@@ -4,8 +4,9 @@ import shutil
 
 import pytest
 
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.alice import alice_on
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
 
@@ -44,7 +45,7 @@ def alice(tmp_path):
 def training(alice, keys):
     alice.write(TRAINS + keys)
     up = alice.up("--logs")
-    wait_until(lambda: "| training" in alice.log.read_text(), "it trains", 120)
+    until(lambda: "| training" in alice.log.read_text(), "it trains")
     return up
 
 
@@ -100,12 +101,12 @@ def succeed_unwatched(alice):
     home = alice.cluster.home
     alice.write(ENDS_ALONE)
     up = alice.up()
-    wait_until((home / "starts").exists, "it runs", 120)
+    until((home / "starts").exists, "it runs")
     up.kill()
     (home / "go").touch()
-    wait_until(lambda: '"ended"' in paths_under(home, "cr-*/state.json")[0].read_text(), "it ends")
+    until(lambda: '"ended"' in paths_under(home, "cr-*/state.json")[0].read_text(), "it ends")
     alice.run("scancel", *alice.machines())
-    wait_until(lambda: not alice.machines(), "its job is gone", 60)
+    until(lambda: not alice.machines(), "its job is gone")
 
 
 @pytest.mark.parametrize("verb", ["up", "down"])

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.alice import Alice
 from tests.kits.schedulers.queued_jobs import (
     HELD,
@@ -18,6 +18,7 @@ from tests.kits.schedulers.queued_jobs import (
     up_with,
     write,
 )
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
@@ -53,7 +54,7 @@ def outputs(alice):
 
 
 def next_job(alice, *earlier):
-    wait_until(lambda: {*alice.machines()} - {*earlier}, "it is submitted again", 30)
+    until(lambda: {*alice.machines()} - {*earlier}, "it is submitted again")
     return alice.machines()
 
 
@@ -134,13 +135,13 @@ def test_a_takeover_restarts_nothing_even_if_a_member_is_done(alice, first):
     gang(alice, command, setup="echo setup >>~/runs")
     [job] = submit_and_leave(alice, 2)
     alice.cluster.admin("scontrol", "release", job)
-    wait_until(lambda: len(runs(alice)) == 4, "it runs", 60)
+    until(lambda: len(runs(alice)) == 4, "it runs")
     if first == "true":
-        wait_until(lambda: "ended: " in alice.cluster.admin("squeue", "-ho%k"), "one has left", 60)
+        until(lambda: "ended: " in alice.cluster.admin("squeue", "-ho%k"), "one has left")
 
     # when
     up = alice.up()
-    wait_until(lambda: alice.nodes()[1]["state"] == "running", "it is attached", 60)
+    until(lambda: alice.nodes()[1]["state"] == "running", "it is attached")
     (alice.cluster.home / "go").touch()
 
     # then
@@ -191,11 +192,11 @@ def test_no_command_begins_unless_the_starts_of_all_are_stored(alice, is_over):
     alice.run(*up_with(STORES_ONE), code=9)
     [job] = alice.machines()
     alice.cluster.admin("scontrol", "release", job)
-    wait_until(lambda: paths_under(alice.cluster.home, "at-start.*"), "one is set up", 60)
+    until(lambda: paths_under(alice.cluster.home, "at-start.*"), "one is set up")
     if is_over:  # As after its idle time.
         first = alice.cluster.on_host("n2", "pgrep", "-of", "^python3 .*class FirstProcess")
         alice.cluster.on_host("n2", "kill", first.strip())
-        wait_until(lambda: not alice.machines(), "the job has ended", 60)
+        until(lambda: not alice.machines(), "the job has ended")
     assert runs(alice) == ["setup0"]
 
     # when
@@ -246,7 +247,7 @@ def test_an_edit_replaces_the_stored_starts(alice, edit, count, stays):
         starts = paths_under(alice.cluster.home, "stored-start")
         return sum(b"echo edited" in one.read_bytes() for one in starts) == count
 
-    wait_until(are_stored, "the new starts are stored", 60)
+    until(are_stored, "the new starts are stored")
     up.kill()
     [after] = alice.machines()
     run_to_the_end(alice, [after])
@@ -296,7 +297,7 @@ def test_queued_jobs_are_submitted_again_when_together_changes(alice, was_gang):
         jobs = {*alice.machines()}
         return len(jobs) == 1 + was_gang and jobs.isdisjoint(before)
 
-    wait_until(are_new, "they are submitted again", 20)
+    until(are_new, "they are submitted again")
     run_to_the_end(alice, alice.machines())
 
     # then
@@ -308,7 +309,7 @@ def test_a_running_gang_that_is_dissolved_is_no_gang_any_more(alice):
     # given
     gang(alice, f"{BEGINS}; sleep 600", more="")
     up = alice.up()
-    wait_until(lambda: len(runs(alice)) == 2, "it runs", 60)
+    until(lambda: len(runs(alice)) == 2, "it runs")
 
     # when its members become plain jobs in the same allocation
     write(alice, PLAIN)
@@ -344,7 +345,7 @@ def test_members_with_a_job_each_need_a_reconciler_and_the_status_says_so(alice,
         nodes = [node for one in files for node in json.loads(one.read_text())["nodes"]]
         return [node["wait_kind"] for node in nodes if node["machine"]] == ["queue"] * count
 
-    wait_until(are_queued, "each has a job", 60)
+    until(are_queued, "each has a job")
 
     # when
     up.kill()

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.alice import PROGRAM, Alice
 from tests.kits.schedulers.box import HOME
 from tests.kits.schedulers.queued_jobs import (
@@ -23,6 +23,7 @@ from tests.kits.schedulers.queued_jobs import (
     write,
 )
 from tests.kits.schedulers.slurm_cluster import Slurm
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
@@ -136,7 +137,7 @@ def test_a_job_that_slurm_has_forgotten_has_its_result_and_a_clear_event(tmp_pat
         write(alice, f'{HELD}\ncommand = "exit 7"\nrestart = "never"')
         [job] = submit_and_leave(alice)
         slurm.admin("scontrol", "release", job)
-        wait_until(lambda: not slurm.jobs("all"), "Slurm has forgotten it", 100)
+        until(lambda: not slurm.jobs("all"), "Slurm has forgotten it")
         machines = f"{HOME}/.local/state/cluster-reconciler/machines"
         alice.run("find", machines, "-exec", "touch", "-hd", "1 hour ago", "{}", "+")
 
@@ -155,11 +156,11 @@ def test_a_takeover_attaches_to_a_job_that_has_started_by_itself(alice):
     write(alice, f'{HELD}\nsetup = "echo setup >>~/runs"\ncommand = "{command}"\nrestart = "never"')
     [job] = submit_and_leave(alice)
     alice.cluster.admin("scontrol", "release", job)
-    wait_until(lambda: "command" in runs(alice), "it runs", 60)
+    until(lambda: "command" in runs(alice), "it runs")
 
     # when
     up = alice.up()
-    wait_until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it is attached", 60)
+    until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it is attached")
     (alice.cluster.home / "go").touch()
 
     # then
@@ -205,7 +206,7 @@ def test_an_edit_replaces_the_stored_start(alice, edit, stays):
         starts = paths_under(alice.cluster.home, "stored-start")
         return any(edit.encode() in one.read_bytes() for one in starts)
 
-    wait_until(is_stored, "the new start is stored", 60)
+    until(is_stored, "the new start is stored")
     up.kill()
     [after] = alice.machines()
     run_to_the_end(alice, [after])
@@ -224,7 +225,7 @@ def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
 
     # when
     up = alice.up()
-    wait_until(lambda: alice.machines() not in ([], [first]), "it is submitted again", 60)
+    until(lambda: alice.machines() not in ([], [first]), "it is submitted again")
     run_to_the_end(alice, alice.machines())
 
     # then
@@ -288,7 +289,7 @@ def test_without_finish_the_status_says_that_a_queued_job_needs_a_reconciler(ali
     write(alice, f'{HELD}\ncommand = "true"\nrestart = "never"', 'unattended = "72h"')
     up = alice.up()
     files = lambda: paths_under(alice.cluster.home, "status.json")
-    wait_until(lambda: any('"queue"' in one.read_text() for one in files()), "it is queued", 60)
+    until(lambda: any('"queue"' in one.read_text() for one in files()), "it is queued")
 
     # when
     up.kill()
@@ -325,13 +326,13 @@ def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
     # given a reconciler that hears of the exit and the cancellation together
     write(alice, 'command = "until [ -e ~/go ]; do sleep 0.1; done"\nrestart = "never"')
     up = alice.up()
-    wait_until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it runs", 60)
+    until(lambda: [n["state"] for n in alice.nodes()] == ["running"], "it runs")
     os.kill(up.pid, signal.SIGSTOP)
     (alice.cluster.home / "go").touch()
     [record] = paths_under(alice.cluster.home, "state.json")
-    wait_until(lambda: '"ended"' in record.read_text(), "it has exited", 60)
+    until(lambda: '"ended"' in record.read_text(), "it has exited")
     alice.cluster.admin("scancel", *alice.machines())
-    wait_until(lambda: not alice.machines(), "the job has ended", 60)
+    until(lambda: not alice.machines(), "the job has ended")
 
     # when
     os.kill(up.pid, signal.SIGCONT)
@@ -352,7 +353,7 @@ def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
     # when
     (alice.folder / "vars").write_text("LR=new\n")
     alice("restart job-0 --no-wait")
-    wait_until(lambda: alice.machines() not in ([], before), "it is submitted again", 60)
+    until(lambda: alice.machines() not in ([], before), "it is submitted again")
     run_to_the_end(alice, alice.machines())
 
     # then
@@ -370,7 +371,7 @@ def test_an_old_file_is_no_result_of_an_output_that_is_added_later(alice, is_que
     up = submit(alice)
     if not is_queued:
         alice.cluster.admin("scontrol", "release", *alice.machines())
-        wait_until(lambda: runs(alice), "it runs", 60)
+        until(lambda: runs(alice), "it runs")
 
     # when
     write(alice, group + '["b", "model"]')
@@ -415,7 +416,7 @@ def test_a_job_whose_start_was_never_stored_loses_no_try(alice):
 
     # when
     up = alice.up()
-    wait_until(lambda: alice.machines() not in ([], [first]), "it is submitted again", 60)
+    until(lambda: alice.machines() not in ([], [first]), "it is submitted again")
     run_to_the_end(alice, alice.machines())
 
     # then
@@ -465,7 +466,7 @@ def test_down_ends_a_job_whose_folder_cannot_be_written(alice):
     [job] = submit_and_leave(alice)
     alice.run("sh", "-c", "chmod -R a-w ~/.local/state/cluster-reconciler/machines")
     alice.cluster.admin("scontrol", "release", job)
-    wait_until(lambda: alice.cluster.jobs("RUNNING"), "it has its turn", 60)
+    until(lambda: alice.cluster.jobs("RUNNING"), "it has its turn")
 
     # when
     alice("down --timeout 30", code=None)

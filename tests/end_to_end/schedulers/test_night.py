@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.alice import alice_on
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
 
@@ -38,7 +38,7 @@ def test_the_model_waits_for_the_morning(tmp_path, kind, number):
         with (alice.folder / "cluster.toml").open("a") as file:
             file.write("lost_after = 5\n")
         up = alice.up("--logs")
-        wait_until(lambda: alice.log.read_text().count("| training") == 2, "it trains", 120)
+        until(lambda: alice.log.read_text().count("| training") == 2, "it trains")
 
         # when
         os.kill(up.pid, number)

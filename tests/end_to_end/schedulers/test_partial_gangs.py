@@ -30,7 +30,7 @@ def gangs(**counts):
 
 
 def until_logged(alice, words, times=1):
-    alice.cluster.until(lambda: alice.log.read_text().count(words) >= times, 120)
+    alice.cluster.until(lambda: alice.log.read_text().count(words) >= times)
 
 
 def test_two_gangs_that_block_each_other_finish_with_their_checkpoints(kind, tmp_path):
@@ -63,7 +63,7 @@ def test_a_gang_larger_than_the_cluster_lets_go_also_after_a_takeover(kind, tmp_
         # when another reconciler takes over, then it gives them back and says why
         first.kill()
         up = alice.up()
-        alice.cluster.until(lambda: len(before & set(alice.machines())) <= 1, 120)
+        alice.cluster.until(lambda: len(before & set(alice.machines())) <= 1)
         assert "lower count if 3 machines at once are more" in alice("status", code=None)
 
         # and the way out works

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.reuse_kit import GRID, assert_took_turns, write_code
 from tests.kits.schedulers.alice import alice_on
+from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
 GROUP = "name = 'grid'\n[groups.trial]\nprovider = 'cluster'\n"
@@ -32,7 +32,7 @@ def test_a_task_whose_machine_is_ended_does_not_get_the_success_of_the_one_befor
     with alice_on(kind, tmp_path) as alice:
         alice.write(f"{TWO}retries = 0\n{SECOND_STAYS}")
         up = alice.up("--logs")
-        wait_until(lambda: "| training" in alice.log.read_text(), "the second task runs", 120)
+        until(lambda: "| training" in alice.log.read_text(), "the second task runs")
 
         end = ("scancel",) if alice.is_slurm else ("kubectl", "delete", "pod", "--wait=false")
         alice.run(*end, *alice.machines())

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import HOME
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
 STATE = ".local/state/cluster-reconciler"
@@ -62,12 +62,12 @@ def test_it_is_removed_after_a_kill(tmp_path, verb, jobs):
         write_app(alice)
         alice.write(f"unattended = '1h'\n{SWEEP}count = 2\ncommand = 'echo up; sleep 600'")
         up = alice.up("--logs")
-        wait_until(lambda: alice.log.read_text().count("| up") == 2, "both run", 120)
+        until(lambda: alice.log.read_text().count("| up") == 2, "both run")
         up.kill()
         assert sorted(stored(alice)) == [5, len(NOISE)]
         if jobs == "have ended":
             alice.run("scancel", *alice.machines())
-            wait_until(lambda: not alice.machines(), "its jobs end", 120)
+            until(lambda: not alice.machines(), "its jobs end")
         if verb != "down":
             alice.run("rm", "-r", f"{HOME}/{STATE}/runs")
 
@@ -100,7 +100,7 @@ def test_queued_jobs_have_no_copy_and_make_their_own_without_a_reconciler(tmp_pa
         keys = f"count = 4\ninputs.set = 'set'\ncommand = '{LOOK_AND_SPOIL}'"
         alice.write(f"unattended = 'finish'\n{held}{keys}")
         up = alice.up()
-        wait_until(lambda: len([*home.glob(f"{STATE}/machines/*/stored-start")]) == 4, "all", 120)
+        until(lambda: len([*home.glob(f"{STATE}/machines/*/stored-start")]) == 4, "all")
         up.kill()
         assert sorted(stored(alice)) == [5, len(NOISE)]
         assert [*home.glob(f"{STATE}/machines/**/weights")] == []
@@ -108,7 +108,7 @@ def test_queued_jobs_have_no_copy_and_make_their_own_without_a_reconciler(tmp_pa
             alice.run("rm", "-r", f"{HOME}/{STATE}/machines/code")
 
         alice.cluster.admin("scontrol", "release", ",".join(alice.machines()))
-        wait_until(lambda: not alice.machines(), "the jobs have ended", 120)
+        until(lambda: not alice.machines(), "the jobs have ended")
         alice("wait", code=5 if is_lost else 0)
 
         seen = [path.read_text().split()[1:] for path in alice.folder.glob("outputs/*/seen")]

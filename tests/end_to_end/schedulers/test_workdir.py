@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import HOME, UID
 from tests.kits.schedulers.slurm_kit import project  # noqa: F401
+from tests.kits.waiting import until
 from tests.kits.workdir_kit import STEPS, assert_ran_in_place, files_in, write_steps
 
 # ruff: noqa: F811  # `project` is a fixture
@@ -52,11 +52,11 @@ def test_a_cancelled_job_goes_on_with_its_files_and_nothing_is_put_back_over_the
         line = f"if test -e first; then cat ckpt >model; else {first}; fi"
         alice.write(f"{JOB}outputs = ['first', 'ckpt', 'model']\ncommand = '{line}'")
         up = alice.up("--logs")
-        wait_until(lambda: "| training" in alice.log.read_text(), "it runs", 120)
+        until(lambda: "| training" in alice.log.read_text(), "it runs")
         alice.cluster.admin("scontrol", "update", "PartitionName=p", "State=DOWN")
 
         alice.run("scancel", *alice.machines())
-        wait_until((alice.folder / "outputs/w-0/ckpt").exists, "its outputs are fetched", 120)
+        until((alice.folder / "outputs/w-0/ckpt").exists, "its outputs are fetched")
         (alice.folder / "ckpt").write_text("mended")
         alice.cluster.admin("scontrol", "update", "PartitionName=p", "State=UP")
 
@@ -70,10 +70,10 @@ def test_gc_after_a_kill_leaves_the_project_alone(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         alice.write(f"{JOB}outputs = ['model']\ncommand = 'echo 1 >model; echo up; sleep 600'")
         up = alice.up("--logs")
-        wait_until(lambda: "| up" in alice.log.read_text(), "it runs", 120)
+        until(lambda: "| up" in alice.log.read_text(), "it runs")
         up.kill()
         alice.run("scancel", *alice.machines())
-        wait_until(lambda: not alice.machines(), "its job ends", 120)
+        until(lambda: not alice.machines(), "its job ends")
         alice.run("rm", "-r", f"{HOME}/.local/state/cluster-reconciler/runs")
 
         alice("gc cluster.toml --yes")

@@ -25,7 +25,7 @@ from cluster_reconciler.executors.conformance.paid_run import (
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 slow = pytest.mark.slow
 
@@ -121,7 +121,7 @@ def test_at_ec2_the_chosen_laws_hold_and_nothing_is_left(tmp_path):
 def test_a_signal_during_a_boot_leaves_nothing_or_what_has_a_timer_and_gc_finds(project, number):
     project.fake.load = 600
     with started(project, "0.05", "--from", "outputs_are_fetched") as process:
-        wait_until(project.fake.existing, "a machine is rented", 30)
+        until(project.fake.existing, "a machine is rented")
         process.send_signal(number)
         said = process.communicate(timeout=30)[0]
 
@@ -151,7 +151,7 @@ def test_a_broken_law_is_told_and_its_machine_destroyed(project):
 def test_a_machine_that_cannot_be_destroyed_is_named(project):
     project.fake.load = 600
     with started(project, "1", "--from", "outputs_are_fetched") as process:
-        wait_until(project.fake.existing, "a machine is rented", 30)
+        until(project.fake.existing, "a machine is rented")
         project.fake.outage = "503"
         process.send_signal(signal.SIGINT)
         assert any("a second Ctrl-C" in line for line in process.stdout)
@@ -285,7 +285,7 @@ def test_broken_cuda_and_a_timer_that_is_refused_are_named_without_secrets(proje
 def test_an_empty_listing_does_not_prove_that_the_timer_works(project):
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
     with started(project, "1", "--timeout=12s", *only("the_timer_destroys_its_machine")) as process:
-        wait_until(lambda: "destroy" in dict(project.fake.requests), "its timer is refused", 60)
+        until(lambda: "destroy" in dict(project.fake.requests), "its timer is refused")
         project.fake.outage = "empty"
         said = process.communicate(timeout=90)[0]
 
@@ -299,7 +299,7 @@ def test_ctrl_c_while_a_machine_is_stopped_leaves_nothing_but_the_report(project
         return any(one.status == "scheduling" for one in project.fake.existing())
 
     with started(project, "1", *only(STOPS_A_MACHINE)) as process:
-        wait_until(is_stopped, "a machine has stopped, and cannot start", 60)
+        until(is_stopped, "a machine has stopped, and cannot start")
         process.send_signal(signal.SIGINT)
         said = process.communicate(timeout=60)[0]
 

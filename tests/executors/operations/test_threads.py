@@ -12,7 +12,7 @@ from cluster_reconciler.executors import SubmissionRefused
 from cluster_reconciler.messages import Disposition, EffectError, LeaseCreated
 from tests.kits.executors_kit import Rig
 from tests.kits.executors_kit import create as create_on
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 PATIENCE = timedelta(seconds=20)
 
@@ -27,7 +27,7 @@ class Threads(Rig):
         def found():
             return [each for each in self.answers if each.operation == effect.operation]
 
-        wait_until(found, f"an answer to {effect}")
+        until(found, f"an answer to {effect}")
         [answer] = found()
         return answer.outcome or answer.error
 
@@ -44,7 +44,7 @@ def threads():
     rig.provider.close()
     assert rig.executors.close(PATIENCE) == ()
     assert rig.system.stop(PATIENCE) == ()
-    wait_until(lambda: threading.active_count() <= before, "the end of all threads")
+    until(lambda: threading.active_count() <= before, "the end of all threads")
 
 
 def test_operations_of_different_attempts_run_together(threads):
@@ -104,8 +104,8 @@ def test_threads_end_with_the_work_of_their_attempts(threads):
     for attempt in range(1, 101):
         threads.answer_to(create(1, attempt))
         threads.executors.retire(attempt)
-    wait_until(lambda: threading.active_count() <= before, "the end of all actors")
-    wait_until(lambda: threads.executors.attempts == 0, "no attempts")
+    until(lambda: threading.active_count() <= before, "the end of all actors")
+    until(lambda: threads.executors.attempts == 0, "no attempts")
 
 
 def test_closing_names_what_still_runs(threads):

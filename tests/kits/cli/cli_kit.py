@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from cluster_reconciler.actors.service.report import UpReport
+from tests.kits.waiting import until
 
 SHAPE = "run_id: 7\ngroups:\n- {group_id: w, role: r, count: 1, provider: process}\n"
 
@@ -138,11 +139,9 @@ class Up:
             )
 
     def wait_for(self, text):
-        deadline = time.monotonic() + 30
-        while text not in self.errors.read_text():
-            assert self.process.poll() is None, self.errors.read_text()
-            assert time.monotonic() < deadline, f"no {text!r} in: {self.errors.read_text()}"
-            time.sleep(0.01)
+        errors = self.errors.read_text
+        until(lambda: self.process.poll() is not None or text in errors(), errors)
+        assert text in errors(), errors()
 
     def send(self, number):
         self.process.send_signal(number)

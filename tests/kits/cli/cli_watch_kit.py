@@ -22,8 +22,8 @@ from cluster_reconciler.actors.reports.status import StatusCounts
 from cluster_reconciler.actors.service.changes import file_watcher
 from cluster_reconciler.messages import ClusterShape
 from tests.kits.cli.fake_internals import fake_internals, start_with
+from tests.kits.waiting import DEADLINE_S, until
 
-DEADLINE_S = 15.0
 LOOKS_S = 0.02
 
 SHAPE = """\
@@ -213,14 +213,6 @@ def converged(watch, heard):
         return started
 
     return begin
-
-
-def until(holds, what=""):
-    """Poll, with a deadline."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not holds():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: {what}"
-        time.sleep(0.005)
 
 
 def json_lines(out):

@@ -4,24 +4,15 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.kits.cli.cli_kit import insist
+from tests.kits.waiting import DEADLINE_S, until
 
-DEADLINE_S = 60.0
 MODULE = ("-m", "cluster_reconciler.actors")
-
-
-def until(holds, about=lambda: "", seconds=DEADLINE_S):
-    began = time.monotonic()
-    while not holds():
-        waited = time.monotonic() - began
-        assert waited < seconds, about()
-        time.sleep(min(0.01 + waited / 20, 0.5))  # Many conditions start a program.
 
 
 class Command:
@@ -96,7 +87,7 @@ class Command:
 
     def await_nothing_left(self):
         """Sooner than the default stop time, so that a node that ignores TERM must be killed."""
-        until(lambda: not self.processes(), lambda: f"still running: {self.processes()}", 7)
+        until(lambda: not self.processes(), lambda: f"still running: {self.processes()}")
 
     def kill(self):
         """End the command and all processes that it started."""

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.cli.cli_kit import SHAPE
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 needs_tmux = pytest.mark.skipif(shutil.which("tmux") is None, reason="there is no tmux here")
 

@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.common.first_process import (
     first_command,
     handover_words,
 )
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 MARK = "BATCH_KIT_MARK"
 
@@ -105,4 +105,4 @@ class Batch:
                     os.kill(pid, signal.SIGKILL)
             return not pids
 
-        wait_until(are_gone, f"{mark} has ended")
+        until(are_gone, f"{mark} has ended")

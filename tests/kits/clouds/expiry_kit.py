@@ -13,7 +13,7 @@ from cluster_reconciler import Cluster, ClusterShape, Group, MachinesProvider
 from cluster_reconciler.executors.providers.common import first_process as words
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.machines_kit import RETRY
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 
 class Site:
@@ -45,7 +45,7 @@ class Site:
         return sorted(file.read_text().split()) if file.exists() else []
 
     def await_starts(self, count):
-        wait_until(lambda: len(self.starts()) == count, f"{count} commands have started")
+        until(lambda: len(self.starts()) == count, f"{count} commands have started")
 
     def output(self, node="job-0"):
         return (self.folder / "outputs" / node / "state").read_text()
@@ -109,7 +109,7 @@ class Away(Site):
     def leave(self, command, *, marks=0, **keys):
         with self.running(command, **keys) as cluster:
             self.await_starts(keys.get("count", 1))
-            wait_until(lambda: len([*self.places.glob("*/shared")]) == marks, "they are marked")
+            until(lambda: len([*self.places.glob("*/shared")]) == marks, "they are marked")
             cluster.close(drain=False)
 
     def go(self, rank=0):

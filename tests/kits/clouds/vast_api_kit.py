@@ -8,7 +8,7 @@ from cluster_reconciler.executors.providers.vast.api import Api
 from cluster_reconciler.executors.providers.vast.machines import VastMachines
 from tests.kits.clouds.fake_vast import KEY, FakeVast
 from tests.kits.clouds.vast_kit import environment
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 TAGS = {"cluster-reconciler-node": "w-0", "team": "a b=c"}
 ANY = DesiredNodeShape("pytorch/pytorch")
@@ -44,7 +44,7 @@ def rent(vast, wanted=ANY):
 
 def running(fake, vast, wanted=ANY):
     rental = fake.rentals[int(rent(vast, wanted))]
-    wait_until(lambda: rental.status == "running", "it runs")
+    until(lambda: rental.status == "running", "it runs")
     return rental
 
 

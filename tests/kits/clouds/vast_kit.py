@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 from tests.kits.clouds.fake_vast import KEY, FakeVast
 from tests.kits.clouds.rack import Rack
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
 
@@ -57,8 +57,8 @@ class Project:
     def said(self):
         return self.log.read_text()
 
-    def until(self, holds, what, seconds=60):
-        wait_until(lambda: self.process.poll() is not None or holds(), what, seconds)
+    def until(self, holds, what, takes_s=0):
+        until(lambda: self.process.poll() is not None or holds(), what, takes_s=takes_s)
         assert self.process.returncode is None or holds(), f"`up` ended before: {what}"
 
     def kill(self):

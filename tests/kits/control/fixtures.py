@@ -13,7 +13,7 @@ import pytest
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import run_folders, runs_dir
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 COMMAND = "echo up $WORD; exec sleep 300"
 
@@ -68,7 +68,7 @@ class User:
 
     def commands(self, count):
         """The pids of the nodes' commands, once there are so many."""
-        until(lambda: len(self.processes("sleep")) == count, self.processes, 20)
+        until(lambda: len(self.processes("sleep")) == count, self.processes)
         return self.processes("sleep")
 
 

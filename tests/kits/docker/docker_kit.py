@@ -1,6 +1,5 @@
 """Drives one node through a provider, and keeps what the provider says."""
 
-import socket
 from datetime import timedelta
 
 from cluster_reconciler import BootSpec, ClusterShape, DesiredNodeShape, RunNodeGroupSpec
@@ -14,18 +13,13 @@ from cluster_reconciler.messages import (
     LifeSpec,
     SwactorJoined,
 )
-from tests.kits.docker.engines import until
+from tests.kits.waiting import until
 
 IDLE = "exec sleep 1000"
 
 
 def seconds(number):
     return timedelta(seconds=number)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def shape(command=IDLE, *, count=1, image="", options=(), **boot):

@@ -11,13 +11,14 @@ import socket
 import subprocess
 import tarfile
 import tempfile
-import time
 from contextlib import closing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
 import docker
 import pytest
+
+from tests.kits.waiting import until
 
 IMAGE = "localhost/busybox:test"
 
@@ -43,14 +44,6 @@ def need(*programs):
         lacking("only root can start the services of this test")
     if missing := [name for name in programs if not shutil.which(name)]:
         lacking(f"not installed: {', '.join(missing)}")
-
-
-def until(condition, seconds=60):
-    end = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < end, "the condition did not come true"
-        time.sleep(0.03)
-    return found
 
 
 def children(pid):

@@ -13,8 +13,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
 
-from tests.kits.docker.docker_kit import free_port
-from tests.kits.docker.engines import need, root_files, until
+from tests.kits.docker.engines import need, root_files
+from tests.kits.ports import free_port
+from tests.kits.waiting import until
 
 
 @contextmanager

@@ -17,8 +17,9 @@ from unittest import mock
 from cluster_reconciler import SshProvider
 from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads, read
 from cluster_reconciler.messages.codes import FOR_GPUS
-from tests.kits.docker.engines import IMAGE, own_engine, root_files, until
+from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 
 A100 = "NVIDIA A100-SXM4-80GB"
 PYTHON = os.path.realpath(sys.executable)
@@ -233,7 +234,7 @@ class Run:
 
         nodes = []
         try:
-            return until(look, 90)
+            return until(look)
         except AssertionError as error:
             raise AssertionError(f"{nodes}\n{self.log.read_text()}") from error
 

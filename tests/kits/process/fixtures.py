@@ -1,11 +1,10 @@
 """Fixtures of the tests that start real nodes."""
 
-import socket
-
 import pytest
 
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.executors.providers.process.spawning import unshare_command
+from tests.kits.ports import free_port
 from tests.kits.process.process_kit import Ground
 from tests.kits.variants import proofs
 
@@ -25,10 +24,7 @@ def containment(request):
 @pytest.fixture
 def port():
     """A port that refuses connections, and that no other test gets."""
-    with socket.socket() as held:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        yield held.getsockname()[1]
+    return free_port()
 
 
 @pytest.fixture

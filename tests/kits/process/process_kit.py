@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import threading
-import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -31,21 +30,13 @@ from cluster_reconciler.messages import (
     SwactorJoined,
     SwarmJoinSpec,
 )
+from tests.kits.waiting import DEADLINE_S, until
 
-DEADLINE_S = 20.0
 KIND = "process"
 SLEEP = "exec sleep 1000"
 
 STUBBORN = "(setsid sh -c \"trap '' TERM HUP INT; echo stubborn; sleep 1000\" & ) ; "
 """Starts a grandchild that has a session of its own and ignores TERM."""
-
-
-def wait_until(holds, what, seconds=DEADLINE_S):
-    began = time.monotonic()
-    while not holds():
-        waited = time.monotonic() - began
-        assert waited < seconds, f"not within {seconds} s: {what}"
-        time.sleep(min(0.005 + waited / 10, 0.05))  # Many conditions read all of /proc.
 
 
 def paths_under(folder, name):
@@ -108,31 +99,31 @@ class Node:
     def wait_end(self):
         """The first end of a life that was reported."""
         ends = lambda: [seen.end for seen in self.observed if isinstance(seen, CommandEnded)]
-        wait_until(ends, f"an end; observed {self.observed}")
+        until(ends, f"an end; observed {self.observed}")
         assert (self.losses, self.failures) == ([], [])
         return ends()[0]
 
     def wait_gone(self):
-        wait_until(lambda: not self.processes(), "the end of its processes")
+        until(lambda: not self.processes(), "the end of its processes")
 
     def touch(self, name):
         (self.directory / "work" / name).touch()
 
     def wait_said(self, text):
-        wait_until(lambda: text in self.said, f"{text!r} in {self.lines}, {self.losses}")
+        until(lambda: text in self.said, f"{text!r} in {self.lines}, {self.losses}")
 
     def wait_command(self):
         """Until the shell has become `sleep`."""
         runs = lambda: command_line(self.pids().get("command")) == "sleep 1000"
-        wait_until(runs, "the sleep command")
+        until(runs, "the sleep command")
 
     def wait_processes(self, least):
         """Beside its keepers.  A process has no environment, and so no mark, while it execs."""
         keepers = {self.pids()[part] for part in ("keeper", "shim")}
-        wait_until(lambda: len({*self.processes()} - keepers) >= least, f"{least} processes")
+        until(lambda: len({*self.processes()} - keepers) >= least, f"{least} processes")
 
-    def wait_lost(self, seconds=DEADLINE_S):
-        wait_until(lambda: self.losses, f"a loss; observed {self.observed}", seconds)
+    def wait_lost(self):
+        until(lambda: self.losses, f"a loss; observed {self.observed}")
         return self.losses[0]
 
 

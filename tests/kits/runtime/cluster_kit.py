@@ -7,7 +7,7 @@ from cluster_reconciler.actors import Cluster, RetryPolicy
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 QUICK = RetryPolicy(initial_delay=timedelta(milliseconds=20), jitter=0.0)
 
@@ -40,4 +40,4 @@ def first(events, kind):
 
 
 def wait_for_threads(most):
-    wait_until(lambda: threading.active_count() <= most, f"at most {most} threads")
+    until(lambda: threading.active_count() <= most, f"at most {most} threads")

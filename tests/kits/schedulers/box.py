@@ -11,13 +11,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
 from tests.kits.docker.engines import GOGC, children, lacking, need
+from tests.kits.waiting import until
 
 NETWORK, ADDRESS, USER, UID = "198.18.0.0/24", "198.18.0.1", "alice", 1500
 HOME = f"/home/{USER}"
@@ -233,22 +233,20 @@ class Box(ExitStack):
         enter = shlex.join([shutil.which("nsenter"), "-t", str(self.pid)])
         self.write(f"clients/{name}", f'#!/bin/sh\nGOGC={GOGC} exec {enter} {words} "$@"\n', 0o755)
 
-    def until(self, condition, seconds=90):
-        """Fails with the end of each server's log."""
-        began = time.monotonic()
-        while not (found := condition()):
-            if (waited := time.monotonic() - began) > seconds:
-                logs = (self.folder / f"{name}.log" for name in self._servers)
-                pytest.fail("".join(f"\n== {log.name}\n{log.read_text()[-1500:]}" for log in logs))
-            time.sleep(min(0.1 + waited / 20, 0.5))  # Most conditions start a program.
-        return found
+    def until(self, condition, takes_s=0):
+        """Wait for the condition.  A failure shows the end of each server's log."""
+
+        def log_tails():
+            logs = (self.folder / f"{name}.log" for name in self._servers)
+            return "".join(f"\n== {log.name}\n{log.read_text()[-1500:]}" for log in logs)
+
+        return until(condition, log_tails, takes_s=takes_s)
 
 
 def _remove_cgroup(group):
     """Processes leave their cgroups a moment after the end of the box."""
-    end = time.monotonic() + 30
-    while group.exists():
-        assert time.monotonic() < end, f"{group} is still in use"
+
+    def remove():
         for folder, _, _ in os.walk(group):
             with suppress(OSError):  # A frozen process does not die.
                 if os.path.exists(state := f"{folder}/freezer.state"):
@@ -256,7 +254,9 @@ def _remove_cgroup(group):
         for folder, _, _ in os.walk(group, topdown=False):
             with suppress(OSError):
                 os.rmdir(folder)
-        time.sleep(0.02 * group.exists())
+        return not group.exists()
+
+    until(remove, f"{group} is still in use")
 
 
 def keep(cluster):

@@ -4,12 +4,11 @@ import json
 import os
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.kubernetes_cluster import IMAGE
+from tests.kits.waiting import until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
 SERVICE = "command = 'echo started; exec sleep 1000'\nstop_time = '1s'"
@@ -63,21 +62,26 @@ class Project:
     def said(self):
         return self.log.read_text()
 
-    def says(self, text, times=1, seconds=60):
+    def says(self, text, times=1):
         """Waits until `up` has."""
         has_ended = self.process.poll
-        wait_until(
-            lambda: has_ended() is not None or self.said().count(text) >= times, text, seconds
+        until(
+            lambda: has_ended() is not None or self.said().count(text) >= times,
+            text,
         )
         assert self.said().count(text) >= times
 
     def shows(self, *texts):
-        """Waits until `status` does."""
-        end, status = time.monotonic() + 60, ""
-        while not all(text in status for text in texts):
-            assert time.monotonic() < end, status
-            time.sleep(0.5)
-            status = self.run("status", "--json", code=None)
+        """Wait until the output of `status` contains all the texts."""
+
+        def status():
+            return self.run("status", "--json", code=None)
+
+        def shows_all():
+            output = status()
+            return all(text in output for text in texts)
+
+        until(shows_all, status)
 
     def kill(self):
         if self.process is not None:

@@ -3,7 +3,8 @@
 import json
 import sys
 
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
+from tests.kits.waiting import until
 
 SECRET = "hf_4fJk29xQz81LmPw0"
 HELD = 'sbatch = "--hold"'
@@ -21,7 +22,7 @@ def stored(alice):
 
 def submit(alice, count=1):
     up = alice.up()
-    wait_until(lambda: len(stored(alice)) == count, "the starts are stored", 60)
+    until(lambda: len(stored(alice)) == count, "the starts are stored")
     return up
 
 
@@ -34,7 +35,7 @@ def submit_and_leave(alice, count=1):
 def run_to_the_end(alice, jobs):
     """Returns Slurm's states and exit codes."""
     alice.cluster.admin("scontrol", "release", ",".join(jobs))
-    wait_until(lambda: not alice.machines(), "the jobs have ended", 100)
+    until(lambda: not alice.machines(), "the jobs have ended")
     return ends(alice, jobs)
 
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.cli.process_kit import MODULE, Command, until
+from tests.kits.cli.process_kit import MODULE, Command
+from tests.kits.waiting import until
 
 SERVICE = 'command = "echo pid $$; exec sleep 600"\nready.output = "pid"'
 
@@ -57,7 +58,7 @@ class Project:
         self.run("status", "--json", code=None)
         return json.loads(self.printed or "{}").get("nodes") or []
 
-    def until(self, holds, seconds=60):
+    def until(self, holds, takes_s=0):
         """Until it holds for the list of nodes, which is returned."""
         seen = []
 
@@ -65,7 +66,7 @@ class Project:
             seen[:] = self.nodes()
             return seen and holds(seen)
 
-        until(look, lambda: json.dumps(seen, indent=1), seconds)
+        until(look, lambda: json.dumps(seen, indent=1), takes_s=takes_s)
         return seen
 
     def until_ready(self):
@@ -74,9 +75,9 @@ class Project:
     def until_waiting(self, text):
         return self.until(lambda nodes: all(text in (node["waits_for"] or "") for node in nodes))
 
-    def until_failure(self, seconds=60):
+    def until_failure(self, takes_s=0):
         """The reason of the first node's."""
-        return self.until(lambda nodes: nodes[0]["last_failure"], seconds)[0]["last_failure"]
+        return self.until(lambda nodes: nodes[0]["last_failure"], takes_s)[0]["last_failure"]
 
     def processes(self, text):
         """Those of this project, outside the cluster, with this text in their command line."""

@@ -5,7 +5,7 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 
 class Agent:
@@ -14,9 +14,7 @@ class Agent:
         words = ["ssh-agent", "-D", "-a", path]
         self.process = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         add = ["env", f"SSH_AUTH_SOCK={path}", "ssh-add", *keys]
-        wait_until(
-            lambda: not subprocess.run(add, capture_output=True, check=False).returncode, add
-        )
+        until(lambda: not subprocess.run(add, capture_output=True, check=False).returncode, add)
 
     def end(self):
         self.process.terminate()

@@ -9,9 +9,10 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from cluster_reconciler import SshProvider
+from tests.kits.ports import free_port
 from tests.kits.ssh import kerberos
 from tests.kits.ssh.agents import agent_with
-from tests.kits.ssh.hosts import free_port, new_key, run
+from tests.kits.ssh.hosts import new_key, run
 
 SECOND_FACTOR = "AuthenticationMethods publickey,publickey"
 

@@ -9,8 +9,9 @@ import termios
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from tests.kits.cli.process_kit import Command, until
+from tests.kits.cli.process_kit import Command
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 
 PROGRAM = [sys.executable, "-P", "-m", "cluster_reconciler"]
 

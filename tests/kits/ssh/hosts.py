@@ -12,7 +12,6 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
@@ -21,7 +20,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
-from tests.kits.process.process_kit import wait_until
+from tests.kits.ports import free_port
+from tests.kits.waiting import until
 
 SSHD, IP = (shutil.which(name, path="/usr/sbin:/usr/bin:/sbin:/bin") for name in ("sshd", "ip"))
 QUICK = "KexAlgorithms curve25519-sha256"
@@ -39,11 +39,6 @@ def run(*words):
 def new_key(path, passphrase=""):
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", passphrase, "-f", path)
     return Path(f"{path}.pub").read_text()
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def make_bridge(stack):
@@ -158,7 +153,7 @@ class Lab(ExitStack):
         master = self.enter_context(subprocess.Popen([*ssh, "-MN", host.name]))
         self.callback(master.kill)
         check = [*ssh, "-Ocheck", host.name]
-        wait_until(lambda: not subprocess.call(check, stderr=subprocess.DEVNULL), "a master")
+        until(lambda: not subprocess.call(check, stderr=subprocess.DEVNULL), "a master")
         return master
 
 
@@ -182,7 +177,7 @@ class Host:
         self.log.write_text("")
         words = [*self._prefix, SSHD, "-D", "-f", self._config, "-E", self.log]
         self.sshd = subprocess.Popen(words, stdin=subprocess.DEVNULL, start_new_session=True)
-        wait_until(lambda: self.log.read_text() or self.sshd.poll() is not None, "sshd starts")
+        until(lambda: self.log.read_text() or self.sshd.poll() is not None, "sshd starts")
         assert "listening" in self.log.read_text(), self.log.read_text()
         self.plug(True)
 
@@ -191,7 +186,7 @@ class Host:
         if self.sshd.poll() is None:
             _kill([self.sshd.pid, *descendants(self.sshd.pid)])
             self.sshd.wait()
-        wait_until(lambda: not _kill(self.processes()), "its processes end")
+        until(lambda: not _kill(self.processes()), "its processes end")
 
     def plug(self, is_in):
         if self.cable:

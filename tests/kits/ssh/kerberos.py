@@ -7,8 +7,9 @@ import subprocess
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from tests.kits.process.process_kit import wait_until
-from tests.kits.ssh.hosts import free_port, run
+from tests.kits.ports import free_port
+from tests.kits.ssh.hosts import run
+from tests.kits.waiting import until
 
 IS_INSTALLED = all(map(shutil.which, ("krb5kdc", "kdb5_util", "kadmin.local", "kinit")))
 SETTINGS = """
@@ -45,7 +46,7 @@ def realm(at, *, has_ticket):
         with subprocess.Popen(["krb5kdc", "-n"], stderr=subprocess.DEVNULL) as kdc:
             try:
                 if has_ticket:
-                    wait_until(lambda: not subprocess.call(["kinit", "-k", user]), "a ticket")
+                    until(lambda: not subprocess.call(["kinit", "-k", user]), "a ticket")
                 yield
             finally:
                 kdc.terminate()

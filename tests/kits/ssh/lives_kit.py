@@ -15,7 +15,8 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     SwarmJoinSpec,
 )
-from tests.kits.process.process_kit import Node, wait_until
+from tests.kits.process.process_kit import Node
+from tests.kits.waiting import until
 
 
 class Job:
@@ -28,7 +29,7 @@ class Job:
         self.spec = LogicalNodeSpec(1, name, "w", "worker", provider.kind, shape, self._boot(""))
         self.lease = provider.create_lease(self.identity, self.spec).lease
         self._sessions = itertools.count(1)
-        wait_until(self._endpoint, "its machine answers")
+        until(self._endpoint, "its machine answers")
 
     def _boot(self, command):
         time = timedelta(seconds=0.2)
@@ -89,5 +90,5 @@ def patiently(call, *given):
             answers.append(call(*given))
         return answers
 
-    wait_until(has_answered, f"{call.__name__} succeeds")
+    until(has_answered, f"{call.__name__} succeeds")
     return answers[0]

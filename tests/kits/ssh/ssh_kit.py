@@ -2,7 +2,8 @@
 
 from cluster_reconciler import BootSpec, ClusterShape, DesiredNodeShape, EventKind, RunNodeGroupSpec
 from cluster_reconciler.actors.reports.events import state_word
-from tests.kits.process.process_kit import SLEEP, wait_until
+from tests.kits.process.process_kit import SLEEP
+from tests.kits.waiting import until
 
 
 def workers(count, command=SLEEP, run=1, **boot):
@@ -30,8 +31,8 @@ def failure(cluster):
 
 
 def await_commands(hosts, counts):
-    wait_until(lambda: [len(host.processes("sleep")) for host in hosts] == counts, f"{counts} run")
+    until(lambda: [len(host.processes("sleep")) for host in hosts] == counts, f"{counts} run")
 
 
 def assert_clean(hosts):
-    wait_until(lambda: not any(h.processes() or h.places() for h in hosts), "nothing is left")
+    until(lambda: not any(h.processes() or h.places() for h in hosts), "nothing is left")

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from urllib.parse import urlencode
 
 from cluster_reconciler.actors.web.server import Dashboard
-from tests.kits.cli.process_kit import until
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import until
 
 
 class Site:
@@ -52,7 +52,7 @@ class Site:
     def until(self, path, holds, **query):
         """The first answer for which it holds."""
         seen = []
-        until(lambda: seen.append(self.get(path, **query)) or holds(seen[-1]), lambda: seen[-1], 30)
+        until(lambda: seen.append(self.get(path, **query)) or holds(seen[-1]), lambda: seen[-1])
         return seen[-1]
 
 

@@ -16,8 +16,8 @@ import pytest
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.trace.document import TraceSummary
 from cluster_reconciler.actors.testing.words import shape
-from tests.kits.cli.process_kit import until
 from tests.kits.trace.trace_kit import Recording, damage_header
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("utc")
 

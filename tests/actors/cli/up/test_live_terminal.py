@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.cli.terminal_kit import needs_tmux, scene, terminal
+from tests.kits.waiting import until
 
 __all__ = ["scene", "terminal"]
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.cli.process_kit import command, until
+from tests.kits.cli.process_kit import command
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 __all__ = ["command"]
 

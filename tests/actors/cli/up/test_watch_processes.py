@@ -3,8 +3,9 @@
 import signal
 from pathlib import Path
 
-from tests.kits.cli.cli_watch_kit import json_lines, until
+from tests.kits.cli.cli_watch_kit import json_lines
 from tests.kits.cli.process_kit import up
+from tests.kits.waiting import until
 
 __all__ = ["up"]
 

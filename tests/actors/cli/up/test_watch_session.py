@@ -10,10 +10,10 @@ from tests.kits.cli.cli_watch_kit import (
     converged,
     heard,
     json_lines,
-    until,
     watch,
     with_count,
 )
+from tests.kits.waiting import until
 
 __all__ = ["converged", "heard", "watch"]
 

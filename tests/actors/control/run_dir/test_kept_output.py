@@ -20,9 +20,9 @@ from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.executors.node.keeper.recent_output import RENUMBERED, RecentOutput
 from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS
 from cluster_reconciler.messages import Step
-from tests.kits.cli.process_kit import until
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 DOCUMENTED = 256 * 1024
@@ -74,7 +74,7 @@ def logs(last, node="w-0", streams=("stdout",)):
         seen.update(line.stream for line in reader.read(node) if line.text == last)
         return seen == {*streams}
 
-    until(has_come, lambda: seen, 60)
+    until(has_come, lambda: seen)
     lines = list(connect().logs(node))
     return [[line.text for line in lines if line.stream == stream] for stream in streams]
 

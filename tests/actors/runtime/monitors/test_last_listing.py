@@ -9,9 +9,9 @@ from cluster_reconciler.actors import DrainIncomplete
 from cluster_reconciler.actors.runtime.monitors import leases as checks
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import identity, nodes, started
 from tests.kits.runtime.leases import make
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -31,7 +31,7 @@ def test_a_drain_names_such_a_machine_until_somebody_has_ended_it(lease_check):
         assert left_by(cluster.drain) == [lease_id]
         if lease_check < 1:  # Later listings don't take it back.
             listed = len(provider.world.calls(CallKind.LIST_LEASES))
-            wait_until(lambda: len(provider.world.calls(CallKind.LIST_LEASES)) > listed + 2, "more")
+            until(lambda: len(provider.world.calls(CallKind.LIST_LEASES)) > listed + 2, "more")
         assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
 
         provider.remove(stray)
@@ -133,7 +133,7 @@ def test_a_drain_whose_last_machine_ends_during_the_listing_is_complete(monkeypa
 
         def list_leases(_run):
             listing.set()
-            wait_until(lambda: not cluster.possibly_left(), "the end")
+            until(lambda: not cluster.possibly_left(), "the end")
             return ()
 
         provider.list_leases = list_leases
@@ -151,7 +151,7 @@ def test_a_late_answer_of_an_older_listing_erases_nothing():
 
     provider.list_leases = late
     cluster.drain(timeout=0)
-    wait_until(lambda: asking, "the listing")
+    until(lambda: asking, "the listing")
     del provider.list_leases
     _, lease_id = make(provider, 9, "stray-0")
     assert left_by(cluster.close) == [lease_id]

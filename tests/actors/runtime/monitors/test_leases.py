@@ -9,9 +9,9 @@ from cluster_reconciler.actors.runtime.monitors.leases import LeaseCheck, Missin
 from cluster_reconciler.actors.system.clock import ManualClock
 from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import first, identity, started
 from tests.kits.runtime.leases import make
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -135,10 +135,8 @@ def test_an_empty_listing_ends_no_node_however_often_it_comes(looks_fail):
         provider.script.list().empty(times=None)
         if looks_fail:
             provider.script.lookup().refuse("the credentials have expired", times=None)
-        wait_until(
-            lambda: len(provider.world.calls(CallKind.LIST_LEASES)) > listed + 20, "20 listings"
-        )
-        wait_until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
+        until(lambda: len(provider.world.calls(CallKind.LIST_LEASES)) > listed + 20, "20 listings")
+        until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
         [warning] = cluster.status().warnings
         assert warning == (
             "provider memory does not list machines whose nodes go on: "

@@ -9,8 +9,8 @@ from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import LeaseCreated, LeaseFacts, SshEndpoint, SwactorJoined
 from tests.kits.log_kit import logged
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -72,7 +72,7 @@ def test_a_node_that_is_given_the_machine_of_another_fails_and_leaves_it_alone()
     provider = OneHost()
     with started(provider) as cluster:
         cluster.update_desired(nodes(2, generation=2))
-        wait_until(lambda: SHARED in str(cluster.status()), "the reason")
+        until(lambda: SHARED in str(cluster.status()), "the reason")
         cluster.update_desired(nodes(1, generation=3))
         [kept] = cluster.wait_converged(timeout=10).nodes
         assert (kept.node, kept.attempt, kept.ready) == ("g-0", 1, True)
@@ -85,7 +85,7 @@ def test_a_machine_can_be_given_again_when_its_node_is_gone():
     with started(provider) as cluster:
         cluster.update_desired(shape(group("other"), generation=2))
         assert hang.wait_until_reached()
-        wait_until(lambda: "which g-0 still has" in str(cluster.status()), "the refusal")
+        until(lambda: "which g-0 still has" in str(cluster.status()), "the refusal")
         hang.release()
         [node] = cluster.wait_converged(timeout=10).nodes
         assert (node.node, node.ready) == ("other-0", True)
@@ -94,7 +94,7 @@ def test_a_machine_can_be_given_again_when_its_node_is_gone():
 @pytest.mark.parametrize("kind", [Misspelt, MisspeltListing])
 def test_a_wrong_provider_name_in_leases_is_reported(kind):
     with logged("WARNING") as log, started(kind(), count=3, lease_check=0.02) as cluster:
-        wait_until(lambda: cluster.status().warnings, "a warning")
+        until(lambda: cluster.status().warnings, "a warning")
         assert cluster.status().warnings == (MISNAMED,)
     assert log == [f"WARNING {MISNAMED}"]
 
@@ -123,7 +123,7 @@ def test_a_dropped_report_is_in_status_story_and_log(report, why):
     provider.report = report
     text = f"session 1048577: a bad report was dropped (1 so far): {why}"
     with logged("WARNING") as log, start(provider) as cluster:
-        wait_until(lambda: cluster.status().warnings, "a warning")
+        until(lambda: cluster.status().warnings, "a warning")
         assert cluster.status().warnings == (f"g-0: {text}",)
         assert sum(text in line for line in cluster.story("g-0")) == 1
     assert log == [f"WARNING g-0: {text}"]

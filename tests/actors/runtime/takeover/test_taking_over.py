@@ -15,9 +15,9 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
-from tests.kits.process.process_kit import wait_until
 from tests.kits.runtime.cluster_kit import QUICK, identity, nodes, start
 from tests.kits.runtime.keeping import Keeping
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 SHORT = timedelta(milliseconds=10)
@@ -136,8 +136,8 @@ def test_further_machines_of_a_node_are_removed_side_by_side_while_it_runs(run):
 
     cluster = run.start(nodes(1))
 
-    wait_until(lambda: len(run.provider.world.calls(CallKind.DESTROY_LEASE)) == 2, "both")
-    wait_until(lambda: cluster.status().counts.ready, "the node")
+    until(lambda: len(run.provider.world.calls(CallKind.DESTROY_LEASE)) == 2, "both")
+    until(lambda: cluster.status().counts.ready, "the node")
     assert len(cluster.possibly_left()) == 3
     hang.release()
     assert run.attempts() == [3]
@@ -201,7 +201,7 @@ def test_neither_an_unreadable_secret_nor_a_timeout_ends_a_running_node(run, mon
 
     run.start(wanted, retry=replace(QUICK, join_timeout=SHORT, endpoint_timeout=SHORT))
 
-    wait_until(lambda: run.node().consecutive_failures > 3, "two starts")
+    until(lambda: run.node().consecutive_failures > 3, "two starts")
     assert "A_TOKEN" in run.node().last_error
     monkeypatch.setenv("A_TOKEN", "a secret value")
     assert run.attempts() == [1]
@@ -225,7 +225,7 @@ def test_a_node_is_attached_while_the_node_that_it_names_is_down(run):
 
     run.start(wanted)
 
-    wait_until(lambda: run.node(1).ready, "b-0")
+    until(lambda: run.node(1).ready, "b-0")
     assert run.node(1).attempt == 2
 
 
@@ -237,13 +237,13 @@ def test_a_change_goes_on_a_few_at_a_time(run, has_begun):
     if has_begun:
         run.provider.script.create().refuse(times=None)
         run.cluster.update_desired(replace(new, generation=2))
-        wait_until(lambda: run.node().last_error, "the first new node")
+        until(lambda: run.node().last_error, "the first new node")
     run.leave()
     run.provider.script.create().refuse(times=None)
 
     run.start(new)
 
-    wait_until(lambda: run.node().last_error and run.cluster.status().counts.ready == 3, "a stop")
+    until(lambda: run.node().last_error and run.cluster.status().counts.ready == 3, "a stop")
     assert {one.attempt for one in run.provider.world.live} == {2, 3, 4}
     run.provider.script.clear()
     assert run.attempts() == [5, 6, 7, 8]

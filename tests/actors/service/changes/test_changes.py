@@ -7,8 +7,8 @@ import pytest
 from cluster_reconciler import connect
 from cluster_reconciler.actors.service.changes import live_settings
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from tests.kits.cli.process_kit import until
 from tests.kits.control.jobs import starts, write_jobs
+from tests.kits.waiting import until
 
 JOB = 'restart = "never"\nprovider = "lab"\n'
 LAB = '[providers.lab]\nkind = "process"\n'

@@ -14,8 +14,8 @@ from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
 from cluster_reconciler.actors.service.costs import uploads
 from cluster_reconciler.actors.service.resume import earlier_run
 from cluster_reconciler.actors.store.file import RunStore
-from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import JOB, SERVICE, shop
+from tests.kits.waiting import until
 
 __all__ = ["shop"]
 
@@ -454,7 +454,7 @@ def test_without_a_reconciler_the_spend_and_the_time_end_with_the_total(user, sh
     assert user.json("ps")["runs"][0]["unattended_left"] <= 6
 
     # when the timers have ended the machine
-    until(lambda: user.json("ps")["runs"][0]["spend"]["ends_in"] == 0, seconds=20)
+    until(lambda: user.json("ps")["runs"][0]["spend"]["ends_in"] == 0)
 
     # then all figures and words agree
     run = user.json("ps")["runs"][0]

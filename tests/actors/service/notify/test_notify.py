@@ -18,8 +18,8 @@ from cluster_reconciler.actors.runtime.monitors import usage
 from cluster_reconciler.actors.service.notify import delivery, notifier, outbox
 from cluster_reconciler.actors.service.notify.delivery import Failure, deliver
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
-from tests.kits.cli.process_kit import until
 from tests.kits.control.customer import JOB, SERVICE, shop  # noqa: F401  # a fixture
+from tests.kits.waiting import until
 from tests.kits.webhook import TOKEN, webhook
 
 slow = pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.store.file import RunStore
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 
 def killed_sweep(user):

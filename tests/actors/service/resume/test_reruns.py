@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.kits.control.jobs import starts, write_jobs
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 
 NEVER = 'restart = "never"\n'
 BEST = """
@@ -44,7 +44,7 @@ def test_down_and_a_plain_start_name_the_way_back_to_a_checkpoint(user):
     line = "echo 7 >saved; touch {here}/begun; exec sleep 1000"
     write_jobs(user, line, NEVER + 'outputs = ["saved"]')
     user("up -d")
-    wait_until(Path("begun").exists, "it has saved")
+    until(Path("begun").exists, "it has saved")
 
     # when the run is ended and started again, then both say how to continue
     way = "`up -d --failed` gives the jobs of the last run their fetched outputs back"

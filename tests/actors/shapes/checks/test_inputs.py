@@ -15,7 +15,7 @@ from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import named_inputs
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import BootSpec, Lifecycle, ShapeError
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 FILES = {"set/x": "", "other/x": "", "code/data/loader.py": "", "code/kept/.gitkeep": ""}
 FILES |= {".env": "A=1", "bad.env": "A=1\nTOKEN hunter2", "base.pt": ""}

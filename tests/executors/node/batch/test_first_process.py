@@ -12,8 +12,8 @@ from cluster_reconciler.executors.node.batch import first_process as program
 from cluster_reconciler.executors.node.keeper import presence
 from cluster_reconciler.executors.node.machine import children
 from cluster_reconciler.executors.providers.common import first_process as words
-from tests.kits.process.process_kit import wait_until
 from tests.kits.schedulers.held_kit import PYTHON, first_process
+from tests.kits.waiting import until
 
 NOBODY = 65534
 needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs a second user")
@@ -87,7 +87,7 @@ def test_a_step_that_is_killed_takes_its_command_along(stack, name):
 
     step.kill()
 
-    wait_until(lambda: not children(first.pid), "the command has ended, and is collected")
+    until(lambda: not children(first.pid), "the command has ended, and is collected")
 
 
 def test_it_ends_if_no_reconciler_ever_comes(stack, name):

@@ -24,7 +24,8 @@ from cluster_reconciler.executors.providers.common.keeper_program import (
     keeper_program,
 )
 from cluster_reconciler.executors.providers.process.processes import kill_lease, processes_of_lease
-from tests.kits.process.process_kit import DEADLINE_S, SLEEP, STUBBORN, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN
+from tests.kits.waiting import DEADLINE_S, until
 
 PYTHONS = [sys.executable, *filter(None, os.environ.get("KEEPER_PYTHONS", "").split(":"))]
 HELLO = {"t": "hello", "owner": "me", "epoch": 1, "position": 0, "silence": None}
@@ -192,7 +193,7 @@ def test_a_reader_that_stops_holds_nothing_up_and_is_told_what_it_missed(host):
     node = host.start(f"seq 3000000; touch printed; {SLEEP}")  # 23 MB
     keeper = node.until(stage="running")["pids"]["keeper"]
 
-    wait_until((host.folder / "work" / "printed").exists, "the end of the output")
+    until((host.folder / "work" / "printed").exists, "the end of the output")
 
     assert int(read(keeper, "status").split(b"VmHWM:")[1].split()[0]) < 20_000
     node.send(STOP)
@@ -211,7 +212,7 @@ def printed(reports):
 def test_a_job_does_not_wait_for_its_reader_who_gets_all_output_before_the_end(host):
     node = host.start("seq -f %099g 20000; touch printed", life=JOB)
 
-    wait_until((host.folder / "work" / "printed").exists, "the end of the output")
+    until((host.folder / "work" / "printed").exists, "the end of the output")
 
     while "end" not in node.until(t="state"):
         pass
@@ -223,7 +224,7 @@ def test_of_a_flood_a_job_leaves_the_start_and_the_end_in_bounded_memory_and_dis
     command = f"echo error >&2; seq -f %0999g 60000; touch printed; {SLEEP}"
     node = host.start(command, life=JOB)
     keeper = node.until(stage="running")["pids"]["keeper"]
-    wait_until((host.folder / "work" / "printed").exists, "the end of the output")
+    until((host.folder / "work" / "printed").exists, "the end of the output")
     assert int(read(keeper, "status").split(b"VmHWM:")[1].split()[0]) < 20_000
 
     node.send(STOP)

@@ -15,9 +15,11 @@ from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyChec
 from cluster_reconciler.executors.providers.docker.engine import configuration, pull
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import Location
-from tests.kits.docker.docker_kit import IDLE, Node, Told, free_port, seconds, shape
-from tests.kits.docker.engines import IMAGE, own_engine, root_files, until
+from tests.kits.docker.docker_kit import IDLE, Node, Told, seconds, shape
+from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.docker.servers import Registry, Relay, own_sshd, serving
+from tests.kits.ports import free_port
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,9 @@ import pytest
 from cluster_reconciler import Cluster, ClusterShape, Group
 from tests.kits.control.fixtures import user  # noqa: F401 - a fixture
 from tests.kits.docker.docker_kit import IDLE
-from tests.kits.docker.engines import IMAGE, until
+from tests.kits.docker.engines import IMAGE
 from tests.kits.ssh.outage_kit import released_build
+from tests.kits.waiting import until
 
 TAG = "localhost/app:latest"
 NOTE = "echo $CLUSTER_RECONCILER_NODE=$V >>/t/starts; echo up"

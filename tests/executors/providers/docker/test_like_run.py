@@ -9,8 +9,9 @@ import pytest
 
 from cluster_reconciler import ProviderError, ProviderMount, ReadyCheck
 from tests.kits.docker.docker_kit import IDLE, Lives, Node, seconds
-from tests.kits.docker.engines import root_files, until
+from tests.kits.docker.engines import root_files
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

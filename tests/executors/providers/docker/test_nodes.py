@@ -8,10 +8,12 @@ from cluster_reconciler import Cluster, ProviderError, ProviderMount, ReadyCheck
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.docker.supervisor import watches
 from cluster_reconciler.messages import Disposition
-from tests.kits.docker.docker_kit import IDLE, Node, free_port, seconds, shape
-from tests.kits.docker.engines import root_files, until
+from tests.kits.docker.docker_kit import IDLE, Node, seconds, shape
+from tests.kits.docker.engines import root_files
 from tests.kits.node_ends import assert_end, each_end
+from tests.kits.ports import free_port
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 
 @pytest.mark.slow

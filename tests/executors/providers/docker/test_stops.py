@@ -7,9 +7,11 @@ import pytest
 
 from cluster_reconciler import ReadyCheck
 from cluster_reconciler.executors.providers.docker.scripts.node import linux_signal
-from tests.kits.docker.docker_kit import Node, free_port, seconds
-from tests.kits.docker.engines import root_files, until
+from tests.kits.docker.docker_kit import Node, seconds
+from tests.kits.docker.engines import root_files
+from tests.kits.ports import free_port
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 LONG = seconds(600)
 SERVER = """

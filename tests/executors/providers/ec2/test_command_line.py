@@ -9,7 +9,7 @@ import pytest
 
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import KEY_ID, SECRET
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -211,7 +211,7 @@ def test_no_machine_is_left_when_the_reconciler_never_returns_even_after_a_reboo
     project.kill()
     project.cloud.billing()[0].box.reboot()
 
-    wait_until(lambda: not project.cloud.billing(), "no machine is left", 40)
+    until(lambda: not project.cloud.billing(), "no machine is left")
     reasons = [one.reason for one in project.cloud.instances.values()]
     assert reasons == ["Client.InstanceInitiatedShutdown"] * 2
 

@@ -16,7 +16,7 @@ from cluster_reconciler.messages.money import PRICE
 from tests.kits.clouds import fake_ec2
 from tests.kits.clouds.ec2_kit import cloud_in, shape_of
 from tests.kits.clouds.fake_ec2 import REGION, Refusal
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ def rent(ec2, shape=None, *, name="a", offer=0, script="echo 'it boots'"):
 
 def running(cloud, ec2, shape=None, **more):
     name = rent(ec2, shape, **more)
-    wait_until(lambda: cloud.instances[name].state == "running", "it runs")
+    until(lambda: cloud.instances[name].state == "running", "it runs")
     return name
 
 
@@ -389,7 +389,7 @@ def test_a_spot_limit_may_rise_to_the_list_price_and_the_listing_follows_the_mar
     shape = shape_of(spot=True)
     [offer, *_], [capped, *_] = map(new().offers, (shape, shape_of(spot=True, max_price=0.07)))
     name = new().rent(Order("a", TAGS, shape, replace(offer, price=offer.price_limit)))
-    wait_until(lambda: cloud.instances[name].state == "running", "it runs")
+    until(lambda: cloud.instances[name].state == "running", "it runs")
 
     cloud.move_spot_price(name, 0.08)
 

@@ -16,10 +16,11 @@ from cluster_reconciler.executors.inside import Connect, VisitFailed
 from cluster_reconciler.executors.providers.docker.scripts import exec as exec_scripts
 from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker import engines
-from tests.kits.docker.engines import IMAGE, root_files, until
+from tests.kits.docker.engines import IMAGE, root_files
 from tests.kits.docker.servers import own_sshd
 from tests.kits.exec_streams import all_of, is_gone, read_until, send_all
-from tests.kits.ssh.hosts import free_port
+from tests.kits.ports import free_port
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from cluster_reconciler import ProviderError
 from cluster_reconciler.executors.inside import Connect, Read, Run, Terminal, VisitFailed, Write
 from cluster_reconciler.executors.node.copies import Packed
 from tests.executors.providers.exec.conftest import SECRET
-from tests.kits.docker.engines import until
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, is_gone, read_until, send_all, sleepers
+from tests.kits.waiting import until
 
 NAMES = [
     "a b",

@@ -23,10 +23,11 @@ from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
 from cluster_reconciler.messages import LifeSpec
 from tests.executors.providers.exec.conftest import Node, trial_of
-from tests.kits.docker.engines import IMAGE, until
+from tests.kits.docker.engines import IMAGE
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, read_until, sleepers
 from tests.kits.ssh.hosts import QUICK, Lab, run
 from tests.kits.variants import proofs, slow_variants
+from tests.kits.waiting import until
 from tests.proofs.ssh_start import unpacked
 
 

@@ -9,7 +9,7 @@ from cluster_reconciler import Group, ProcessProvider, ProviderError
 from cluster_reconciler.executors.providers.gpus import queue as gpu_queue
 from cluster_reconciler.executors.providers.gpus import sites, waiting_line
 from tests.kits.gpus.queue import Run
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def test_a_node_waits_for_what_other_runs_and_programs_use_and_names_them(machin
     )
     first.group = replace(first.group, count=0)
     first.end()
-    wait_until(lambda: second.ask() == "0,2", "it gets them")
+    until(lambda: second.ask() == "0,2", "it gets them")
 
 
 def test_a_service_keeps_its_devices_between_attempts_until_it_leaves_the_shape(run):
@@ -51,7 +51,7 @@ def test_a_service_keeps_its_devices_between_attempts_until_it_leaves_the_shape(
     assert second.ask().startswith("2 free GPUs")
     assert first.ask(1, attempt=2) == "2,3"
     first.group = replace(first.group, count=0)
-    wait_until(lambda: second.ask() == "0,1", "the kept devices are let go")
+    until(lambda: second.ask() == "0,1", "the kept devices are let go")
 
 
 def test_two_gangs_that_ask_in_turns_never_hold_half_each(run):
@@ -130,10 +130,10 @@ def test_a_slow_nvidia_smi_holds_up_no_call_and_is_not_asked_twice(machine, run,
     made = run("run", gpu=1)
 
     assert all("has not listed its GPUs yet" in made.ask(index) for index in range(4))
-    wait_until(machine.calls, "it is asked")
+    until(machine.calls, "it is asked")
     assert len(machine.calls()) == 1
     machine.set(fault="")
-    wait_until(lambda: made.ask() == "0", "it answers")
+    until(lambda: made.ask() == "0", "it answers")
 
 
 def test_a_group_without_gpu_asks_nothing_and_writes_nothing(bench, machine, run):

@@ -21,9 +21,10 @@ from cluster_reconciler.executors.providers.docker import gpus as docker_gpus
 from cluster_reconciler.executors.providers.docker.leases import Leases
 from cluster_reconciler.executors.providers.gpus import waiting_line
 from cluster_reconciler.executors.providers.remote.agent import link
-from tests.kits.docker.engines import IMAGE, until
+from tests.kits.docker.engines import IMAGE
 from tests.kits.gpus.kit import Machine, on_hosts
 from tests.kits.process.process_kit import paths_under
+from tests.kits.waiting import until
 from tests.proofs.gpus import compete, kill
 
 pytestmark = pytest.mark.slow
@@ -186,7 +187,7 @@ def test_two_docker_gangs_that_block_each_other_say_so_and_stop_ends_it(bench, m
         run.file.write_text(run.file.read_text().replace("count = 2", "count = 3"))
         bench.cli("apply", run.file, "--no-wait", "--yes")
 
-    until(lambda: "a deadlock, which `stop -r b w` ends" in bench.cli("status", "a"), 90)
+    until(lambda: "a deadlock, which `stop -r b w` ends" in bench.cli("status", "a"))
     bench.cli("stop", "-r", "b", "w")
     runs[0].await_nodes(3)
     assert not bench.given_twice()
@@ -201,7 +202,7 @@ def test_a_job_that_has_ended_unattended_frees_its_devices_and_keeps_its_result(
         run.kill()
         waiting = bench.run(f"after-{run.name}", other.name, "gpu = 4").up()
         said = f"which has no reconciler: `down -r {run.name}` ends that run"
-        until(lambda said=said, waiting=waiting: said in str(waiting.nodes()), 60)
+        until(lambda said=said, waiting=waiting: said in str(waiting.nodes()))
 
         (bench.shared / f"end-{run.name}").touch()
         waiting.await_nodes(1)
@@ -226,9 +227,9 @@ def test_a_stream_of_jobs_on_a_host_lets_a_large_node_of_its_run_through(bench, 
 
         cluster.update_desired(ClusterShape(1, groups=[replace(small, count=14), large]))
 
-        until(lambda: "GPU 2,3: kept for group large of run 1" in waits(cluster), 60)
+        until(lambda: "GPU 2,3: kept for group large of run 1" in waits(cluster))
         (bench.shared / "go").touch()
-        until(done.exists, 60)
+        until(done.exists)
         assert {node.result for node in cluster.wait_finished(90).nodes} == {"succeeded"}
 
 

@@ -14,8 +14,8 @@ from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads
 from cluster_reconciler.executors.providers.common import usage as common
 from cluster_reconciler.executors.usage import GpuReading
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.docker.engines import until
 from tests.kits.gpus.kit import on_hosts
+from tests.kits.waiting import until
 
 SHORT_LIVED = "while :; do sh -c 'i=0; while [ $i -lt 3000 ]; do i=$((i+1)); done'; done"
 MIB = 2**20

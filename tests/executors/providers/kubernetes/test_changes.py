@@ -43,7 +43,7 @@ def test_a_running_pod_keeps_its_outputs_for_the_fetch_timeout_that_was_applied(
     project.run("apply", "--yes")
     project.kill()
 
-    project.cluster.until(lambda: "no reconciler was there" in str(statuses(project)), 60)
+    project.cluster.until(lambda: "no reconciler was there" in str(statuses(project)))
     assert "no reconciler was there for 10 s" in str(statuses(project))
     assert project.said().count("| started") == 1
 

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -29,9 +28,10 @@ from cluster_reconciler.executors.conformance import Subject, check
 from cluster_reconciler.executors.providers.kubernetes import kubeconfig, states
 from cluster_reconciler.executors.providers.kubernetes.machines import KubernetesMachines
 from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
-from tests.kits.process.process_kit import wait_until
+from tests.kits.ports import free_port
 from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
+from tests.kits.waiting import until
 
 slow, proof = pytest.mark.slow, pytest.mark.proof
 
@@ -199,7 +199,7 @@ def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(projec
 
     until_restarted(project.cluster)
     phase = "get", "pods", "-ojsonpath={.items[*].status.phase}"
-    project.cluster.until(lambda: project.cluster.admin(*phase) == "Succeeded", 40)
+    project.cluster.until(lambda: project.cluster.admin(*phase) == "Succeeded")
     [pod] = project.cluster.pods().values()
     assert "no reconciler was there" in states.machine_of(pod, (), "python3").cause
 
@@ -227,7 +227,7 @@ def outage(project, seconds):
 
     for node in ("w-0", "w-1"):
         words = "exec", node, "--", "sh", "-c", "kill -0 $(cat pids) && echo lives $(wc -l <pids)"
-        wait_until(lambda: project.run(*words, code=None) == "lives 1\n", node, 60)
+        until(lambda: project.run(*words, code=None) == "lives 1\n", node)
     assert uids(project.cluster) == before and project.said().count("| started") == 2
 
 
@@ -406,7 +406,7 @@ def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
 
     project.cluster.admin("create", path, "-f-", stdin=json.dumps(eviction))
 
-    project.says("its pod was evicted from box", seconds=10)
+    project.says("its pod was evicted from box")
     assert project.process.wait(60) == 0
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
@@ -420,7 +420,7 @@ def test_the_only_pod_of_a_run_is_missed_within_ten_seconds(project, how):
 
     project.cluster.admin("delete", "pod", *project.cluster.pods(), how)
 
-    project.says("its pod was deleted", seconds=10)
+    project.says("its pod was deleted")
     project.says("| started", 2)
 
 
@@ -437,7 +437,7 @@ def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
     def has_ended():
         return [pod["status"]["phase"] for pod in project.cluster.pods().values()] == ["Failed"]
 
-    project.cluster.until(has_ended, 40)
+    project.cluster.until(has_ended)
     shutil.rmtree(Path(os.environ["XDG_STATE_HOME"], "cluster-reconciler", "runs"))
     assert "w-0" in project.run("gc", "cluster.toml", "--yes")
     assert not project.cluster.pods()
@@ -459,12 +459,12 @@ def test_a_pod_on_a_silent_host_is_forced_out_only_after_its_keeper_has_stopped(
         project.cluster.admin("delete", "pod", old, "--wait=false")
         project.shows(f"kubectl delete pod {old} -n lab --force")
         assert [*project.cluster.pods()] == [old]
-        project.cluster.until(lambda: old not in project.cluster.pods(), 150)
+        project.cluster.until(lambda: old not in project.cluster.pods(), takes_s=150)
         assert not subject().has_process(marker)
     finally:
         project.cluster.start_kubelet()
 
-    project.says("| started", 2, seconds=120)
+    project.says("| started", 2)
 
 
 @proof
@@ -496,12 +496,11 @@ def test_cp_and_port_forward_and_an_edited_template(project):
     project.run("cp", "data", "w-0:index.html")
     project.run("cp", "w-0:index.html", "back")
     assert (project.folder / "back").read_bytes() == data
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     words = [*PROGRAM, "port-forward", "w-0", f"{port}:8000"]
     with subprocess.Popen(words, cwd=project.folder, env=project.env) as forward:
         try:
-            wait_until(lambda: fetched(port) == data, "the page arrives", 30)
+            until(lambda: fetched(port) == data, "the page arrives")
         finally:
             forward.terminate()
 

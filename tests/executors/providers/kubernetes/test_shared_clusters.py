@@ -48,7 +48,7 @@ def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
         project.up()
 
         assert project.process.wait(90) == 0
-        project.cluster.until(lambda: not project.cluster.pods(), 20)
+        project.cluster.until(lambda: not project.cluster.pods())
 
 
 @proof
@@ -62,7 +62,7 @@ def test_an_evicted_member_of_a_pod_group_is_replaced(project):
         project.cluster.admin("delete", "pod", min(project.cluster.pods()), "--wait=false")
 
         assert project.process.wait(120) == 0
-        project.cluster.until(lambda: not project.cluster.pods(), 20)
+        project.cluster.until(lambda: not project.cluster.pods())
     assert not excess
 
 
@@ -76,9 +76,9 @@ def test_pods_that_join_the_finished_workload_of_their_group_are_replaced(projec
 
     project.up()
 
-    project.says("Kueue will never admit its pod", seconds=20)
+    project.says("Kueue will never admit its pod")
     first = {*project.cluster.pods()}
-    project.cluster.until(lambda: {*project.cluster.pods()} - first, 30)
+    project.cluster.until(lambda: {*project.cluster.pods()} - first)
 
 
 @proof
@@ -269,7 +269,7 @@ def test_the_log_of_a_pod_has_the_output_without_secrets_and_its_status_has_none
 
     go(project.cluster)
 
-    project.cluster.until(lambda: "alone" in log_of(project.cluster), 20)
+    project.cluster.until(lambda: "alone" in log_of(project.cluster))
     expected = ["set up", *map(str, range(1, 50001)), "token ***", "started", "alone"]
     assert sorted(log_of(project.cluster).splitlines()) == sorted(expected)
     project.cluster.kill_container()
@@ -292,7 +292,7 @@ def test_a_log_that_nobody_reads_does_not_hold_the_command_up(project):
     try:
         project.cluster.run("touch", f"{state}/go")
         words = "grep", "-rlx", "printed", "--include=stdout.log", state
-        project.cluster.until(lambda: project.cluster.run(*words, check=False), 60)
+        project.cluster.until(lambda: project.cluster.run(*words, check=False))
     finally:
         project.cluster.run("kill", "-CONT", reader)
 
@@ -348,7 +348,7 @@ def test_autoscalers_are_told_to_spare_jobs_and_other_disruptions_are_named(
     project.cluster.admin("patch", "pod", job, "--subresource=status", "-p", patch)
     project.cluster.admin("delete", "pod", job, "--wait=false")
 
-    project.says(cause, seconds=30)
+    project.says(cause)
     assert of_job["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
     assert "karpenter.sh/do-not-disrupt" not in of_web["metadata"]["annotations"]
 
@@ -368,7 +368,7 @@ def test_a_job_ends_alone_and_its_outputs_wait_where_the_user_was_told(project):
 
     go(project.cluster)
 
-    project.cluster.until(lambda: "ended" in log_of(project.cluster), 40)
+    project.cluster.until(lambda: "ended" in log_of(project.cluster))
     said.append(project.run("status", code=1))
     for text in said:
         assert "wait in" in text and "until they are fetched" in text

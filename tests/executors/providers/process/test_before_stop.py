@@ -12,7 +12,8 @@ from cluster_reconciler.messages import BootSpec, LifeSpec, ShapeError
 from cluster_reconciler.messages.boot import time_before_stop
 from tests.kits.log_kit import logged
 from tests.kits.process.lives import live, new
-from tests.kits.process.process_kit import SLEEP, STUBBORN, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN
+from tests.kits.waiting import until
 
 __all__ = ["new"]
 
@@ -127,5 +128,5 @@ def test_the_status_names_it(tmp_path):
         cluster.update_desired(shape(0))
 
         waits = lambda: "".join(node.waits_for or "" for node in cluster.status().nodes)
-        wait_until(lambda: waits().startswith("its before_stop and the end of"), "the wait")
+        until(lambda: waits().startswith("its before_stop and the end of"), "the wait")
         (tmp_path / "go").touch()

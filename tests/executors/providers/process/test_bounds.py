@@ -20,7 +20,8 @@ from cluster_reconciler.executors.providers.process import Containment, ProcessP
 from cluster_reconciler.executors.providers.process.processes import processes_of_lease
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from tests.kits.process.fixtures import ANY_CONTAINMENT
-from tests.kits.process.process_kit import Ground, wait_until
+from tests.kits.process.process_kit import Ground
+from tests.kits.waiting import until
 
 
 def level():
@@ -37,7 +38,7 @@ def test_files_threads_and_children_do_not_grow_with_attempts(ground):
         assert ground.destroy(node)
         if attempt == 3:
             settled = level()
-    wait_until(lambda: level() == settled, f"the level after three attempts: {settled}")
+    until(lambda: level() == settled, f"the level after three attempts: {settled}")
     assert not list(ground.state_dir.glob("run-*/*"))
 
 
@@ -50,7 +51,7 @@ def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
     ground.close()
 
     assert node.processes() == []
-    wait_until(lambda: level() == before, f"the level before: {before}")
+    until(lambda: level() == before, f"the level before: {before}")
     ground.provider.close()
     assert [lease.state for lease in ground.provider.list_leases(7)] == [LeaseState.DEAD]
     for call in (ground.create, lambda: ground.bootstrap(node)):
@@ -107,7 +108,7 @@ def test_secrets_that_a_command_prints_are_masked(ground, tmp_path, monkeypatch,
 
     reason = node.wait_lost()
     if after_the_join:
-        wait_until(lambda: node.left, "its farewell to the swarm")
+        until(lambda: node.left, "its farewell to the swarm")
 
     # Then no line, reason or log has any part of them
     told = [reason, *node.failures, *node.left, *(text for _, _, text in node.lines)]
@@ -166,7 +167,7 @@ def test_a_command_inherits_three_descriptors_and_has_its_own_session(ground):
     node.wait_command()
     own = Path(f"/proc/{node.pids()['command']}/fd")
     # A starting `sleep` reads its libraries.
-    wait_until(lambda: sorted(os.listdir(own)) == ["0", "1", "2"], "three descriptors")
+    until(lambda: sorted(os.listdir(own)) == ["0", "1", "2"], "three descriptors")
     assert os.getsid(0) not in {os.getsid(pid) for pid in node.processes()}
 
 
@@ -181,7 +182,7 @@ def test_nodes_get_signals_that_their_host_blocks(ground):
         )
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-    assert "exited with code 3" in ended.wait_lost(3.0)
+    assert "exited with code 3" in ended.wait_lost()
     node.wait_said("up")
     assert ground.destroy(node)
     node.wait_said("heard")
@@ -193,7 +194,7 @@ def test_any_output_becomes_bounded_lines(ground):
     node = ground.start(
         r"printf 'bad \377 byte\n\n'; head -c 200000 /dev/zero | tr '\0' x; echo; exec sleep 1000"
     )
-    wait_until(lambda: "".join(node.said).count("x") == 200_000, "the long line")
+    until(lambda: "".join(node.said).count("x") == 200_000, "the long line")
     assert node.said[:2] == ["bad \ufffd byte", ""]
     assert max(len(text) for text in node.said) <= 64 * 1024
 
@@ -239,7 +240,7 @@ def test_processes_are_found_by_the_real_name_of_the_state_directory(tmp_path):
     ground = Ground(tmp_path / "link", Containment.SUBREAPER)
     node = ground.start()
     real = str(tmp_path / "real" / node.lease_id)
-    wait_until(lambda: len(processes_of_lease(real)) >= 3, "keeper, its parent, and command")
+    until(lambda: len(processes_of_lease(real)) >= 3, "keeper, its parent, and command")
     assert ground.destroy(node)
     ground.close()
 

@@ -1,6 +1,5 @@
 """Events and the status have exit code, stream and host, for local nodes and for a `Machines`."""
 
-import socket
 import sys
 from contextlib import ExitStack
 
@@ -21,6 +20,7 @@ from cluster_reconciler.executors.providers.process.session import Session
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from tests.kits.conformance.subjects import Here
 from tests.kits.node_ends import assert_end, each_end, first_event
+from tests.kits.ports import free_port
 from tests.kits.trace.replay_kit import proved
 
 KINDS = {
@@ -110,8 +110,7 @@ def test_a_line_has_its_stream_and_number(start):
 
 
 def test_a_node_that_is_taken_over_has_host_address_and_port(start, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     server = f"{sys.executable} -m http.server -b 127.0.0.1 {port}"
 
     def resume():

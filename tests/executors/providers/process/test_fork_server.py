@@ -17,7 +17,8 @@ from cluster_reconciler.executors.node.machine import read
 from cluster_reconciler.executors.providers.process import Containment, fork_client, spawning
 from cluster_reconciler.executors.providers.process.processes import identify
 from tests.kits.process.fixtures import ANY_CONTAINMENT
-from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line, fork_servers, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line, fork_servers
+from tests.kits.waiting import until
 
 
 @pytest.fixture
@@ -77,7 +78,7 @@ def test_no_secret_or_descriptor_reaches_the_server_or_a_later_node(ground, serv
     for word in (secret, ground.swarm.ticket(first.identity).token):
         knows = [word.encode() in memory_of(pid) for pid in (own, server, other)]
         assert knows == [True, False, False]
-    wait_until(lambda: len(files_of(server)) == 1, "the server has only its own socket")
+    until(lambda: len(files_of(server)) == 1, "the server has only its own socket")
     assert not files_of(other) & (files_of(own) | files_of(server))
 
 
@@ -87,7 +88,7 @@ def test_a_server_that_is_killed_or_paused_costs_no_node(ground, servers, number
     (server,) = servers()
 
     os.kill(server, number)
-    wait_until(lambda: re.search(rb"State:\s[TZ]", read(server, "status")), "the signal arrives")
+    until(lambda: re.search(rb"State:\s[TZ]", read(server, "status")), "the signal arrives")
 
     assert is_fork(joined(ground, "b"))
     assert first.losses == []

@@ -20,7 +20,7 @@ PROGRAM = """
 import itertools, os, sys, time
 from pathlib import Path
 from cluster_reconciler.executors.providers.process import reader, session
-from tests.kits.process.process_kit import Ground, wait_until
+from tests.kits.process.process_kit import Ground, until
 home, mode = Path(sys.argv[1]), sys.argv[4]
 if mode == "stay":
     reader.BEAT_SECONDS = session.BEAT_SECONDS = 0.1
@@ -34,7 +34,7 @@ def keep(name, attempt):
     node = ground.start(
         f"exec 9> {home}/{name}; flock -n 9 || {say('doubled')}; {say('began')}; "
         "trap 'sleep 0.03; exit' TERM; sleep 1000 & wait", name, attempt)
-    wait_until(lambda: node.joined.is_set() or node.losses, "a join or a loss")
+    until(lambda: node.joined.is_set() or node.losses, "a join or a loss")
     return replace(node, "lost") if node.losses else node
 def replace(node, why):
     note(why, node.identity.node, node.identity.attempt)

@@ -10,7 +10,8 @@ import pytest
 from cluster_reconciler.executors.node.machine import descendants
 from cluster_reconciler.executors.provider import ProviderError, Stream
 from cluster_reconciler.executors.providers.process.processes import identify
-from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line
+from tests.kits.waiting import until
 
 BOUND_S = 3.0
 CHECKING, STARTING = "boot_checking", "swactor_starting"
@@ -27,7 +28,7 @@ def test_a_whole_life(ground):
 
     # Then it passes its stages in order, prints its lines, and joins
     node.wait_joined()
-    wait_until(lambda: (len(node.lines), len(node.stages)) == (4, 3), "all lines and stages")
+    until(lambda: (len(node.lines), len(node.stages)) == (4, 3), "all lines and stages")
     assert node.stages == ["boot_checking", "swactor_starting", "waiting_for_swactor_join"]
     assert [number for stream, number, _ in node.lines if stream is Stream.STDOUT] == [1, 2, 3]
     assert [line for line in node.lines if line[0] is Stream.STDERR] == [(Stream.STDERR, 1, "two")]
@@ -94,7 +95,7 @@ def test_a_running_session_is_not_touched_by_requests_for_another(ground):
 def test_a_look_for_an_ended_session_reports_its_end_again(ground):
     node = ground.start("exit 3")
     reason = node.wait_lost()
-    wait_until(lambda: node.failures == [reason], "the failure")
+    until(lambda: node.failures == [reason], "the failure")
     assert ground.provider.find_bootstrap(node.identity) == node.session_id
     assert (node.failures, node.losses) == ([reason] * 2, [reason] * 2)
 
@@ -102,7 +103,7 @@ def test_a_look_for_an_ended_session_reports_its_end_again(ground):
 def settled(ground, node):
     """The node's one reason; nothing of it runs any more."""
     reason = node.wait_lost()
-    wait_until(lambda: node.failures, "a failed bootstrap")
+    until(lambda: node.failures, "a failed bootstrap")
     node.wait_gone()
     assert ground.destroy(node)
     assert (node.losses, node.failures) == ([reason], [reason])
@@ -178,7 +179,7 @@ def test_a_boot_check_that_hangs_is_ended(ground, monkeypatch):
 def test_all_output_of_a_boot_check_is_reported(ground):
     # More than one read of the pipe, and less than the queue for a slow reader holds.
     node = ground.start(verify_commands=("seq 1 10000",))
-    wait_until(lambda: len(node.said) == 10_000, "every line")
+    until(lambda: len(node.said) == 10_000, "every line")
     assert node.said[-1] == "10000"
 
 
@@ -188,7 +189,7 @@ def test_a_command_that_ends_after_the_join_leaves_the_swarm(ground):
     (node.directory / "work" / "go").touch()
     reason = settled(ground, node)
     assert reason.startswith("exited with code 5: bye; its command: ")
-    wait_until(lambda: node.left, "the end of its membership")
+    until(lambda: node.left, "the end of its membership")
     assert reason in node.left[0]
 
 
@@ -218,7 +219,7 @@ def test_sigkill_of_a_part_ends_the_whole_node(ground, stopped, killed):
         os.kill(pids[part], signal.SIGSTOP)
     for pid in {pids[part] for part in killed}:
         os.kill(pid, signal.SIGKILL)
-    reason = node.wait_lost(1.0)
+    reason = node.wait_lost()
     assert "SIGKILL" in reason
     assert "sleep 1000" in reason or reason == "its keeper was ended by SIGKILL"
     assert settled(ground, node) == reason
@@ -255,11 +256,11 @@ def test_a_child_without_the_lease_mark_ends_with_its_node(ground):
             pid for pid in descendants(node.pids()["shim"]) if command_line(pid) == "sleep 1000"
         }
 
-    wait_until(lambda: len(sleeping()) == 2, "the command and its child")
+    until(lambda: len(sleeping()) == 2, "the command and its child")
     [hidden] = sleeping() - {node.pids()["command"]}
     assert hidden not in node.processes()
 
     os.kill(node.pids()["shim"], signal.SIGKILL)
 
-    node.wait_lost(1.0)
-    wait_until(lambda: identify(hidden) is None, "the end of the child", 2.0)
+    node.wait_lost()
+    until(lambda: identify(hidden) is None, "the end of the child")

@@ -24,7 +24,8 @@ from cluster_reconciler.messages import (
     LifeSpec,
 )
 from tests.kits.process.lives import live, new, stop
-from tests.kits.process.process_kit import SLEEP, wait_until
+from tests.kits.process.process_kit import SLEEP
+from tests.kits.waiting import until
 
 __all__ = ["new"]
 
@@ -93,12 +94,12 @@ def test_an_exit_with_0_after_term_is_no_success(new):
 def test_an_exit_that_is_noticed_with_the_stop_request_counts(new):
     node = live(ground := new(), 1, GATED)
     node.wait_said("up")
-    wait_until(lambda: "command" in node.pids(), "its pids")
+    until(lambda: "command" in node.pids(), "its pids")
     pids = node.pids()
     os.kill(pids["keeper"], signal.SIGSTOP)
     node.touch("go")
     stat = Path(f"/proc/{pids['command']}/stat")
-    wait_until(lambda: ") Z " in stat.read_text(), "the exit")
+    until(lambda: ") Z " in stat.read_text(), "the exit")
 
     end = stop(ground, node, 1)
 

@@ -7,7 +7,7 @@ import pytest
 
 from cluster_reconciler import Cluster, ProcessProvider, RetryPolicy, load_shape
 from cluster_reconciler.executors.providers.process import copy_progress, working_folder
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 LIMIT = timedelta(seconds=1.5)
 
@@ -39,13 +39,13 @@ def test_only_a_copy_that_stands_still_times_out(tmp_path, monkeypatch, moves):
 
         try:
             if moves:
-                wait_until(lambda: node().waits_for == "the copy of its files", "the copy")
+                until(lambda: node().waits_for == "the copy of its files", "the copy")
                 began = cluster.status().at
-                wait_until(lambda: cluster.status().at > began + 1.2 * LIMIT, "the limit")
+                until(lambda: cluster.status().at > began + 1.2 * LIMIT, "the limit")
                 assert not node().last_error
             else:
-                wait_until(lambda: "operation_timeout" in (node().last_error or ""), "a warning")
+                until(lambda: "operation_timeout" in (node().last_error or ""), "a warning")
         finally:
             go.set()
-        wait_until(lambda: node().ready and not node().waits_for, "it runs")
+        until(lambda: node().ready and not node().waits_for, "it runs")
     provider.close()

@@ -1,8 +1,6 @@
 """Nodes of one group on one machine: each can have a port of its own, or learns who has its port."""
 
-import socket
 import sys
-from contextlib import suppress
 
 import pytest
 
@@ -10,22 +8,13 @@ from cluster_reconciler import Group, ShapeFileError
 from cluster_reconciler.messages import ReadyCheck
 from cluster_reconciler.messages.boot import ready_of
 from tests.kits.control.fixtures import user  # noqa: F401
+from tests.kits.ports import free_port
 from tests.kits.process import web_server
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
 SERVE = f"exec {sys.executable} -S {web_server.__file__} 127.0.0.1 $CLUSTER_RECONCILER_PORT"
-
-
-def first_of_two_free_ports():
-    """Below the range from which the connections of other tests get their ports."""
-    for port in range(23_000, 24_000, 2):
-        with suppress(OSError), socket.socket() as first, socket.socket() as second:
-            first.bind(("127.0.0.1", port))
-            second.bind(("127.0.0.1", port + 1))
-            return port
-    raise AssertionError("no two ports in a row are free")
 
 
 @pytest.mark.parametrize(
@@ -61,14 +50,14 @@ def test_the_ports_of_two_groups_must_not_overlap(user):
 
 @pytest.mark.slow
 def test_a_replica_names_the_one_that_has_its_port_and_the_remedy_works(user):
-    port = first_of_two_free_ports()
+    port = free_port(2)
     text = (
         f"[groups.w]\ncount = 2\ncommand = '{SERVE}'\nready.http = 'http://localhost:{port}/200'\n"
     )
     (user.folder / "cluster.toml").write_text(f"name = 'api'\n{text}")
     assert "ready.port_step = 1" in user("up -d --timeout 10ms", 4)
 
-    wait_until(lambda: f"port {port} is taken by node w-" in user("status"), "it is named")
+    until(lambda: f"port {port} is taken by node w-" in user("status"), "it is named")
     assert "of run api on the same machine; set ready.port_step = 1" in " ".join(user.out.split())
 
     (user.folder / "cluster.toml").write_text(f"name = 'api'\n{text}ready.port_step = 1\n")

@@ -10,7 +10,8 @@ import pytest
 
 from cluster_reconciler.messages import ReadyCheck
 from tests.kits.process.fixtures import ANY_CONTAINMENT
-from tests.kits.process.process_kit import SLEEP, STUBBORN, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN
+from tests.kits.waiting import until
 
 SHORT, LONG = timedelta(seconds=0.3), timedelta(seconds=60)
 GO = "echo waits; until [ -e go ]; do sleep 0.01; done; "
@@ -127,7 +128,7 @@ def test_a_failure_is_reported_at_once_while_the_rest_has_its_time_to_stop(groun
     node.touch("go")
 
     assert node.wait_lost().startswith("exited with code 3")
-    wait_until(lambda: len(node.processes()) >= 3, "keeper and child live on")
+    until(lambda: len(node.processes()) >= 3, "keeper and child live on")
     ground.provider.close()
     assert node.processes() == []
 

@@ -14,8 +14,8 @@ from cluster_reconciler.executors.node.keeper.http_check import connect_here, fa
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import ClusterShape, ReadyCheck, ShapeError
 from tests.kits.process import web_server
-from tests.kits.process.process_kit import wait_until
 from tests.kits.process.servers import serve
+from tests.kits.waiting import until
 
 SHORT = timedelta(seconds=0.05)
 one_containment = pytest.mark.parametrize("containment", [Containment.SUBREAPER])
@@ -104,7 +104,7 @@ def test_a_node_joins_when_its_server_is_healthy_and_is_lost_when_it_is_not(grou
     # Given a server that is still loading
     ready = ReadyCheck(http=f"http://localhost:{port}/file", every=SHORT, failures=2)
     node = ground.start(serve(port), ready=ready)
-    wait_until(lambda: len(node.said) >= 2, "two requests")
+    until(lambda: len(node.said) >= 2, "two requests")
     assert not node.joined.is_set()
 
     # When it is healthy, then it joins, and its keeper has not loaded TLS
@@ -138,14 +138,14 @@ def test_a_server_that_never_answers_is_asked_again_after_check_time(ground, por
 
     node = ground.start(serve(port), ready=ReadyCheck(http=url, check_time=6 * SHORT))
 
-    wait_until(lambda: len(node.said) >= 2, "a second request")
+    until(lambda: len(node.said) >= 2, "a second request")
     assert not node.joined.is_set()
 
 
 def test_a_request_without_an_answer_delays_neither_output_nor_the_stop(ground, port):
     ready = ReadyCheck(http=f"http://localhost:{port}/silent", check_time=timedelta(hours=1))
     node = ground.start(serve(port), ready=ready, stop_time=timedelta(hours=1))
-    wait_until(lambda: node.said, "the server's line about the request")
+    until(lambda: node.said, "the server's line about the request")
 
     ground.destroy(node)
 

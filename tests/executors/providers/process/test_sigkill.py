@@ -12,7 +12,8 @@ from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.process.processes import identify, processes_of_lease
 from cluster_reconciler.executors.providers.run_lock import RunHeld
-from tests.kits.process.process_kit import STUBBORN, fork_servers, wait_until
+from tests.kits.process.process_kit import STUBBORN, fork_servers
+from tests.kits.waiting import until
 
 RECONCILER = """
 import os, sys, time
@@ -58,8 +59,8 @@ def kill(reconciler, state_dir):
     servers = fork_servers(reconciler.pid)
     reconciler.kill()
     reconciler.wait()
-    wait_until(lambda: not left(state_dir), "the end of all nodes", 2.0)
-    wait_until(lambda: not any(map(identify, servers)), "the end of the fork server")
+    until(lambda: not left(state_dir), "the end of all nodes")
+    until(lambda: not any(map(identify, servers)), "the end of the fork server")
 
 
 @pytest.mark.parametrize("lines", [1, 4], ids=["on its way", "complete"])
@@ -71,7 +72,7 @@ def test_nodes_end_with_their_reconciler_and_the_next_one_cleans_up(tmp_path, re
     with pytest.raises(RunHeld, match=f"process {reconciler.pid} keeps this run"):
         provider.lock_run(7)
     if lines == 4:
-        wait_until(lambda: len(left(tmp_path)) >= 3 * 4, "all processes of three nodes")
+        until(lambda: len(left(tmp_path)) >= 3 * 4, "all processes of three nodes")
         assert [lease.state for lease in provider.list_leases(7)] == [LeaseState.LIVE] * 3
 
     assert fork_servers(reconciler.pid)

@@ -13,7 +13,8 @@ from cluster_reconciler.executors.providers.process import Containment, kept, sp
 from cluster_reconciler.executors.providers.process.processes import identify
 from cluster_reconciler.messages import EndCause
 from tests.kits.process.lives import live, stop
-from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.parametrize("containment", [Containment.NAMESPACE], indirect=True)
 
@@ -108,7 +109,7 @@ def test_a_spare_is_ended_and_collected(ground, monkeypatch, by):
 
     monkeypatch.setattr(spares, "WAIT_SECONDS", 0) if by == "waiting" else ground.provider.close()
 
-    wait_until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
+    until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
 
 
 def test_a_spare_ends_with_its_reconciler_even_if_nodes_may_go_on(containment, tmp_path):
@@ -121,7 +122,7 @@ def test_a_spare_ends_with_its_reconciler_even_if_nodes_may_go_on(containment, t
 
     pid = int(subprocess.run([sys.executable, "-c", program], stdout=PIPE, check=False).stdout)
 
-    wait_until(lambda: identify(pid) is None, "the end of the spare")
+    until(lambda: identify(pid) is None, "the end of the spare")
 
 
 def test_the_next_reconciler_takes_over_a_task_of_a_keeper_that_was_spare(containment, tmp_path):

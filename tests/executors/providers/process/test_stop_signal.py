@@ -9,8 +9,9 @@ from cluster_reconciler.actors.store.file import Stored, encoded
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import Containment
 from cluster_reconciler.messages import BootSpec, ClusterShape, ReadyCheck
-from tests.kits.process.process_kit import Ground, wait_until
+from tests.kits.process.process_kit import Ground
 from tests.kits.process.servers import IN_ORDER, master_in, record_in
+from tests.kits.waiting import until
 
 LONG = timedelta(seconds=60)
 one_containment = pytest.mark.parametrize("containment", [Containment.SUBREAPER])
@@ -107,7 +108,7 @@ def test_a_node_without_a_reconciler_is_stopped_in_the_same_way(tmp_path):
 
         ground.provider.close()
 
-        wait_until(lambda: len(record_in(tmp_path)) == 3, "three signals")
+        until(lambda: len(record_in(tmp_path)) == 3, "three signals")
         assert record_in(tmp_path) == [line.format("USR1") for line in IN_ORDER]
     finally:
         ground.close()

@@ -16,7 +16,8 @@ from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.process import kept, reader, session
 from cluster_reconciler.executors.providers.process.spawning import KeeperProcess
 from cluster_reconciler.messages import LogicalNodeSpec
-from tests.kits.process.process_kit import KIND, STUBBORN, Ground, wait_until
+from tests.kits.process.process_kit import KIND, STUBBORN, Ground
+from tests.kits.waiting import until
 
 POLITE = (
     "trap 'echo term; until [ -e go ]; do sleep 0.02; done; echo saved; exit' TERM; echo up; "
@@ -49,7 +50,7 @@ def polite(ground):
 
 
 def listed_dead(ground):
-    wait_until(lambda: ground.provider.list_leases(7)[0].state is LeaseState.DEAD, "a dead lease")
+    until(lambda: ground.provider.list_leases(7)[0].state is LeaseState.DEAD, "a dead lease")
     return ground.provider.list_leases(7)[0].detail
 
 
@@ -111,7 +112,7 @@ def test_a_node_that_died_alone_has_its_reason_and_is_not_started_again(new):
     node, ground = polite(new()), new()
     node.touch("fail")
     listed = lambda: ground.provider.list_leases(7)[0]
-    wait_until(lambda: listed().detail.startswith("exited with code 3: broken; "), "its exit")
+    until(lambda: listed().detail.startswith("exited with code 3: broken; "), "its exit")
     assert listed().state is LeaseState.LIVE  # A takeover attaches to it, and counts the exit.
     assert "code 3" in ground.start(POLITE, stop_time=LONG).wait_lost()
     assert (node.directory / "stdout.log").read_text() == "up\n"

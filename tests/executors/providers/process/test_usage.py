@@ -10,7 +10,7 @@ import pytest
 
 from cluster_reconciler.executors.node.agent import usage
 from cluster_reconciler.executors.node.machine import LEASE_VARIABLE, descendants, stat
-from tests.kits.cli.process_kit import until
+from tests.kits.waiting import until
 
 MB = 2**20
 KEEPER = "import subprocess, sys; [subprocess.run([sys.executable, '-IS', '-c', one]) for one in sys.argv[1:]]"

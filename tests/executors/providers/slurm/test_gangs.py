@@ -6,10 +6,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.schedulers.slurm_kit import project
 from tests.kits.ssh.hosts import lacks
 from tests.kits.ssh.outage_kit import released_build
+from tests.kits.waiting import until
 
 __all__ = ["project"]
 
@@ -170,7 +170,7 @@ def test_a_gang_goes_on_in_a_new_job_after_its_wall_time(project, slurm, submitt
     project.write(gang(command, more='time = "1m"\nretries = 0').replace("never", "on-failure"))
     up = project.start("up")
 
-    until(lambda: len(submitted()) == 2, lambda: up.errors, 120)
+    until(lambda: len(submitted()) == 2, lambda: up.errors)
 
     assert up.wait() == 0, up.errors
     assert (results(project), submitted()) == (["saved\nresumed"] * 2, [2, 2])
@@ -347,7 +347,7 @@ def test_a_gang_that_ends_without_a_reconciler_gives_its_job_back(project, slurm
     project.kill()
 
     (slurm.home / "go").touch()
-    slurm.until(lambda: not slurm.jobs(), 200)
+    slurm.until(lambda: not slurm.jobs(), takes_s=200)
     project.run("up")
 
     assert slurm.record(job) == ("COMPLETED", "0:0")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.kits.cli.process_kit import until
 from tests.kits.schedulers.slurm_kit import project
+from tests.kits.waiting import until
 
 __all__ = ["project"]
 

@@ -43,9 +43,9 @@ def test_a_full_cluster_is_named_and_listings_go_on(site, where):
         running = [node["state"] == "running" for node in nodes]
         return any(running) and sum(running) + sum(waits) == 8
 
-    assert [node["last_failure"] for node in project.until(is_full, 50)] == [None] * 8
+    assert [node["last_failure"] for node in project.until(is_full)] == [None] * 8
     project.slurm.admin("scancel", *project.slurm.jobs())
-    project.until(lambda nodes: any("CANCELLED" in (n["last_failure"] or "") for n in nodes), 30)
+    project.until(lambda nodes: any("CANCELLED" in (n["last_failure"] or "") for n in nodes))
 
 
 def test_a_host_whose_name_does_not_resolve_is_reached_by_its_address(project, slurm):

@@ -14,9 +14,9 @@ from cluster_reconciler import SlurmProvider, connect
 from cluster_reconciler.actors.web.history import spans_of
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.request import excluding
-from tests.kits.cli.process_kit import until
 from tests.kits.schedulers.slurm_kit import SERVICE, project
 from tests.kits.ssh.lives_kit import Job
+from tests.kits.waiting import until
 
 __all__ = ["project"]
 
@@ -252,7 +252,7 @@ def test_preemption_is_named(project, slurm):
     project.start("up")
     project.until_ready()
     blocker(slurm, "--partition=urgent")
-    assert "it was preempted by another job (PREEMPTED)" in project.until_failure(10)
+    assert "it was preempted by another job (PREEMPTED)" in project.until_failure()
 
 
 @proof
@@ -269,7 +269,7 @@ def test_a_requeued_job_is_replaced(project, slurm):
     job = project.until_ready()[0]["machine"]
     slurm.admin("scontrol", "update", f"JobId={job}", "Requeue=1")
     slurm.admin("scontrol", "requeue", job)
-    assert "requeued" in project.until_failure(15)
+    assert "requeued" in project.until_failure()
     project.until_ready()
     assert len(jobs := slurm.jobs()) == 1 and job not in jobs
 
@@ -293,7 +293,7 @@ def test_outputs_are_fetched_before_the_wall_time(project, slurm):
         f'command = "{command}"\ntime = "1m"\nrestart = "never"\noutputs = ["result.txt"]'
     )
     up = project.start("up")
-    assert "wall time" in project.until_failure(150)
+    assert "wall time" in project.until_failure(takes_s=150)
     until((project.folder / "outputs/w-0/result.txt").exists, lambda: up.errors)
 
 
@@ -306,7 +306,7 @@ def test_a_suspended_job_is_waited_for(project, slurm):
     slurm.admin("scontrol", "suspend", job)
     project.until_waiting("is suspended until Slurm resumes it")
     with pytest.raises(AssertionError):
-        project.until_failure(30)
+        project.until_failure()
     slurm.admin("scontrol", "resume", job)
 
     [node] = project.until_ready()
@@ -421,7 +421,7 @@ def test_a_long_queue_outlasts_the_timeouts_and_a_takeover(project, slurm):
     project.kill()
     project.start("up", "-d")
     with pytest.raises(AssertionError):
-        project.until_failure(25)
+        project.until_failure()
     slurm.admin("scontrol", "release", job)
     assert project.until_ready()[0]["machine"] == job
 

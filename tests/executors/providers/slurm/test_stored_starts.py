@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.slurm_kit import project
+from tests.kits.waiting import until
 
 __all__ = ["project"]
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
@@ -25,7 +26,7 @@ def queued(project, provider):
     (project.folder / "code/data").write_text("data")
     project.write(JOB, provider, FINISH)
     up = project.start("up")
-    project.until(lambda nodes: nodes[0]["starts_alone"], 100)
+    project.until(lambda nodes: nodes[0]["starts_alone"])
     return up
 
 
@@ -41,7 +42,7 @@ def test_through_a_login_host(project, slurm, keys):
 
     # when
     release(slurm)
-    wait_until(lambda: not slurm.jobs(), "it has ended", 100)
+    until(lambda: not slurm.jobs(), "it has ended")
 
     # then
     assert [node["exit_code"] for node in project.nodes()] == [0]
@@ -56,7 +57,7 @@ def test_without_a_shared_disk_the_reconciler_starts_it_and_says_so(project, slu
 
     # when
     release(slurm)
-    wait_until(lambda: not project.processes("cluster_reconciler"), "the run has ended", 100)
+    until(lambda: not project.processes("cluster_reconciler"), "the run has ended")
 
     # then
     assert (project.folder / "outputs/w-0/result").read_text() == "data a 'b'\n"

@@ -7,8 +7,8 @@ import pytest
 
 from cluster_reconciler import connect
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -76,7 +76,7 @@ def test_watch_notices_an_edit_of_the_host_file(user, lab):
     with subprocess.Popen(words, stdout=subprocess.DEVNULL) as up:
         try:
             await_commands(hosts, [1, 0])
-            wait_until(lambda: "a free place" in user("status"), "the other node waits")
+            until(lambda: "a free place" in user("status"), "the other node waits")
 
             (user.folder / "hosts").write_text("h[0-1]\n")
 

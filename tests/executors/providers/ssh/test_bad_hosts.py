@@ -8,9 +8,9 @@ from cluster_reconciler import SshProvider
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.outage_kit import hint_in, write_project
 from tests.kits.ssh.ssh_kit import workers
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -48,7 +48,7 @@ def test_all_tasks_succeed_although_they_fail_on_one_of_three_hosts(user, lab, r
 def test_a_bad_host_is_known_after_a_kill_until_it_is_resumed(user, lab):
     sweep(user, lab, 2, count=2, retries=2)
     user("up -d --keep")
-    wait_until(lambda: "gets no more jobs" in user("status"), "the host is named")
+    until(lambda: "gets no more jobs" in user("status"), "the host is named")
     user("wait")
 
     user.kill()
@@ -56,7 +56,7 @@ def test_a_bad_host_is_known_after_a_kill_until_it_is_resumed(user, lab):
     way_back = hint_in(user("status"), "hosts resume")
     assert "h0 is in use" in user(way_back)
 
-    wait_until(lambda: "gets no more jobs" not in user("status"), "the host is let back in")
+    until(lambda: "gets no more jobs" not in user("status"), "the host is let back in")
     user("down")
 
 
@@ -67,7 +67,7 @@ def test_a_node_waits_for_a_host_that_is_not_avoided_unless_there_is_none(lab):
     first, second = (AttemptIdentity(1, name, n) for n, name in enumerate(specs, 1))
     with closing(SshProvider(names, ssh_config=lab.config)) as provider:
         provider.watch_avoided_hosts(lambda _node: frozenset({"h0"}))
-        wait_until(lambda: {one.state for one in provider.list_hosts(1)} == {"up"}, "both answer")
+        until(lambda: {one.state for one in provider.list_hosts(1)} == {"up"}, "both answer")
 
         assert provider.create_lease(first, specs["w-0"]).lease.metadata.host == "h1"
         with pytest.raises(Throttled, match="all places are taken on h1"):

@@ -9,10 +9,10 @@ from cluster_reconciler.executors.machines import CommandAddress
 from cluster_reconciler.executors.providers.remote.agent import links, node
 from cluster_reconciler.executors.providers.remote.machines import addresses
 from cluster_reconciler.messages import AttemptIdentity
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.hosts import new_key
 from tests.kits.ssh.ssh_kit import await_commands, failure, first, restarts, workers
+from tests.kits.waiting import until
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def test_a_lost_answer_and_a_slow_boot_make_one_machine(lab, cloud, start):
 
     cloud.create = create
     with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
-        wait_until(lambda: "refused" in str(cluster.status().nodes[0].waits_for), "it shows")
+        until(lambda: "refused" in str(cluster.status().nodes[0].waits_for), "it shows")
         lab.hosts[0].power_on()
         assert cluster.wait_converged(30).warnings == ()
 
@@ -108,7 +108,7 @@ def test_a_slow_address_is_used_and_keeps_no_machine(cloud, start, monkeypatch, 
     answers = threading.Semaphore(0)
     cloud.address = lambda machine: answers.acquire(timeout=90) and Cloud.address(cloud, machine)
     cluster = start(workers(1), provider=MachinesProvider(cloud))
-    wait_until(lambda: "has not returned" in str(cluster.status().nodes), "it shows")
+    until(lambda: "has not returned" in str(cluster.status().nodes), "it shows")
     if returns:
         answers.release()
         cluster.wait_converged(30)
@@ -142,7 +142,7 @@ def test_mapped_ports_reach_the_endpoint(cloud):
     provider, identity = MachinesProvider(cloud), AttemptIdentity(1, "w-0", 1)
     lease = provider.create_lease(identity, workers(1).expand()["w-0"]).lease
 
-    wait_until(lambda: provider.lookup_endpoint(identity, lease).endpoint, "it answers")
+    until(lambda: provider.lookup_endpoint(identity, lease).endpoint, "it answers")
     endpoint = provider.lookup_endpoint(identity, lease).endpoint
     provider.close()
 

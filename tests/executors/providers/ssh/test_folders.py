@@ -14,9 +14,9 @@ from cluster_reconciler import ProviderError, ReadyCheck
 from cluster_reconciler.executors import copied_files
 from cluster_reconciler.executors.node import directories
 from cluster_reconciler.executors.providers.remote.agent import node
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.hosts import run
 from tests.kits.ssh.ssh_kit import await_commands, workers
+from tests.kits.waiting import until
 
 
 def test_copy_leaves_out_what_git_ignores(tmp_path):
@@ -51,10 +51,10 @@ def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):
     run("truncate", "-s", "100G", tmp_path / "app/empty")
 
     with start(workers(1), copy=tmp_path / "app") as cluster:
-        wait_until(lambda: "the packing of" in str(cluster.status().nodes), "it shows")
+        until(lambda: "the packing of" in str(cluster.status().nodes), "it shows")
         cluster.drain(20)
 
-    wait_until(lambda: not any("links" in one.name for one in threading.enumerate()), "it ends")
+    until(lambda: not any("links" in one.name for one in threading.enumerate()), "it ends")
     (tmp_path / "app/empty").unlink()
 
 
@@ -69,7 +69,7 @@ def test_a_folder_that_stays_is_named_and_its_node_is_replaced(lab, start, monke
 
     os.kill(host.processes("sleep")[0], signal.SIGKILL)
 
-    wait_until(lambda: len(host.places()) == 2, "it is replaced")
+    until(lambda: len(host.places()) == 2, "it is replaced")
     assert f"{place} cannot be removed" in str(warned)
 
 
@@ -83,7 +83,7 @@ def test_a_node_whose_folder_was_removed_gets_term(lab, start, is_attached):
     shutil.rmtree(host.home / ".local")
     (cluster.close if is_attached else host.hang_up)()
 
-    wait_until((host.home / "saved").exists, "it saves")
+    until((host.home / "saved").exists, "it saves")
 
 
 def test_a_held_lock_is_named_and_hides_no_place(tmp_path, monkeypatch):

@@ -8,9 +8,10 @@ from cluster_reconciler.actors.control.api.host_reports import HostView
 from cluster_reconciler.actors.control.client import hosts as control
 from cluster_reconciler.executors.fleet import HostGpu
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -29,7 +30,7 @@ def shown(run):
 
 
 def await_hint(user):
-    wait_until(lambda: "hosts gone" in user("status"), "the status names the way out")
+    until(lambda: "hosts gone" in user("status"), "the status names the way out")
     return hint_in(user.out, "hosts gone")
 
 
@@ -85,7 +86,7 @@ def test_the_hint_of_the_status_moves_the_nodes_of_a_dead_host(user, lab):
     assert sorted(shown(connect()).values()) == [("gone",), ("up", "w-0"), ("up", "w-1")]
     mend()
     await_commands(hosts, [0, 1, 1])
-    wait_until(lambda: shown(connect())["h0"] == ("up",), "it is in use again")
+    until(lambda: shown(connect())["h0"] == ("up",), "it is in use again")
     assert "nothing is left" in user("down")
     assert_clean(hosts)
 
@@ -147,7 +148,7 @@ def test_a_group_may_choose_early_replacement_without_a_restart(user, lab):
 
     await_commands(hosts, [0, 0, 1])
     states = lambda: [(node.state, node.host) for node in connect().status().nodes]
-    wait_until(lambda: states()[0] == ("running", "h2"), "the early one runs")
+    until(lambda: states()[0] == ("running", "h2"), "the early one runs")
     assert states()[1][0] == "unreachable"
 
 
@@ -166,8 +167,8 @@ def test_a_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab)
 
     # when it is drained, the service leaves with its files, also across a takeover
     run.drain_hosts("h0", wait=False)
-    wait_until(lambda: shown(run) == {"h0": ("draining", "job-0"), "h1": ("up", "w-0")}, "it moves")
-    wait_until(lambda: hosts[1].processes("sleep"), "it runs")
+    until(lambda: shown(run) == {"h0": ("draining", "job-0"), "h1": ("up", "w-0")}, "it moves")
+    until(lambda: hosts[1].processes("sleep"), "it runs")
     assert (hosts[1].places()[0] / "work/state").read_text() == "more\nmore\n"
     user.kill()
     user("up -d")
@@ -199,7 +200,7 @@ def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch)
 def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
     job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
     hosts = up(user, lab, 2, {"job": job})
-    wait_until(lambda: paths_under(hosts[0].home, "model"), "it has begun")
+    until(lambda: paths_under(hosts[0].home, "model"), "it has begun")
     (hosts[1].home / "end").touch()
 
     assert "h0 is empty" in user("hosts drain --force h0")
@@ -215,11 +216,11 @@ def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
 def test_a_drained_host_takes_no_further_task_of_a_pool(user, lab):
     tasks = {"count": 2, "parallel": 1, "reuse": True, "command": JOB, "restart": "never"}
     hosts = up(user, lab, 2, {"job": tasks | {"outputs": ["model"]}})
-    wait_until(lambda: paths_under(hosts[0].home, "model"), "it has begun")
+    until(lambda: paths_under(hosts[0].home, "model"), "it has begun")
     connect().drain_hosts("h0", wait=False)
 
     (hosts[0].home / "end").touch()
 
-    wait_until(lambda: paths_under(hosts[1].home, "model"), "the second task runs elsewhere")
+    until(lambda: paths_under(hosts[1].home, "model"), "the second task runs elsewhere")
     assert (user.folder / "outputs/job-0/model").read_text() == "half\n"
     assert hosts[0].places() == []

@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.common.outputs import Transfer
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
 from tests.kits.docker.engines import IMAGE, own_engine
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 slow = pytest.mark.slow
 
@@ -53,7 +53,7 @@ class Mac:
         for run in json.loads(self("ps", "--json"))["runs"]:
             if run["pid"]:
                 os.kill(run["pid"], signal.SIGKILL)
-        wait_until(lambda: not any(r["pid"] for r in json.loads(self("ps", "--json"))["runs"]), "")
+        until(lambda: not any(r["pid"] for r in json.loads(self("ps", "--json"))["runs"]), "")
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_a_background_job_on_ssh_hosts_outlasts_a_kill_and_brings_its_outputs(ma
     mac("up", "-d", "--keep")
     file.write_text(f"{file.read_text()}count = 2\n")
     mac("apply", "--yes")
-    wait_until(lambda: mac("logs").count("started with the copy") == 2, "both run", 30)
+    until(lambda: mac("logs").count("started with the copy") == 2, "both run")
     mac.kill()
     mac("up", "-d", "--keep")
     assert "worker-1" in mac("status")

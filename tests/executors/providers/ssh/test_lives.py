@@ -22,10 +22,11 @@ from cluster_reconciler.executors.providers.remote.agent import bulk, link, node
 from cluster_reconciler.messages import EndCause, Fetched, NotFetched
 from tests.kits.file_trees import read, write
 from tests.kits.log_kit import logged
-from tests.kits.process.process_kit import SLEEP, wait_until
+from tests.kits.process.process_kit import SLEEP
 from tests.kits.ssh.lives_kit import Job, patiently
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, workers
 from tests.kits.trees import as_rsync_brings, described, random_tree
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -98,12 +99,12 @@ def test_short_tasks_share_one_login_and_one_worker_which_may_die(lab, provider,
         job.fetch(tmp_path / name)
         job.destroy()
         assert read(tmp_path / name) == {"result": f"{name}\n"}
-        wait_until(lambda: len(host.processes("python")) == 2, "the agent and its worker are left")
+        until(lambda: len(host.processes("python")) == 2, "the agent and its worker are left")
         pids = host.processes("python")
         seen += (pid for pid in pids if int(stat(pid)[1]) in pids)
         if name == "w-1":
             os.kill(seen[-1], signal.SIGKILL)
-            wait_until(lambda: not stat(seen[-1]), "it is collected")
+            until(lambda: not stat(seen[-1]), "it is collected")
 
     assert host.logins() == 1 and seen[0] == seen[1] != seen[2]
 
@@ -152,7 +153,7 @@ def test_no_life_runs_twice_whatever_breaks_and_its_place_stays(lab, provider):
     job.pass_to(provider())
     (heard := job.start(1, line)).wait_joined()
     host.hang_up()
-    wait_until(lambda: heard.stages.count("waiting_for_swactor_join") > 1, "it attaches again")
+    until(lambda: heard.stages.count("waiting_for_swactor_join") > 1, "it attaches again")
     job.provider.close()
     host.power_off()
     host.power_on()
@@ -170,9 +171,9 @@ def test_no_life_runs_twice_whatever_breaks_and_its_place_stays(lab, provider):
     line = "until rm ~/end 2>&-; do sleep 0.02; done; wc -l < ~/starts"
     job.start(4, line).wait_joined()
     job.provider.close()
-    wait_until(lambda: len(host.processes("python")) == 2, "only the keeper is left there")
+    until(lambda: len(host.processes("python")) == 2, "only the keeper is left there")
     (host.home / "end").touch()
-    wait_until(lambda: not host.processes(), "it ends")
+    until(lambda: not host.processes(), "it ends")
     job.pass_to(provider())
     heard = job.start(4, line)
     assert (heard.wait_end().is_success, heard.said) == (True, ["1"])
@@ -306,7 +307,7 @@ def test_a_silent_host_is_given_up_after_its_command_and_keeps_the_outputs(
     with logged("WARNING") as lines:
         job.destroy()
         host.plug(True)
-        wait_until(lambda: len(lines), "its place is removed")
+        until(lambda: len(lines), "its place is removed")
 
     kept = answer.reason.rpartition(" ")[2]
     assert (read(Path(kept)), host.places()) == ({"model": "weights\n"}, [])
@@ -335,7 +336,7 @@ def test_an_exit_without_a_reconciler_is_reported_and_counted(
     assert details(*both)["code"] == first["code"] == code.fingerprint(app)
     both[0].close(drain=False)
     (tmp_path / "end").touch()
-    wait_until(lambda: '"ended"' in Path(first["directory"], "state.json").read_text(), "it ends")
+    until(lambda: '"ended"' in Path(first["directory"], "state.json").read_text(), "it ends")
 
     with resume()[0] as cluster:
         assert "exited with code 3" in failure(cluster)

@@ -8,9 +8,9 @@ import pytest
 from cluster_reconciler import connect
 from cluster_reconciler.actors.control.errors import NoAnswer
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -39,9 +39,9 @@ def test_the_status_shows_the_wait_for_a_log_and_no_limit_cuts_it_off(user, lab,
     if is_away:
         user.kill()
     go.touch()
-    wait_until(done.exists, "the job's end")
+    until(done.exists, "the job's end")
     with ThreadPoolExecutor() as thread:
-        shown = thread.submit(wait_until, lambda: waits_for_log(run), "the wait")
+        shown = thread.submit(until, lambda: waits_for_log(run), "the wait")
         user("up" if is_away else "wait")
         shown.result()
 

@@ -14,9 +14,10 @@ from cluster_reconciler.executors.providers.gpus.sites import Surveys
 from cluster_reconciler.executors.providers.ssh.provider import those_that_fit
 from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import paths_under, wait_until
+from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.outage_kit import workers, write_project
 from tests.kits.ssh.ssh_kit import await_commands
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -70,7 +71,7 @@ def test_the_rest_of_a_gang_keeps_its_files_when_a_host_is_removed(user, lab):
 
     assert "1 replaced, 1 restarted" in said and "restarted on the same machine" in said
     after = [[], [["h1", "h1"]], [["h2"]]]
-    wait_until(lambda: [*map(starts, hosts)] == after, "it goes on")
+    until(lambda: [*map(starts, hosts)] == after, "it goes on")
 
 
 @pytest.mark.slow
@@ -85,7 +86,7 @@ def test_a_job_moves_from_a_host_that_was_removed_while_no_reconciler_ran(user, 
     remove_host(user, "h0")
     user("up -d")
 
-    wait_until(lambda: [*map(starts, hosts)] == [[], [["h0", "h1"]]], "it goes on")
+    until(lambda: [*map(starts, hosts)] == [[], [["h0", "h1"]]], "it goes on")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from cluster_reconciler import EventKind, ReadyCheck, SshProvider
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.providers.ssh.placement import STARTS_MAX
-from tests.kits.process.process_kit import SLEEP, STUBBORN, wait_until
+from tests.kits.process.process_kit import SLEEP, STUBBORN
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
     await_commands,
@@ -22,6 +22,7 @@ from tests.kits.ssh.ssh_kit import (
     states,
     workers,
 )
+from tests.kits.waiting import until
 
 
 def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
@@ -105,7 +106,7 @@ def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeyp
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another"))
     theirs = start(workers(3), slots=4)
 
-    wait_until(lambda: "all places are taken on h0" in str(theirs.status().nodes), "they wait")
+    until(lambda: "all places are taken on h0" in str(theirs.status().nodes), "they wait")
     await_commands([host], [4])
     assert theirs.leftovers == ()
 
@@ -133,7 +134,7 @@ def test_a_stop_while_a_copy_is_unpacked_leaves_nothing(lab, start, tmp_path):
         (tmp_path / f"app/{number}").mkdir(parents=True)
 
     with start(workers(1), copy=tmp_path / "app"):
-        wait_until(lambda: any((place / "work").exists() for place in host.places()), "it unpacks")
+        until(lambda: any((place / "work").exists() for place in host.places()), "it unpacks")
 
     assert_clean([host])
 
@@ -171,7 +172,7 @@ def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
             break
     assert lines == list(range(1, end + 1))
     # The lines of the outage can arrive before the answer to the attach.
-    wait_until(lambda: states(cluster) == ["running"], "it is attached again")
+    until(lambda: states(cluster) == ["running"], "it is attached again")
     assert (restarts(cluster), cluster.status().warnings) == (0, ())
 
 
@@ -191,7 +192,7 @@ def test_nodes_end_when_the_reconciler_is_killed_and_the_next_one_cleans_up(lab,
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
 
-    wait_until(lambda: not host.processes(), "the node ends")
+    until(lambda: not host.processes(), "the node ends")
     with start(workers(0)) as cluster:
         assert len(cluster.leftovers) == 1
     assert_clean([host])
@@ -204,7 +205,7 @@ def test_a_close_without_a_drain_ends_the_nodes(lab, start):
 
     cluster.close(drain=False)
 
-    wait_until(lambda: not host.processes(), "the node ends", seconds=8)
+    until(lambda: not host.processes(), "the node ends")
 
 
 @pytest.mark.parametrize("given", [{"hosts": "gpu1"}, {"hosts": ["-oX=y"]}, {"slots": 0}])

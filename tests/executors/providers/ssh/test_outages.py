@@ -3,7 +3,7 @@
 import pytest
 
 from cluster_reconciler import DrainIncomplete, EventKind, ReadyCheck
-from tests.kits.process.process_kit import SLEEP, wait_until
+from tests.kits.process.process_kit import SLEEP
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
     await_commands,
@@ -13,6 +13,7 @@ from tests.kits.ssh.ssh_kit import (
     states,
     workers,
 )
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("impatient")
 
@@ -27,13 +28,13 @@ def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
 
     for host in hosts[:3]:
         host.plug(False)
-    wait_until(lambda: states(cluster) == ["running"] * 2 + ["unreachable"] * 3, "it shows")
-    wait_until(lambda: len(hosts[0].processes("python")) == 2, "only the keeper is left there")
+    until(lambda: states(cluster) == ["running"] * 2 + ["unreachable"] * 3, "it shows")
+    until(lambda: len(hosts[0].processes("python")) == 2, "only the keeper is left there")
     assert "h0: connection: no answer" in first(cluster, EventKind.WARNING, "h0")
     for host in hosts[:3]:
         host.plug(True)
 
-    wait_until(lambda: states(cluster) == ["running"] * 5, "all are heard again")
+    until(lambda: states(cluster) == ["running"] * 5, "all are heard again")
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
     cluster.close()
     assert_clean(hosts)
@@ -52,7 +53,7 @@ def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, t
     await_commands(hosts, [0, 1])
     assert not (tmp_path / "doubled").exists()
     hosts[0].plug(True)
-    wait_until(lambda: not hosts[0].places(), "its old place is removed")
+    until(lambda: not hosts[0].places(), "its old place is removed")
 
 
 @pytest.mark.slow
@@ -74,10 +75,10 @@ def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, s
     cluster = start(workers(1, "until rm ~/end 2>&-; do sleep 0.1; done; echo full >&2; exit 4"))
     cluster.wait_converged(30)
     host.plug(False)
-    wait_until(lambda: states(cluster) == ["unreachable"], "it shows")
+    until(lambda: states(cluster) == ["unreachable"], "it shows")
 
     (host.home / "end").touch()
-    wait_until(lambda: not host.processes(), "it ends")
+    until(lambda: not host.processes(), "it ends")
     host.plug(True)
 
     assert "exited with code 4: full (on h0)" in failure(cluster)

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import MachinesProvider, ReadyCheck
-from tests.kits.docker.docker_kit import free_port
 from tests.kits.log_kit import logged
+from tests.kits.ports import free_port
 from tests.kits.process.servers import IN_ORDER, master_in, record_in, serve
 from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.ssh_kit import workers

@@ -10,8 +10,8 @@ from cluster_reconciler import ClusterShape, EventKind, Group, RetryPolicy, SshH
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.gpus.ledger import VISIBLE
 from tests.kits.gpus.kit import A100, PYTHON, Machine
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts
+from tests.kits.waiting import until
 
 SERVE = "echo $CLUSTER_RECONCILER_SLOT > ~/$CLUSTER_RECONCILER_NODE; echo up; exec sleep 1000"
 LONG = RetryPolicy(initial_delay=timedelta(hours=1), max_delay=timedelta(hours=1))
@@ -37,7 +37,7 @@ def await_wait(cluster, text="a free place"):
     def waiting():
         return [n for n in cluster.status(details=False).nodes if text in (n.waits_for or "")]
 
-    wait_until(waiting, f"a node waits for {text}")
+    until(waiting, f"a node waits for {text}")
     return waiting
 
 
@@ -50,12 +50,12 @@ def kill_all(cluster, *hosts):
     cluster.update_retry(LONG)
     names = {host.name for host in hosts}
     count = sum(node.host in names for node in cluster.status().nodes)
-    wait_until(lambda: sum(len(host.processes("sleep")) for host in hosts) == count, "all run")
+    until(lambda: sum(len(host.processes("sleep")) for host in hosts) == count, "all run")
     pids = [pid for host in hosts for pid in host.processes("sleep")]
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: cluster.status().counts.backing_off == len(pids), "all back off")
-    wait_until(lambda: not any(host.places() for host in hosts), "their folders are gone")
+    until(lambda: cluster.status().counts.backing_off == len(pids), "all back off")
+    until(lambda: not any(host.places() for host in hosts), "their folders are gone")
 
 
 def test_a_slot_passes_from_place_to_place_and_is_never_free_between(tmp_path):
@@ -125,7 +125,7 @@ def test_a_kept_place_outlasts_its_reconciler_and_goes_when_its_node_does(lab, s
     before = places(ours, lab)
     kill_all(ours, host)
     ours.close(drain=False)
-    wait_until(lambda: not host.processes(), "its agent has left")
+    until(lambda: not host.processes(), "its agent has left")
     theirs = start(shape(group("x", 2), run=2), slots=2)
     waiting = await_wait(theirs)
 
@@ -133,7 +133,7 @@ def test_a_kept_place_outlasts_its_reconciler_and_goes_when_its_node_does(lab, s
 
     assert places(ours, lab) == {"w-0": before["w-0"]}
     await_commands([host], [2])
-    wait_until(lambda: len(waiting()) == 1, "one of the other run still waits")
+    until(lambda: len(waiting()) == 1, "one of the other run still waits")
     theirs.close()
     kill_all(ours, host)
     ours.close()
@@ -146,10 +146,10 @@ def test_a_node_that_never_becomes_ready_stays_while_the_other_hosts_are_full(la
     hosts = [lab.host(), lab.host()]
     late = group("late", 1, f"test -e ~/model || exit 1; {SERVE}")
     cluster = start(shape(group("full", 1, hosts="h1"), late))
-    wait_until(lambda: restarts(cluster), "it fails")
+    until(lambda: restarts(cluster), "it fails")
     theirs = start(shape(group("x", 1), run=2))
 
-    wait_until(lambda: restarts(cluster) > 4, "it fails again and again")
+    until(lambda: restarts(cluster) > 4, "it fails again and again")
     (hosts[0].home / "model").touch()
 
     assert places(cluster, lab)["late-0"] == ("h0", 0)
@@ -223,7 +223,7 @@ def test_a_node_in_its_backoff_keeps_its_gpu_while_its_reconciler_is_away(lab, s
     before = places(ours, lab)
     kill_all(ours, host)
     ours.close(drain=False)
-    wait_until(lambda: not host.processes(), "its agent has left")
+    until(lambda: not host.processes(), "its agent has left")
 
     waiting = await_wait(start(shape(group("x", 1, gpu=1), run=2)), "1 free GPU (")
 

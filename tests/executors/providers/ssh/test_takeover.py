@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
+from tests.kits.waiting import until
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path
     before = [host.processes("sleep") for host in hosts]
 
     cluster = resume(workers(1), copy=app, ssh_config=(config := refusing(lab)))
-    wait_until(lambda: cluster.status().nodes[0].unreachable, "it shows")
+    until(lambda: cluster.status().nodes[0].unreachable, "it shows")
     assert cluster.status(details=False).nodes[0].host == "h0"
     config.write_text(lab.config.read_text())
 
@@ -60,7 +60,7 @@ def test_the_longer_times_of_the_earlier_process_count(lab, resume):
 
     cluster = resume(shape, ["h1"], ssh_config=refusing(lab), unattended=0, lost_after=1)
 
-    wait_until(lambda: cluster.status().nodes[0].unreachable, "it shows")
+    until(lambda: cluster.status().nodes[0].unreachable, "it shows")
     status = cluster.status()
     assert (status.nodes[0].until - status.at).total_seconds() > 600 + 1200
 

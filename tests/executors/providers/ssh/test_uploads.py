@@ -9,11 +9,11 @@ from cluster_reconciler import Cluster, SshProvider
 from cluster_reconciler.executors import code, fingerprints
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.file_trees import write
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.lives_kit import Job
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.trees import described, random_tree
+from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -71,7 +71,7 @@ def test_tasks_share_what_has_arrived_and_cannot_spoil_it(user, lab):
     user("up")
 
     assert len(NOISE) < line.sent < len(NOISE) + 3 * MB
-    wait_until(lambda: not caches(host), "the cache has gone with the run")
+    until(lambda: not caches(host), "the cache has gone with the run")
 
 
 def test_after_an_edit_only_that_file_is_sent(user, lab):
@@ -86,7 +86,7 @@ def test_after_an_edit_only_that_file_is_sent(user, lab):
     user("apply --yes")
 
     seen = host.places()[0] / "work/seen"
-    wait_until(lambda: seen.read_text() == "second\n", "it runs the edit")
+    until(lambda: seen.read_text() == "second\n", "it runs the edit")
     assert line.sent - before < MB / 10
     assert host.logins() == logins
     assert (seen.parent / "weights").read_bytes() == NOISE
@@ -99,8 +99,8 @@ def test_a_slow_upload_outlasts_join_timeout_shows_its_progress_and_goes_on_afte
     write_project(user.folder, lab, {"job": task}, "[retry]\njoin_timeout = '8s'")
 
     with Cluster.from_file("cluster.toml") as cluster:
-        wait_until(lambda: " of 12 MB, " in str(cluster.status().nodes), "its progress shows")
-        wait_until(lambda: line.sent > 5 * MB, "a part has arrived")
+        until(lambda: " of 12 MB, " in str(cluster.status().nodes), "its progress shows")
+        until(lambda: line.sent > 5 * MB, "a part has arrived")
         assert not (host.home / "size").exists()
         assert cluster.status().nodes[0].until is None
         host.hang_up()

@@ -5,8 +5,8 @@ import os
 import pytest
 
 from tests.kits.control.fixtures import user  # noqa: F401
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.outage_kit import write_project
+from tests.kits.waiting import until
 from tests.kits.workdir_kit import STEPS, assert_ran_in_place, files_in, write_steps
 
 # ruff: noqa: F811  # `user` is a fixture
@@ -45,7 +45,7 @@ def test_exec_cp_and_checkpoints_reach_the_folder_on_the_host(user, lab, folder)
     write_project(folder, lab, {"w": {**keys, "restart": "never", "command": line}})
     (folder / "large").write_bytes(os.urandom(5_000_000))
     user("up -d")
-    wait_until(lambda: [*folder.glob("outputs/checkpoints/w-0/[!.]*/ckpt/new")], "a copy", 60)
+    until(lambda: [*folder.glob("outputs/checkpoints/w-0/[!.]*/ckpt/new")], "a copy")
 
     user("exec w-0 -- pwd")
     assert user.out == f"{there.parent}\n"

@@ -53,7 +53,7 @@ def test_another_account_neither_ends_nor_repeats_a_job_until_its_note_is_delete
     note = tmp_path / "state/cluster-reconciler/vast/7000"
 
     project.up()
-    project.until(lambda: "account 1" in project.said(), "the takeover names the account", 20)
+    project.until(lambda: "account 1" in project.said(), "the takeover names the account")
     project.kill()
     code, said = project.run("down", "--timeout", "3s")
 

@@ -29,7 +29,7 @@ from tests.kits.clouds.vast_api_kit import (
     running,
     vast,
 )
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 __all__ = ["fake", "own_user", "vast"]
 
@@ -288,9 +288,9 @@ def test_the_log_of_the_first_machine_without_sshd_is_shown(
     shape = ClusterShape(groups=(Group("w", provider="vast", command="true", shape=ANY),))
 
     with Cluster.start(shape, providers=[VastProvider(**fake.settings())]) as cluster:
-        wait_until(lambda: line in str(cluster.status().nodes), "the cause shows", 20)
+        until(lambda: line in str(cluster.status().nodes), "the cause shows")
         if is_fatal:
-            wait_until(lambda: not fake.existing(), "the machine is given back", 20)
+            until(lambda: not fake.existing(), "the machine is given back")
 
         assert (len(fake.rentals), len(fake.existing())) == (1, not is_fatal)
         assert ("sshd does not start" in str(cluster.status().nodes)) == is_fatal

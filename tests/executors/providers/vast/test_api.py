@@ -29,7 +29,7 @@ from tests.kits.clouds.vast_api_kit import (
     running,
     vast,
 )
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 __all__ = ["fake", "own_user", "vast"]
 
@@ -213,7 +213,7 @@ def test_a_stopped_machine_is_started_once_there_is_credit(fake, vast):
     fake.credit = 5
     vast.resume(str(rental.id))
 
-    wait_until(lambda: vast.list({})[0].address, "it has an address")
+    until(lambda: vast.list({})[0].address, "it has an address")
 
 
 def test_an_unusable_ssh_key_rents_nothing_but_prevents_no_destroy(fake, vast, tmp_path):
@@ -289,7 +289,7 @@ def test_our_key_is_attached_once_and_only_to_our_machines(fake, vast):
     vast.let_in(str(ours.id))
     fake.loses = {"attach": 1}
     vast.list({})
-    wait_until(lambda: ours.keys, "it has the key")
+    until(lambda: ours.keys, "it has the key")
     fake.loses = {}
     vast.list({})
     vast.list({})

@@ -8,7 +8,7 @@ import pytest
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_container import IMAGES, MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -217,18 +217,18 @@ def test_after_an_expired_login_down_keeps_the_run_and_the_timer_keeps_trying(pr
     [rental] = fake.running()
     fake.expired = [KEY, rental.key]
     project.kill()
-    wait_until(lambda: fake.calls("destroy"), "its timer is refused", 30)
+    until(lambda: fake.calls("destroy"), "its timer is refused")
 
     def names_the_cause():
         code, said = project.run("down", "--timeout", "3s")
         assert code != 0, said
         return "for a key that lasts" in said
 
-    wait_until(names_the_cause, "`down` has been refused, and says what to do", 60)
+    until(names_the_cause, "`down` has been refused, and says what to do")
 
     assert not rental.ended
     fake.expired = [KEY]
-    wait_until(lambda: rental.ended, "its timer has tried again", 30)
+    until(lambda: rental.ended, "its timer has tried again")
     fake.expired = []
     assert project.run("down")[0] == 0
 
@@ -291,7 +291,7 @@ def test_machines_destroy_themselves_when_the_reconciler_never_returns(project):
 
     project.kill()
 
-    wait_until(lambda: not project.fake.existing(), "no machine is left", 30)
+    until(lambda: not project.fake.existing(), "no machine is left")
     assert {rental.destroyed_by for rental in project.fake.rentals.values()} == {"itself"}
 
 

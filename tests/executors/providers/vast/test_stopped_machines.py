@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def start_job(project, keys):
 def end_job(rental, code):
     rental.box.run(f"echo {code} >/run/code")
     search = "find /root /var/lib /tmp -name life.json | xargs grep -l 'code.: *[0-9]'"
-    wait_until(lambda: rental.box.run(search, check=False), "its end is recorded")
+    until(lambda: rental.box.run(search, check=False), "its end is recorded")
 
 
 def exit_code(project):

@@ -17,8 +17,9 @@ from cluster_reconciler.executors.providers.docker.supervisor import upload
 from cluster_reconciler.executors.providers.docker.supervisor.upload import Uploader
 from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetched
 from tests.kits.docker.docker_kit import IDLE, Lives, Node, seconds, shape
-from tests.kits.docker.engines import root_files, until
+from tests.kits.docker.engines import root_files
 from tests.kits.trees import as_rsync_brings, described, random_tree
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@
 
 from cluster_reconciler.executors.node.keeper.recent_output import RENUMBERED
 from tests.kits.docker.docker_kit import Node
-from tests.kits.docker.engines import until
+from tests.kits.waiting import until
 
 
 def test_a_rotated_log_is_noted_while_reading_and_at_a_takeover(make):

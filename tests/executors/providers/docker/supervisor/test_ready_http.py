@@ -6,7 +6,8 @@ import pytest
 
 from cluster_reconciler import ReadyCheck
 from tests.kits.docker.docker_kit import Node, seconds
-from tests.kits.docker.engines import root_files, until
+from tests.kits.docker.engines import root_files
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 

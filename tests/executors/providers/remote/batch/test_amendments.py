@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler import JobsFailed
 from cluster_reconciler.messages import WaitKind
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -25,7 +25,7 @@ def await_waits(cluster, kind, count=1):
     def are_so():
         return sum(node.wait_kind is kind for node in cluster.status().nodes) == count
 
-    wait_until(are_so, kind)
+    until(are_so, kind)
 
 
 def amend(cluster, **keys):
@@ -44,7 +44,7 @@ def test_a_restart_replaces_a_machine_that_was_given_up_and_keeps_one_that_is_qu
     pods.batch.is_holding, count = True, keys.get("count", 1)
     with pods.running("touch state", **keys) as cluster:
         await_waits(cluster, WaitKind.QUEUE, count)
-        wait_until(lambda: len(pods.batch.machines) == count, "all are ordered")
+        until(lambda: len(pods.batch.machines) == count, "all are ordered")
         cluster.restart("job-0")
         pods.batch.change(pods.batch.of("job-0"), alive=False, never_starts=True, cause="too late")
         await_waits(cluster, WaitKind.NEVER_STARTS)

@@ -17,8 +17,9 @@ from cluster_reconciler.executors.providers.remote.transport.programs import (
     Programs,
 )
 from cluster_reconciler.messages import Disposition
-from tests.kits.process.process_kit import command_line, wait_until
+from tests.kits.process.process_kit import command_line
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.waiting import until
 
 _LOGIN_SCRIPT = "printf Welcome; echo quota >&2; export BAD_ONE=1 GOOD=2"
 
@@ -79,7 +80,7 @@ def test_a_program_that_takes_too_long_may_have_run_and_is_killed(programs):
         programs.run(["sleep", seconds], seconds=0.05)
 
     assert raised.value.error.disposition is Disposition.AMBIGUOUS
-    wait_until(lambda: f"sleep {seconds}" not in map(command_line, os.listdir("/proc")), "its end")
+    until(lambda: f"sleep {seconds}" not in map(command_line, os.listdir("/proc")), "its end")
 
 
 def test_ctrl_c_does_not_reach_a_program():
@@ -106,14 +107,14 @@ def test_calls_share_a_login_and_a_break_leaves_the_result_open(lab, remote, tmp
         assert other.run(["echo", "hi"]).stdout == "hi\n"
         assert host.logins() == logins
         running = threads.submit(remote.run, ["sh", "-c", f"touch {tmp_path}/runs; sleep 1000"])
-        wait_until((tmp_path / "runs").exists, "it runs")
+        until((tmp_path / "runs").exists, "it runs")
 
         host.hang_up()
 
         with pytest.raises(NoAnswer, match="the connection to login host h0 was closed"):
             running.result()
-    wait_until(lambda: not host.processes(), "the relay and its program end")
-    wait_until(lambda: works(remote), "a new login")
+    until(lambda: not host.processes(), "the relay and its program end")
+    until(lambda: works(remote), "a new login")
     assert host.logins() == logins + 1
 
 
@@ -155,4 +156,4 @@ def test_nothing_stays_on_the_login_host_after_a_close(lab):
     with closing(Programs(SshAddress(host.name), ssh_config=str(lab.config))) as programs:
         programs.run(["true"])
 
-    wait_until(lambda: not host.processes(), "the relay ends")
+    until(lambda: not host.processes(), "the relay ends")

@@ -15,7 +15,7 @@ from cluster_reconciler.executors.providers.remote.machines import shared_disk
 from cluster_reconciler.executors.providers.remote.machines.wall_times import Allocation, spread
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.expiry_kit import Site
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -74,7 +74,7 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
         site.await_starts(1)
-        wait_until(lambda: "time_left" in cluster.status().nodes[0].details, "it is shown")
+        until(lambda: "time_left" in cluster.status().nodes[0].details, "it is shown")
 
         site.batch.change("m0", time_left=0.0)
         cluster.wait_finished(30)
@@ -140,9 +140,9 @@ def test_a_limit_that_is_extended_or_lifted_reaches_the_machine(site):
         assert stop_in(place) < HOUR
 
         site.batch.change("m0", time_left=2 * HOUR)
-        wait_until(lambda: stop_in(place) > HOUR, "the stop is later")
+        until(lambda: stop_in(place) > HOUR, "the stop is later")
         site.batch.change("m0", time_left=None)
-        wait_until(lambda: stop_in(place) is None, "no stop is planned")
+        until(lambda: stop_in(place) is None, "no stop is planned")
 
 
 @pytest.mark.proof
@@ -178,7 +178,7 @@ def succeed_unwatched(site):
         site.await_starts(1)
         cluster.close(drain=False)
     (site.folder / "go").touch()
-    wait_until(site.has_ended, "it ends")
+    until(site.has_ended, "it ends")
     site.batch.kill("m0", "no reconciler was there")
     return command
 
@@ -205,7 +205,7 @@ def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
         site.await_starts(1)
         cluster.close(drain=False)
     plan_stop(str(next(site.places.iterdir())), 0)
-    wait_until(site.has_ended, "its keeper has stopped it")
+    until(site.has_ended, "its keeper has stopped it")
     site.batch.kill("m0", "it has reached its wall time")
 
     with site.running(TRAINS) as cluster:
@@ -222,8 +222,8 @@ def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
         site.await_starts(1)
         cluster.close(drain=False)
     (site.folder / "go").touch()
-    wait_until(lambda: "two" in next(site.places.glob("*/stdout.log")).read_text(), "it prints")
-    wait_until(lambda: [*site.places.glob("*/*/state")], "it saves")
+    until(lambda: "two" in next(site.places.glob("*/stdout.log")).read_text(), "it prints")
+    until(lambda: [*site.places.glob("*/*/state")], "it saves")
     site.batch.kill("m0", "its node has failed")
 
     with site.running(command, retries=1) as cluster:
@@ -244,7 +244,7 @@ def test_gc_removes_only_the_folder_of_an_ended_machine_keeps_outputs_and_signal
             in_use = early.list_leases(1)
             os.utime(place / "beat", (0, 0))
             runs, [lease] = late.list_runs(), late.list_leases(1)
-            wait_until(lambda: late.destroy_lease(lease.identity, lease.lease.handle), "it is gone")
+            until(lambda: late.destroy_lease(lease.identity, lease.lease.handle), "it is gone")
             [named], of_another_run = late.kept_of(1), late.kept_of(2)
         finally:
             early.close()
@@ -273,7 +273,7 @@ def test_a_machine_whose_state_dir_cannot_be_made_is_given_back(site):
     with site.running(WAITS) as cluster:
         blocked = next(one for one in cluster.events(past=True) if one.kind is EventKind.BLOCKED)
 
-        wait_until(lambda: not site.batch.machines["m0"].alive, "it is cancelled")
+        until(lambda: not site.batch.machines["m0"].alive, "it is cancelled")
     assert "(state_dir) cannot be used" in blocked.text
 
 
@@ -303,7 +303,7 @@ def test_a_suspended_job_does_not_hold_up_the_end_of_the_run(site, monkeypatch):
         site.await_starts(1)
 
         site.batch.suspend("m0")
-        wait_until(lambda: "suspended" in str(cluster.status().nodes[0].waits_for), "it shows")
+        until(lambda: "suspended" in str(cluster.status().nodes[0].waits_for), "it shows")
 
     assert told(cluster, "job-0 is not waited for: it is suspended")
     assert (site.output(), site.batch.machines["m0"].alive) == ("1\n", False)

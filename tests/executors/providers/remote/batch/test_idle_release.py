@@ -7,7 +7,7 @@ from cluster_reconciler.executors.machines import CommandAddress
 from cluster_reconciler.executors.providers.common import first_process as words
 from cluster_reconciler.executors.providers.remote.machines import shared_disk
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -96,7 +96,7 @@ def test_a_job_stays_if_the_login_host_does_not_have_its_folder(jobs, monkeypatc
 
     jobs.go()
 
-    wait_until(jobs.has_ended, "it ends")
+    until(jobs.has_ended, "it ends")
     assert jobs.batch.stays("m0")
 
 
@@ -106,7 +106,7 @@ def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
     jobs.leave(WAITS, marks=2, **keys)
 
     jobs.go(1)
-    wait_until(lambda: [*jobs.places.glob("*/ended.*")], "one has ended")
+    until(lambda: [*jobs.places.glob("*/ended.*")], "one has ended")
     assert all(map(jobs.batch.stays, ("m0", "m1")))
     jobs.go(0)
 
@@ -120,7 +120,7 @@ def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
 def test_a_job_that_has_ended_unused_uses_up_no_try(jobs):
     jobs.batch.is_holding = True
     with jobs.running("touch state") as cluster:
-        wait_until(lambda: any("its turn" in str(one) for one in cluster.status().nodes), "queued")
+        until(lambda: any("its turn" in str(one) for one in cluster.status().nodes), "queued")
         cluster.close(drain=False)
     jobs.batch.kill("m0", words.cause_of_exit(words.UNATTENDED))
     jobs.batch.is_holding = False
@@ -148,7 +148,7 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
     command = f"test -f state && exit 0; echo 7 > state; {WAITS}"
     pods.leave(command, fetch_timeout=HOUR)
 
-    wait_until(pods.has_ended, "its keeper has stopped it")
+    until(pods.has_ended, "its keeper has stopped it")
 
     assert pods.batch.stays("m0")
     with pods.running(command, fetch_timeout=HOUR) as cluster:

@@ -22,8 +22,8 @@ from cluster_reconciler.messages import Lifecycle
 from cluster_reconciler.messages.codes import AT_SCHEDULER, WaitKind
 from tests.kits.clouds.machines_kit import Told, attempt, failures, providing, spec
 from tests.kits.clouds.queue_kit import HASTY, Scheduler, running, waits
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import failure, first, restarts, workers
+from tests.kits.waiting import until
 
 IN_QUEUE = {"the scheduler: Resources"}
 HASTY_LOGIN = replace(HASTY, endpoint_timeout=timedelta(minutes=1))
@@ -46,7 +46,7 @@ def hasty(monkeypatch):
 
 def await_listings(scheduler, count):
     enough = scheduler.calls["list"] + count
-    wait_until(lambda: scheduler.calls["list"] >= enough, f"{count} more listings")
+    until(lambda: scheduler.calls["list"] >= enough, f"{count} more listings")
 
 
 def events(cluster, kind):
@@ -66,7 +66,7 @@ def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(tmp_pat
     scheduler, store = Scheduler(tmp_path, is_full=True), tmp_path / "store.json"
     provider = MachinesProvider(scheduler, unattended=60)
     earlier = Cluster.start(workers(3), providers=[provider], retry=HASTY, store=store)
-    wait_until(lambda: waits(earlier) == IN_QUEUE, "they are queued")
+    until(lambda: waits(earlier) == IN_QUEUE, "they are queued")
     await_listings(scheduler, 12)
     earlier.close(drain=False)
     assert (
@@ -75,10 +75,10 @@ def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(tmp_pat
 
     scheduler.is_away = True
     with running(scheduler, workers(3), retry=HASTY, store=store) as cluster:
-        wait_until(lambda: waits(cluster) == {source.AWAY.what}, "it shows")
+        until(lambda: waits(cluster) == {source.AWAY.what}, "it shows")
         await_listings(scheduler, 12)
         scheduler.is_away = False
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "the server is back")
+        until(lambda: waits(cluster) == IN_QUEUE, "the server is back")
 
         assert (failures(cluster), scheduler.calls["create"]) == ([], 3)
     assert scheduler.held() == []
@@ -88,11 +88,11 @@ def test_queued_nodes_keep_their_places_through_an_outage_and_a_takeover(tmp_pat
 def test_the_default_limit_of_up_does_not_run_in_a_queue(tmp_path, hasty):
     scheduler, limit = Scheduler(tmp_path, is_full=True), timedelta(seconds=0.2)
     with running(scheduler, workers(1)) as cluster:
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
+        until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
         default, given = TimeLimit(limit, is_default=True), TimeLimit(limit)
         default.begin(for_jobs=False)
         given.begin(for_jobs=False)
-        wait_until(lambda: given.has_just_passed(cluster), "the time has passed")
+        until(lambda: given.has_just_passed(cluster), "the time has passed")
         assert not default.has_just_passed(cluster)
 
 
@@ -100,11 +100,11 @@ def test_a_machine_that_never_starts_ends_up_and_is_not_ordered_again(tmp_path, 
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
     scheduler, stuck = Scheduler(tmp_path, is_full=True), provisioning_errors.ProvisioningErrors()
     with running(scheduler, workers(3)) as cluster:
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "they are queued")
+        until(lambda: waits(cluster) == IN_QUEUE, "they are queued")
 
         for job in scheduler.jobs:
             scheduler.change(job, never_starts=True, waiting="PartitionTimeLimit; lower `time`")
-        wait_until(lambda: wait_kinds(cluster) == {WaitKind.NEVER_STARTS}, "it shows")
+        until(lambda: wait_kinds(cluster) == {WaitKind.NEVER_STARTS}, "it shows")
         stuck.hear(
             next(e for e in cluster.events(past=True) if e.kind is EventKind.BLOCKED), cluster
         )
@@ -114,7 +114,7 @@ def test_a_machine_that_never_starts_ends_up_and_is_not_ordered_again(tmp_path, 
         assert len(failures(cluster)) == 1
         for job in scheduler.jobs:
             scheduler.change(job, never_starts=False, waiting="Resources")
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "it is in the queue again")
+        until(lambda: waits(cluster) == IN_QUEUE, "it is in the queue again")
         assert (scheduler.calls["create"], scheduler.calls["destroy"]) == (3, 0)
 
 
@@ -122,11 +122,11 @@ def test_an_edit_cancels_a_queued_node_without_waiting_for_its_next_look_up(tmp_
     monkeypatch.setattr(queue_poller.QueuePoller, "news_in", lambda *_: 3600)
     scheduler = Scheduler(tmp_path, is_full=True)
     with running(scheduler, workers(2)) as cluster:
-        wait_until(lambda: wait_kinds(cluster) <= AT_SCHEDULER, "they are looked up")
+        until(lambda: wait_kinds(cluster) <= AT_SCHEDULER, "they are looked up")
 
         cluster.update_desired(workers(1))
 
-        wait_until(lambda: len(scheduler.held()) == 1, "one is cancelled")
+        until(lambda: len(scheduler.held()) == 1, "one is cancelled")
 
 
 def test_a_refused_group_tries_with_one_node_and_holds_up_no_other(tmp_path, monkeypatch):
@@ -156,11 +156,11 @@ def test_nodes_beyond_a_submit_limit_get_machines_when_there_is_room(tmp_path, h
     scheduler.refuses = lambda _name: "the submit limit is reached" * (len(scheduler.held()) >= 2)
     with running(scheduler, workers(6)) as cluster:
         both = {*IN_QUEUE, "the scheduler: the submit limit is reached"}
-        wait_until(lambda: waits(cluster) == both, "two are queued")
+        until(lambda: waits(cluster) == both, "two are queued")
 
         scheduler.refuses = lambda _name: ""
 
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "all are queued")
+        until(lambda: waits(cluster) == IN_QUEUE, "all are queued")
         assert (failures(cluster), len(scheduler.jobs)) == ([], 6)
 
 
@@ -188,7 +188,7 @@ def test_a_long_poll_interval_is_kept_and_holds_up_no_down(tmp_path):
     scheduler = Scheduler(tmp_path, poll_interval=120)
     with running(scheduler, workers(3), lease_check=0.02) as cluster:
         shown = {"the scheduler: its next listing (poll_interval)"}
-        wait_until(lambda: waits(cluster) == shown, "they wait")
+        until(lambda: waits(cluster) == shown, "they wait")
 
     assert (scheduler.held(), scheduler.calls["list"]) == ([], 1)
     assert (cluster.possibly_left(), events(cluster, EventKind.WARNING)) == ((), [])
@@ -238,7 +238,7 @@ def test_the_listings_for_200_queued_nodes_are_no_more_than_for_2(tmp_path):
     def listings(count):
         scheduler, began = Scheduler(tmp_path, is_full=True), monotonic()
         with running(scheduler, workers(count), debug_invariants=False):
-            wait_until(lambda: monotonic() > began + 30, "half a minute has passed", 40)
+            until(lambda: monotonic() > began + 30, "half a minute has passed")
         assert scheduler.held() == []
         return scheduler.calls["list"]
 
@@ -260,7 +260,7 @@ class TestLaws(ProviderLaws):
 def test_the_only_queued_machine_is_cancelled_and_the_cause_is_named(tmp_path, hasty, is_listed):
     scheduler = Scheduler(tmp_path, is_full=True)
     with running(scheduler, workers(1)) as cluster:
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
+        until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
 
         if is_listed:
             scheduler.end("j0", "it was cancelled by alice")
@@ -279,7 +279,7 @@ def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
     scheduler, pids = Scheduler(tmp_path), tmp_path / "pids"
     command = f"trap 'exit 0' TERM; echo $PPID $$ > {pids}; sleep 1000 & wait"
     with running(scheduler, workers(1, command, lifecycle=Lifecycle(restart="never"))) as cluster:
-        wait_until(lambda: pids.exists() and pids.read_text(), "it runs")
+        until(lambda: pids.exists() and pids.read_text(), "it runs")
         keeper, shell = map(int, pids.read_text().split())
 
         if hears_first == "command":
@@ -288,7 +288,7 @@ def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
                 os.kill(shell, signal.SIGTERM)
         else:  # As a kubelet does, which tells the server afterwards.
             os.kill(keeper, signal.SIGTERM)
-            wait_until(lambda: "the cause" in str(waits(cluster)), "the end is heard")
+            until(lambda: "the cause" in str(waits(cluster)), "the end is heard")
             scheduler.change("j0", alive=False, cause="it was preempted")
 
         with pytest.raises(JobsFailed, match="its machine j0 has stopped: it was preempted"):
@@ -320,9 +320,9 @@ def test_the_loss_of_a_machine_that_waits_for_its_gang_is_noticed(tmp_path, hast
     scheduler = Scheduler(tmp_path, is_full=True)
     gang = Lifecycle(restart="on-failure", together=True)
     with running(scheduler, workers(2, lifecycle=gang)) as cluster:
-        wait_until(lambda: waits(cluster) == IN_QUEUE, "they are queued")
+        until(lambda: waits(cluster) == IN_QUEUE, "they are queued")
         scheduler.start("j0")
-        wait_until(lambda: any(one.host for one in cluster.status().nodes), "one has a login")
+        until(lambda: any(one.host for one in cluster.status().nodes), "one has a login")
 
         scheduler.end("j0", "it was cancelled by alice")
 
@@ -341,18 +341,16 @@ def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty)
         scheduler.is_away = True
         for job in scheduler.jobs:
             scheduler.cut(job)
-        wait_until(lambda: all(one.unreachable for one in cluster.status().nodes), "they are cut")
+        until(lambda: all(one.unreachable for one in cluster.status().nodes), "they are cut")
         first(cluster, EventKind.WARNING, "the server is away")
         await_listings(scheduler, 5)
         assert len(cluster.status().warnings) == 1
         for job in scheduler.jobs:
             scheduler.start(job)
-        wait_until(
-            lambda: not any(one.unreachable for one in cluster.status().nodes), "they answer"
-        )
+        until(lambda: not any(one.unreachable for one in cluster.status().nodes), "they answer")
         scheduler.is_away = False
 
-        wait_until(lambda: not cluster.status().warnings, "the warning ends")
+        until(lambda: not cluster.status().warnings, "the warning ends")
         assert (restarts(cluster), len(scheduler.jobs)) == (0, 2)
 
 
@@ -364,13 +362,13 @@ def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypa
         cluster.wait_converged(30)
         scheduler.change("j0", waiting="it is suspended", is_queued=True)
         scheduler.cut("j0")
-        wait_until(lambda: waits(cluster) == {"the scheduler: it is suspended"}, "it shows")
+        until(lambda: waits(cluster) == {"the scheduler: it is suspended"}, "it shows")
 
         ahead[0] = 3600.0
         await_listings(scheduler, 5)
         scheduler.start("j0")
 
-        wait_until(lambda: waits(cluster) == {None}, "it answers")
+        until(lambda: waits(cluster) == {None}, "it answers")
         assert (failures(cluster), restarts(cluster)) == ([], 0)
 
 
@@ -387,7 +385,7 @@ def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
             return raised.value.error
 
         scheduler.cut("j0")
-        wait_until(lambda: cluster.status().nodes[0].unreachable, "it is cut")
+        until(lambda: cluster.status().nodes[0].unreachable, "it is cut")
         assert not fault().is_away
         scheduler.is_away = True
         assert "get 1h (`unattended`)" in first(cluster, EventKind.WARNING, "the server is away")
@@ -396,7 +394,7 @@ def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
         scheduler.start("j0")
         scheduler.is_away = False
         # This scheduler ends no process, so only a drain over the link stops the node.
-        wait_until(lambda: not cluster.status().nodes[0].unreachable, "it answers again")
+        until(lambda: not cluster.status().nodes[0].unreachable, "it answers again")
 
 
 @pytest.mark.parametrize("outage", ["server", "suspension"])
@@ -408,10 +406,10 @@ def test_a_link_is_tried_at_once_when_its_outage_is_over(tmp_path, hasty, monkey
         scheduler.is_away = outage == "server"
         scheduler.change("j0", is_queued=outage == "suspension")
         scheduler.cut("j0")
-        wait_until(lambda: cluster.status().nodes[0].unreachable, "it is cut")
+        until(lambda: cluster.status().nodes[0].unreachable, "it is cut")
         await_listings(scheduler, 2)
 
         scheduler.start("j0")
         scheduler.is_away = False
 
-        wait_until(lambda: waits(cluster) == {None}, "it answers")
+        until(lambda: waits(cluster) == {None}, "it answers")

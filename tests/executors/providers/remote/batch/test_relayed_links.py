@@ -12,10 +12,11 @@ from cluster_reconciler.executors.node.keeper.presence import MACHINE_ENDS
 from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.messages import Lifecycle
-from tests.kits.process.process_kit import SLEEP, command_line, wait_until
+from tests.kits.process.process_kit import SLEEP, command_line
 from tests.kits.schedulers.held_kit import Held, first_process
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.ssh_kit import first, restarts, states
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -40,11 +41,11 @@ def test_a_server_that_is_away_restarts_nothing_in_the_foreground(held):
 
     held.go_away()
     said = "pod m0: connection: it cannot be made (error: the server is away); it is tried again"
-    wait_until(lambda: way.trouble() == said, "a try fails")
+    until(lambda: way.trouble() == said, "a try fails")
     held.come_back()
 
     first(cluster, EventKind.PROGRESS, "pod m0 answers again")
-    wait_until(lambda: states(cluster) == ["running"], "it is followed again")
+    until(lambda: states(cluster) == ["running"], "it is followed again")
     assert restarts(cluster) == 0
     assert len(commands_of(held.folder)) == 1
 
@@ -64,7 +65,7 @@ def test_the_end_of_the_machine_lets_the_command_stop_and_is_not_its_result(held
     held.processes["m0"].terminate()
 
     assert MACHINE_ENDS in first(cluster, EventKind.FAILED)
-    wait_until((tmp_path / "saved").exists, "the command has had its time")
+    until((tmp_path / "saved").exists, "the command has had its time")
 
 
 def test_a_close_ends_the_machine(held):
@@ -105,7 +106,7 @@ def test_it_waits_longer_if_outputs_would_end_with_it(held):
 
     die_with_a_node(held.folder, f'Lifecycle("never", outputs=("a",), outputs_to="{name}")')
 
-    wait_until(lambda: marked([name], "HELD")[name] == [machine.pid], "the keeper has ended")
+    until(lambda: marked([name], "HELD")[name] == [machine.pid], "the keeper has ended")
     with pytest.raises(subprocess.TimeoutExpired):
         machine.wait(0.2)
 
@@ -117,7 +118,7 @@ def test_links_and_downloads_need_two_logins_for_any_number_of_nodes(held, tmp_p
 
     held.start("seq 600000 > model", count=3, lifecycle=job, ssh_config=lab.config)
 
-    wait_until(lambda: len([*tmp_path.glob("results/w-*/model")]) == 3, "all are fetched", 60)
+    until(lambda: len([*tmp_path.glob("results/w-*/model")]) == 3, "all are fetched")
     expected = "".join(f"{number}\n" for number in range(1, 600_001))
     assert all(one.read_text() == expected for one in tmp_path.glob("results/w-*/model"))
     assert host.logins() == 2

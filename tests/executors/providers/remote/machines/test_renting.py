@@ -27,8 +27,8 @@ from tests.kits.clouds.machines_kit import (
     running,
     spec,
 )
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import workers
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -60,15 +60,13 @@ def test_paid_machines_end_a_first_start_once_all_of_them_never_start(monkeypatc
 
     def refusal_after(machine, stuck):
         cloud.change(machine, never_starts=True, waiting="no such image")
-        wait_until(
-            lambda: str(cluster.status().nodes).count("a change, since") == stuck, "it shows"
-        )
+        until(lambda: str(cluster.status().nodes).count("a change, since") == stuck, "it shows")
         errors.hear(next(e for e in cluster.events(past=True) if e.kind == "blocked"), cluster)
         errors.look(cluster, print)
         return errors.refusal
 
     with running(cloud, workers(2)) as cluster:
-        wait_until(lambda: len(cloud.machines) == 2, "both are rented")
+        until(lambda: len(cloud.machines) == 2, "both are rented")
 
         assert refusal_after("m0", 1) is None
         assert "its machine cannot start: no such image" in str(refusal_after("m1", 2))
@@ -79,7 +77,7 @@ def test_no_create_begins_after_down():
     cloud.boots = True
 
     with running(cloud, workers(40)) as cluster:
-        wait_until(lambda: str(cluster.status().nodes).count("its turn") == 39, "39 wait")
+        until(lambda: str(cluster.status().nodes).count("its turn") == 39, "39 wait")
         cluster.drain(20)
 
     assert (cloud.orders, cloud.machines) == (["o0"], {})
@@ -95,7 +93,7 @@ def test_a_paced_drain_goes_on_while_machines_go(monkeypatch):
     cloud.boots = True
 
     with running(cloud, workers(12, stop_time=timedelta(seconds=0.1))) as cluster:
-        wait_until(lambda: len(cloud.machines) == 12, "all are rented")
+        until(lambda: len(cloud.machines) == 12, "all are rented")
         assert cluster.drain_timeout() < timedelta(seconds=2)
         cluster.drain()
 
@@ -178,7 +176,7 @@ def test_a_refused_order_is_no_failure(refusal):
 
     cloud.rent = refusing
     with running(proxy_of(cloud, "ssh", []), workers(1)) as cluster:
-        wait_until(lambda: cloud.machines, "it is rented")
+        until(lambda: cloud.machines, "it is rented")
         assert failures(cluster) == []
 
     assert cloud.orders == ["o1" if isinstance(refusal, OfferGone) else "o0"]
@@ -217,7 +215,7 @@ def test_a_second_machine_of_an_attempt_is_destroyed(is_ending):
         if is_ending:
             assert provider.destroy_lease(attempt(0), lease.handle)
 
-        wait_until(lambda: [*cloud.machines] == ["m0"] * (not is_ending), "the second one goes")
+        until(lambda: [*cloud.machines] == ["m0"] * (not is_ending), "the second one goes")
 
 
 @pytest.mark.parametrize(
@@ -274,7 +272,7 @@ def test_the_rate_follows_the_listing_and_is_full_once_the_machine_answers():
         lease = rent(provider, 0)
         cloud.change("m0", price=0.12, price_now=0.01)
         provider.list_leases(1)
-        wait_until(lambda: provider.lookup_endpoint(attempt(0), lease).endpoint, "it answers")
+        until(lambda: provider.lookup_endpoint(attempt(0), lease).endpoint, "it answers")
         provider.list_leases(1)
 
     assert told.rates == [0.01, 0.12]
@@ -298,7 +296,7 @@ def test_a_spending_with_only_the_released_methods_keeps_a_dearer_machine(base):
         lease = rent(provider, 0)
         cloud.change("m0", price=0.12)
 
-        wait_until(lambda: provider.lookup_endpoint(attempt(0), lease).endpoint, "it answers")
+        until(lambda: provider.lookup_endpoint(attempt(0), lease).endpoint, "it answers")
 
     assert rates == [0.12]
 

@@ -13,7 +13,7 @@ from cluster_reconciler.executors.providers.remote.machines.timer_script import 
     timer_script,
 )
 from tests.kits.clouds.rack import Rack
-from tests.kits.process.process_kit import wait_until
+from tests.kits.waiting import until
 
 TIMERS = f"grep -ls '({NAME}) [^Z] 1 ' /proc/[0-9]*/stat | cut -d/ -f3"
 """Prints the pids of a box's timers."""
@@ -30,7 +30,7 @@ def line(*numbers):
 
 def left(box):
     """The seconds until its timer ends it."""
-    wait_until(lambda: box.run(f"cat {ORDERS}", check=False), "its timer runs")
+    until(lambda: box.run(f"cat {ORDERS}", check=False), "its timer runs")
     now, _, end, *_ = box.run(f"cat /proc/uptime {ORDERS}").split()
     return int(end) - float(now)
 
@@ -114,7 +114,7 @@ def test_a_result_decides_between_stop_and_destroy_and_each_start_gets_a_login(r
     for _ in range(2):
         left(box)
         box.run(f"echo 5 >{OWED}" * is_owed + f"\necho {line(1, 1, 0)} >{ORDERS}")
-        wait_until(lambda: not box.is_on, "it ends")
+        until(lambda: not box.is_on, "it ends")
         box.power_on()
 
         assert left(box) == about(60)
@@ -133,7 +133,7 @@ def test_the_first_boot(rack, date, expected):
 @pytest.mark.slow
 def test_the_script_holds_no_pipe_and_starts_one_timer(rack):
     box = rack.boot(env={"SCRIPT": script()}, script='echo "$SCRIPT" >~/start')
-    wait_until(lambda: box.run("cat ~/start", check=False), "it is written")
+    until(lambda: box.run("cat ~/start", check=False), "it is written")
 
     box.run("sh -e ~/start | cat")
     left(box)
@@ -154,7 +154,7 @@ def test_a_reboot_does_not_renew_the_deadline(rack, date, seconds, expected):
 
     assert left(box) == about(expected)
     # The spare time is given once, so a machine that keeps rebooting ends too.
-    wait_until(lambda: box.run(f"cat {DEADLINE}").split()[2] == "0", "no spare time is left")
+    until(lambda: box.run(f"cat {DEADLINE}").split()[2] == "0", "no spare time is left")
 
 
 @pytest.mark.slow
@@ -174,7 +174,7 @@ def test_garbled_or_removed_orders_change_nothing(rack):
 
     for damage in (f"echo 1 2 3 3:2:9 >{ORDERS}", f"rm {ORDERS}"):
         box.run(damage)
-        wait_until(lambda: len(box.run(f"cat {ORDERS}", check=False)) > 20, "they are restored")
+        until(lambda: len(box.run(f"cat {ORDERS}", check=False)) > 20, "they are restored")
 
     assert left(box) == about(HOUR)
 
@@ -190,6 +190,6 @@ def test_it_ends_a_machine_with_a_full_disk_and_tries_again_under_each_shell(rac
         rack.boot(f"ln -sf {shell} /bin/sh; {start}", {"KEY": "a b"}, disk="1m") for shell in shells
     ]
 
-    wait_until(
+    until(
         lambda: all(len(box.run("cat /run/tries", check=False)) > 1 for box in boxes), "two tries"
     )

@@ -22,8 +22,8 @@ from cluster_reconciler.messages.money import UNTIL_SPENT, Budget
 from tests.kits.clouds import timer_kit
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.timer_kit import Cloud, hand_over
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import first, restarts
+from tests.kits.waiting import until
 
 slow = pytest.mark.slow
 HOUR = 3600
@@ -42,17 +42,17 @@ def uptime():
 
 def deadline(box):
     """As an uptime."""
-    wait_until(lambda: box.run(f"cat {ORDERS}", check=False), "its timer runs")
+    until(lambda: box.run(f"cat {ORDERS}", check=False), "its timer runs")
     return int(box.run(f"cat {ORDERS}").split()[0])
 
 
 def await_left(box, seconds):
-    wait_until(lambda: abs(deadline(box) - uptime() - seconds) < 15, f"{seconds} s are left")
+    until(lambda: abs(deadline(box) - uptime() - seconds) < 15, f"{seconds} s are left")
 
 
 def outlives_its_deadline(box, by=2):
     end = deadline(box) + by
-    wait_until(lambda: uptime() > end or not box.is_on, "its deadline has passed")
+    until(lambda: uptime() > end or not box.is_on, "its deadline has passed")
     return box.is_on
 
 
@@ -168,31 +168,31 @@ def test_a_machine_with_a_full_disk_lasts_until_its_last_reconciler_is_killed(
         finally:
             reconciler.kill()
 
-    wait_until(lambda: cloud.self_destroyed == [box], "it destroys itself")
+    until(lambda: cloud.self_destroyed == [box], "it destroys itself")
 
 
 @slow
 def test_a_machine_that_nobody_logs_in_to_destroys_itself(cloud, start):
     cloud.lets_in = False
     cluster = start(shape(stop_time=0), unattended=0.1, lost_after=0.1)
-    wait_until(lambda: cloud.machines, "it is rented")
+    until(lambda: cloud.machines, "it is rented")
 
     cluster.close(drain=False)
 
-    wait_until(lambda: cloud.self_destroyed == cloud.boxes, "it destroys itself")
+    until(lambda: cloud.self_destroyed == cloud.boxes, "it destroys itself")
 
 
 @slow
 def test_renewals_go_on_in_the_setup_and_after_a_reboot(cloud, start):
     start(shape(setup=UNTIL_TOLD), unattended=HOUR, lost_after=120)
-    wait_until(lambda: cloud.boxes and runs(cloud.boxes[0]), "its setup runs")
+    until(lambda: cloud.boxes and runs(cloud.boxes[0]), "its setup runs")
     (box,) = cloud.boxes
 
     box.reboot()
 
     await_left(box, HOUR)
     later = deadline(box) + 2
-    wait_until(lambda: deadline(box) > later, "it is renewed")
+    until(lambda: deadline(box) > later, "it is renewed")
     assert cloud.boxes == [box]
 
 
@@ -203,7 +203,7 @@ def test_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
     await_left(cloud.boxes[0], 2000)
 
     cluster.update_desired(two := shape(budget=Budget(total=2000.0), count=2))
-    wait_until(lambda: len(cloud.boxes) == 2, "another is rented")
+    until(lambda: len(cloud.boxes) == 2, "another is rented")
     assert max(map(deadline, cloud.boxes)) <= uptime() + 1000
 
     cluster.update_desired(replace(two, budget=Budget(total=10**6)))
@@ -218,14 +218,14 @@ def test_the_reconciler_fetches_and_destroys_before_the_timer_does(cloud, start,
 
     start(shape(f"echo $CLUSTER_RECONCILER_PORT_8000 >port; {UNTIL_TOLD}", budget, **keys))
 
-    wait_until(lambda: cloud.destroyed or cloud.self_destroyed, "the budget is spent")
+    until(lambda: cloud.destroyed or cloud.self_destroyed, "the budget is spent")
     assert (cloud.self_destroyed, (tmp_path / "out/w-0/port").read_text()) == ([], "41022\n")
 
 
 @slow
 def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(cloud, start):
     cluster = start(shape(restart="never", time_limit=HOUR), unattended=2)
-    wait_until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
+    until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
     (box,) = cloud.boxes
 
     cluster.close(drain=False)
@@ -234,7 +234,7 @@ def test_a_background_job_uses_its_time_limit_and_then_waits_for_unattended(clou
     assert runs(box)
     box.run("touch /run/end")
     ended_at = uptime()
-    wait_until(lambda: cloud.self_destroyed == [box], "it destroys itself")
+    until(lambda: cloud.self_destroyed == [box], "it destroys itself")
     assert uptime() - ended_at >= 2
 
 
@@ -244,12 +244,12 @@ def test_a_silent_job_runs_again_only_after_its_machine_is_destroyed(cloud, star
     monkeypatch.setattr(outage_timeout, "KILL_TIME", timedelta(0))
     monkeypatch.setattr(node, "RECONNECT_S", 0.1)
     cluster = start(shape(restart="on-failure", time_limit=HOUR), unattended=1, lost_after=1)
-    wait_until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
+    until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
 
     cloud.boxes[0].plug(False)
 
     assert "w-0" in first(cluster, EventKind.WARNING, "its timer cannot be renewed")
-    wait_until(lambda: len(cloud.boxes) == 2, "it is replaced long before its time limit")
+    until(lambda: len(cloud.boxes) == 2, "it is replaced long before its time limit")
     assert cloud.destroyed == cloud.boxes[:1]
 
 
@@ -265,7 +265,7 @@ def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_pat
     def stops_in():
         return (cluster.status().spend.stops_in or timedelta(0)).total_seconds()
 
-    wait_until(lambda: 7600 < stops_in() < 7700, "the margin has 2000 s more")
+    until(lambda: 7600 < stops_in() < 7700, "the margin has 2000 s more")
 
 
 @pytest.mark.proof
@@ -283,9 +283,9 @@ def test_a_machine_whose_outputs_cannot_be_stored_is_stopped_and_tried_again(
     cluster = start(wanted, finishes_jobs=True)
 
     assert "nothing has arrived from it" in first(cluster, EventKind.WARNING, "stopped machine")
-    wait_until(lambda: not cloud.boxes[0].is_on, "it is stopped")
+    until(lambda: not cloud.boxes[0].is_on, "it is stopped")
     blocker.unlink()
-    wait_until(lambda: cloud.destroyed, "it is started, fetched from and destroyed")
+    until(lambda: cloud.destroyed, "it is started, fetched from and destroyed")
     assert ((blocker / "a/w-0/model").read_text(), len(cloud.boxes)) == ("1\n", 1)
 
 
@@ -294,7 +294,7 @@ def test_a_timer_that_was_refused_is_named_with_the_words_of_its_cloud(cloud, st
     refused = "echo noise >&2; echo 'HTTP Error 401: Unauthorized' >&2; touch /run/tried; false"
     cloud.traits = replace(cloud.traits, self_destruct=refused)
     cluster = start(shape(), unattended=HOUR)
-    wait_until(lambda: cloud.boxes and runs(cloud.boxes[0]), "the command runs")
+    until(lambda: cloud.boxes and runs(cloud.boxes[0]), "the command runs")
     (box,) = cloud.boxes
 
     box.run(f"until [ -e /run/tried ]; do echo 1 1 0 0:1:1 >{ORDERS}; sleep 0.1; done")

@@ -31,8 +31,8 @@ from tests.kits.clouds.machines_kit import (
     running,
     spec,
 )
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.ssh_kit import failure, first, restarts, workers
+from tests.kits.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -156,7 +156,7 @@ def test_a_queued_machine_says_why_it_waits_and_does_not_time_out(hasty):
     retry = replace(RETRY, endpoint_timeout=timedelta(seconds=1))
 
     with running(cloud, workers(1), retry=retry) as cluster:
-        wait_until(lambda: cloud.calls["list"] > 30, "the timeout has passed")
+        until(lambda: cloud.calls["list"] > 30, "the timeout has passed")
         assert "its machine: the host pulls the image" in str(cluster.status().nodes[0].waits_for)
 
     assert len(cloud.made) == 1
@@ -200,7 +200,7 @@ def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
     cloud.reach = lambda machine: CommandAddress(("sh", "-c", line, str(key)))
 
     with running(cloud, workers(1)) as cluster:
-        wait_until(lambda: "Permission denied" in str(cluster.status().nodes), "it shows")
+        until(lambda: "Permission denied" in str(cluster.status().nodes), "it shows")
         key.touch()
         cluster.wait_converged(30)
         assert (failures(cluster), len(cloud.made)) == ([], 1)
@@ -237,7 +237,7 @@ def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
 
         cloud.change("m0", alive=False, is_offline=True, cause="its host is offline")
         cloud.cut("m0")
-        wait_until(lambda: cloud.calls["list"] > listings + 1, "it has looked")
+        until(lambda: cloud.calls["list"] > listings + 1, "it has looked")
         (tmp_path / "m0").touch()
         first(cluster, EventKind.PROGRESS, "answers again")
         assert (restarts(cluster), len(cloud.made)) == (0, 1)
@@ -274,7 +274,7 @@ def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, has
         first(cluster, EventKind.WARNING, "It is kept for at most 1h")
         late = monotonic() + 1.5
         (tmp_path / "go").touch()
-        wait_until(lambda: monotonic() > late and (tmp_path / "done").exists(), "lost_after is up")
+        until(lambda: monotonic() > late and (tmp_path / "done").exists(), "lost_after is up")
         assert "m0" in cloud.machines
         status = cluster.status()
         assert status.nodes[0].waits_for == "an answer of its machine, although it is offline"
@@ -284,7 +284,7 @@ def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, has
         cloud.change("m0", alive=True, is_offline=False, price_now=None)
         (tmp_path / "m0").touch()
 
-        wait_until(lambda: cluster.status().nodes[0].result, "it has its result")
+        until(lambda: cluster.status().nodes[0].result, "it has its result")
         assert (cluster.status().nodes[0].result, len(cloud.made)) == ("succeeded", 1)
         assert (tmp_path / "out/w-0/a").read_text() == "ran\n"
         assert not [text for text in cluster.status().warnings if "offline" in text]
@@ -297,7 +297,7 @@ def test_a_job_that_ends_on_an_offline_machine_has_its_result_read(tmp_path, has
 def test_the_wait_for_an_offline_job_ends_if_it_costs_or_its_time_is_up(tmp_path, hasty, terms):
     began = monotonic()
     with offline_job(tmp_path, **terms) as (cloud, _):
-        wait_until(lambda: "m0" not in cloud.machines, "it is destroyed")
+        until(lambda: "m0" not in cloud.machines, "it is destroyed")
         assert monotonic() - began >= terms.get("kept", 1)
 
 
@@ -316,7 +316,7 @@ def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_
         stopped_at = monotonic()
 
         assert "kept for at most 2s" in first(cluster, EventKind.WARNING, "start it yourself")
-        wait_until(lambda: not cloud.machines, "it is destroyed")
+        until(lambda: not cloud.machines, "it is destroyed")
         assert monotonic() - stopped_at >= seconds
 
 
@@ -330,7 +330,7 @@ def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
             del cloud.machines[machine]
             cloud.cut(machine)
 
-        wait_until(lambda: len(cloud.made) == 6, "all are replaced")
+        until(lambda: len(cloud.made) == 6, "all are replaced")
         assert cluster.wait_converged(15).warnings == ()
 
 
@@ -343,7 +343,7 @@ def test_a_broken_link_and_an_empty_listing_cost_no_machine_while_another_answer
 
         cloud.is_blind = True
         cloud.cut("m0")
-        wait_until(lambda: cloud.calls["list"] > listings + 5, "it has looked")
+        until(lambda: cloud.calls["list"] > listings + 5, "it has looked")
         (tmp_path / "m0").touch()
         cloud.is_blind = False
 
@@ -386,7 +386,7 @@ def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_
         cloud.cut(machine)
 
     with running(cloud, workers(3), store=store) as cluster:
-        wait_until(lambda: len(cloud.made) == 6, "all are replaced")
+        until(lambda: len(cloud.made) == 6, "all are replaced")
         cluster.wait_converged(30)
 
     assert cloud.made[-1] - cloud.made[3] < cloud.settle_time
@@ -420,7 +420,7 @@ def test_exits_restarts_and_a_new_env_stay_on_the_machine(tmp_path):
         return workers(1, command, env={"WORD": word}, lifecycle=Lifecycle())
 
     def await_log(words):
-        wait_until(lambda: log.read_text().split() == [*words], f"{words} have run")
+        until(lambda: log.read_text().split() == [*words], f"{words} have run")
         cluster.wait_converged(30)
 
     with running(cloud, shape("a")) as cluster:
@@ -491,19 +491,19 @@ def test_a_drain_ends_a_rescue_in_time_and_keeps_the_whole_files(monkeypatch, ab
     def stall_at_the_large_file(receiver, descriptor, offset, data):
         if len(data) > 100:
             is_stalled.set()
-            wait_until(threading.current_thread().transfer.cancelled.is_set, "the rescue's end")
+            until(threading.current_thread().transfer.cancelled.is_set, "the rescue's end")
             raise ProviderError("the transfer was cancelled")
         write(receiver, descriptor, offset, data)
 
     monkeypatch.setattr(Receiver, "_write", stall_at_the_large_file)
     job = workers(1, "seq 99999 > large; echo 1 > small", lifecycle=Lifecycle(restart="never"))
     with running(cloud := Cloud(), job) as cluster:
-        wait_until(is_stalled.is_set, "a rescue")
+        until(is_stalled.is_set, "a rescue")
 
         cluster._drain.begin(None if abandons else 1)
         if abandons:
             cluster.abandon_outputs()
-        wait_until(lambda: not cloud.machines, "the machine's end")
+        until(lambda: not cloud.machines, "the machine's end")
 
     (rescued,) = (default_state_dir() / "unfetched").iterdir()
     assert [one.name for one in rescued.iterdir()] == ["small"]

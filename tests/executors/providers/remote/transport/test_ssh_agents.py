@@ -11,11 +11,11 @@ import pytest
 from cluster_reconciler import connect
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.providers.remote.agent import link
-from tests.kits.process.process_kit import wait_until
 from tests.kits.ssh.agents import agent_with
 from tests.kits.ssh.hosts import new_key
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, states, workers
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 FILE = """name = "train"
 [providers.ssh]
@@ -65,14 +65,14 @@ def test_the_ended_agent_is_named_and_the_callers_is_taken(lab, key, typed, verb
     await_commands([host], [1])
     node = host.processes("sleep")
     host.hang_up()
-    wait_until(lambda: f"the ssh-agent at {old.path} has ended" in warnings(), "it is named")
+    until(lambda: f"the ssh-agent at {old.path} has ended" in warnings(), "it is named")
     assert "run `status -r train` in a shell whose agent has the key" in warnings()
 
     with agent_with(key) as new:
         typed(*verb, agent=new)
 
         if "down" not in verb:
-            wait_until(lambda: not warnings(), "it has logged in")
+            until(lambda: not warnings(), "it has logged in")
             assert host.processes("sleep") == node
             typed("down")
     assert_clean([host])
@@ -93,13 +93,13 @@ def test_an_agent_with_the_key_is_tried_at_once_also_after_one_without(
         cluster.wait_converged(30)
         old.end()
         lab.hosts[0].hang_up()
-        wait_until(lambda: states(cluster) == ["unreachable"], "it is noticed")
+        until(lambda: states(cluster) == ["unreachable"], "it is noticed")
 
         monkeypatch.setenv("SSH_AUTH_SOCK", wrong.path)
-        wait_until(lambda: "has ended" in str(cluster.status().warnings), "it is refused")
+        until(lambda: "has ended" in str(cluster.status().warnings), "it is refused")
         (folder / "ssh-agent").symlink_to(new.path)
 
-        wait_until(lambda: states(cluster) == ["running"], "it has logged in")
+        until(lambda: states(cluster) == ["running"], "it has logged in")
         assert restarts(cluster) == 0
 
 

@@ -10,11 +10,12 @@ from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.providers.remote.transport import ssh_target
 from cluster_reconciler.executors.providers.remote.transport.host_names import host_text, parse_host
 from cluster_reconciler.executors.providers.ssh import host_pool
-from tests.kits.process.process_kit import wait_until
+from tests.kits.ports import free_port
 from tests.kits.ssh.agents import agent_with
-from tests.kits.ssh.hosts import free_port, new_key, run
+from tests.kits.ssh.hosts import new_key, run
 from tests.kits.ssh.ssh_kit import await_commands, first, restarts, workers
 from tests.kits.variants import proofs
+from tests.kits.waiting import until
 
 NO_NAME = "gpu..lab"
 """With its empty label, no name server is asked."""
@@ -150,7 +151,7 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
             )
             assert first(cluster, EventKind.WARNING, "h0").startswith("h0: login: no ")
 
-    wait_until(lambda: not any("links" in one.name for one in threading.enumerate()), "threads end")
+    until(lambda: not any("links" in one.name for one in threading.enumerate()), "threads end")
 
 
 @pytest.mark.slow
@@ -163,7 +164,7 @@ def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, impatient)
     lab.configure_first(f'Match exec "echo >>{tries}"\nHostName {NO_NAME}')
 
     host.hang_up()
-    wait_until(lambda: len(tries.read_text()) >= 12, "it has tried several times")
+    until(lambda: len(tries.read_text()) >= 12, "it has tried several times")
     lab.config.write_text(settings)
 
     assert first(cluster, EventKind.PROGRESS) == "h0 answers again"
@@ -211,4 +212,4 @@ def test_a_provider_whose_hosts_are_silent_holds_up_neither_start_nor_end(start,
         socket.create_server(("127.0.0.1", 0)) as server,
         start(workers(1), [f"127.0.0.1:{server.getsockname()[1]}"]) as cluster,
     ):
-        wait_until(lambda: "no answer yet" in str(cluster.status().nodes), "the wait shows")
+        until(lambda: "no answer yet" in str(cluster.status().nodes), "the wait shows")

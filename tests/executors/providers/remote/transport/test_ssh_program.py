@@ -14,11 +14,11 @@ from cluster_reconciler.executors.machines import SshAddress
 from cluster_reconciler.executors.node.machine import descendants, read
 from cluster_reconciler.executors.providers.remote.transport import ssh_program, ssh_target
 from cluster_reconciler.executors.providers.remote.transport.ssh import Dialer
-from tests.kits.process.process_kit import wait_until
+from tests.kits.ports import free_port
 from tests.kits.ssh.configurations import lock, open_master, second_factor
-from tests.kits.ssh.hosts import free_port
 from tests.kits.ssh.logins import PASSES, refusal, said_by
 from tests.kits.ssh.ssh_kit import await_commands, first, restarts, workers
+from tests.kits.waiting import until
 
 slow = pytest.mark.slow
 
@@ -188,4 +188,4 @@ def test_no_ssh_outlives_a_killed_reconciler(lab):
         finally:
             up.kill()
 
-    wait_until(lambda: not any(read(pid, "cmdline") for pid in children), "they end")
+    until(lambda: not any(read(pid, "cmdline") for pid in children), "they end")
