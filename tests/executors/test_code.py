@@ -23,6 +23,7 @@ from cluster_reconciler.messages import (
 )
 from tests.kits.file_trees import read, write
 from tests.kits.trees import described, random_tree
+from tests.kits.waiting import DEADLINE_S
 
 
 def built(tree, node):
@@ -155,7 +156,7 @@ def test_only_a_provider_of_a_third_party_gets_an_archive(app, tmp_path):
 
     def archives_of(provider, store):
         with Cluster.start(shape, providers=[provider], store=tmp_path / store) as cluster:
-            cluster.wait_converged(timeout=20)
+            cluster.wait_converged(timeout=DEADLINE_S)
             return [path.name for path in tmp_path.glob(f"{store}.code/*.tar.gz")]
 
     boot = BootSpec(start_swactor_command="serve", lifecycle=Lifecycle(restart_on="same-machine"))

@@ -12,6 +12,7 @@ import pytest
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
 from tests.kits.log_kit import SECONDS_MAX, logged
+from tests.kits.waiting import DEADLINE_S
 
 
 class Blocked:
@@ -150,7 +151,7 @@ def test_a_process_ends_with_all_that_was_logged_or_without_what_nobody_takes(si
     program = ENDS.format(sink=sink, then=then)
     done = subprocess.run(
         [sys.executable, "-c", program],
-        capture_output=True, text=True, check=True, timeout=60, env={**os.environ},
+        capture_output=True, text=True, check=True, timeout=DEADLINE_S, env={**os.environ},
     )  # fmt: skip
     assert sorted(done.stderr.split()) == told
 

@@ -9,6 +9,7 @@ from cluster_reconciler import Cluster, ClusterShape, Group, ProcessProvider
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import Fetched, LifeSpec
+from tests.kits.waiting import DEADLINE_S
 
 
 def fetched(folder, id_, text):
@@ -22,7 +23,7 @@ def run_job(tmp_path, provider, **keys):
     keys |= {"outputs": "o", "outputs_to": str(tmp_path)}
     job = Group("n", command="echo 1 > o", restart="never", **keys)
     with Cluster.start(ClusterShape(groups=[job]), providers=[provider]) as cluster:
-        return cluster.wait_finished(30).nodes[0]
+        return cluster.wait_finished(DEADLINE_S).nodes[0]
 
 
 def test_a_folder_has_its_record_before_it_has_its_name(tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -40,7 +40,7 @@ class User:
     def __call__(self, line, *words, code=0, given=b""):
         """What the command has printed.  It must end with this code."""
         command = [*PROGRAM, *shlex.split(line), *words]
-        done = subprocess.run(command, input=given, timeout=60, check=False, **PIPES)
+        done = subprocess.run(command, input=given, timeout=DEADLINE_S, check=False, **PIPES)
         assert done.returncode == code, (done.stdout[-500:], done.stderr)
         done.out, done.said = (x.decode(errors="replace") for x in (done.stdout, done.stderr))
         return done

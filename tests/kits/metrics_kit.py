@@ -17,6 +17,7 @@ from cluster_reconciler.actors.metrics.samples import PREFIX
 from cluster_reconciler.actors.runtime.monitors import usage
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from tests.kits.decider.renting import RentingProvider
+from tests.kits.waiting import DEADLINE_S
 
 
 class MeasuringProvider(RentingProvider):
@@ -63,7 +64,7 @@ def collected(source):
 
 
 def request(port, path="/metrics", method="GET", host="127.0.0.1"):
-    connection = HTTPConnection(host, port, timeout=20)
+    connection = HTTPConnection(host, port, timeout=DEADLINE_S)
     try:
         connection.request(method, path)
         answer = connection.getresponse()
@@ -92,6 +93,6 @@ def program(name):
 def promtool(*words, text=None):
     done = subprocess.run(
         [program("promtool"), *map(str, words)],
-        input=text, capture_output=True, text=True, timeout=60, check=False,
+        input=text, capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr

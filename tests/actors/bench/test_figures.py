@@ -15,6 +15,7 @@ from cluster_reconciler.actors.bench.figures import FIGURES, Measure, Value, val
 from cluster_reconciler.actors.bench.loop import Work
 from cluster_reconciler.actors.bench.report import ProfileLine
 from cluster_reconciler.actors.bench.run import Wanted, measure
+from tests.kits.waiting import DEADLINE_S
 
 USUAL = Wanted().measures
 FOUND = {
@@ -110,7 +111,7 @@ def test_the_work_is_done_without_assertions_too():
     done = subprocess.run(
         [sys.executable, "-O", "-m", "cluster_reconciler.actors", "bench", "--nodes", "300",
          "--quick", "--only", "pass", "event", "--json"],
-        capture_output=True, check=True, timeout=60,
+        capture_output=True, check=True, timeout=DEADLINE_S,
     )  # fmt: skip
     found = {value["figure"]: value["value"] for value in json.loads(done.stdout)["values"]}
     # No machine looks at a node within a hundredth of a microsecond.

@@ -25,6 +25,7 @@ from cluster_reconciler.actors.cli import arguments, bench
 from cluster_reconciler.actors.cli.bench import show_report
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.output import Output
+from tests.kits.waiting import DEADLINE_S
 
 MACHINE = Machine("Some CPU", 2, "CPython 3.11.7", 0.25)
 VALUES = (
@@ -186,4 +187,8 @@ def test_a_real_ctrl_c_ends_the_measure():
     ) as found:
         assert found.stderr.readline() == "1000000 nodes: converges in batches, no limit\n"
         found.send_signal(signal.SIGINT)
-        assert (*found.communicate(timeout=60), found.returncode) == ("", "", -signal.SIGINT)
+        assert (*found.communicate(timeout=DEADLINE_S), found.returncode) == (
+            "",
+            "",
+            -signal.SIGINT,
+        )

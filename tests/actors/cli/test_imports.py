@@ -8,6 +8,7 @@ from importlib import import_module
 import pytest
 
 from tests.kits.cli.shape_file_kit import TOML, YAML
+from tests.kits.waiting import DEADLINE_S
 
 OF_READING_SHAPES = ["cluster_reconciler.actors.shapes.shape_file", "tomllib"]
 LATE = (
@@ -41,7 +42,7 @@ sys.exit(code or " ".join(name for name in {LATE!r} if name in sys.modules))
 """
     done = subprocess.run(
         [sys.executable, "-c", program],
-        cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60,
+        cwd=tmp_path, capture_output=True, text=True, check=False, timeout=DEADLINE_S,
     )  # fmt: skip
     assert done.stderr.split() == expected
 
@@ -62,7 +63,7 @@ print(*sys.modules)
 """
     done = subprocess.run(
         [sys.executable, "-c", program],
-        cwd=tmp_path, capture_output=True, text=True, check=True, timeout=60,
+        cwd=tmp_path, capture_output=True, text=True, check=True, timeout=DEADLINE_S,
     )  # fmt: skip
     modules = {name.rpartition(".providers.")[2] for name in done.stdout.splitlines()[-1].split()}
     heavy = (

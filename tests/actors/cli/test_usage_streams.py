@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.kits.cli.shape_file_kit import TOML
+from tests.kits.waiting import DEADLINE_S
 
 NO_MORE = "stdout takes no more data: "
 
@@ -26,7 +27,7 @@ def ended(tmp_path):
             stderr=subprocess.PIPE,
             text=True,
             check=False,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
         assert os.listdir(tmp_path) == ["shape.toml"]
         return done.returncode, done.stdout, done.stderr

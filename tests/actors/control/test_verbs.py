@@ -8,7 +8,7 @@ import pytest
 
 from cluster_reconciler import RequestRefused, connect, list_runs
 from cluster_reconciler.actors.control.client.launch import PROGRAM
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
@@ -47,7 +47,7 @@ def test_nodes_are_shown_scaled_restarted_stopped_and_started(user):
     assert user.json("events -n 1")["type"] == "run_event"
 
     assert user.json("down")["drained"]
-    assert [line.node for line in followed.result(30)] == ["w-2", "w-0", "w-1"]
+    assert [line.node for line in followed.result(DEADLINE_S)] == ["w-2", "w-0", "w-1"]
 
 
 def test_apply_asks_and_refuses_an_old_plan_and_reports_a_stall(user, monkeypatch):
@@ -97,7 +97,7 @@ def test_an_edit_under_watch_keeps_a_scale_and_down_ends_the_foreground(user):
             until(lambda: "up b" in user("logs w-0"))
             assert "1 of 1" in user("wait")
             user("down")
-            assert up.wait(30) == 0
+            assert up.wait(DEADLINE_S) == 0
         finally:
             up.kill()
 

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import Trigger
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -49,7 +50,7 @@ def test_a_message_that_raises_is_lost_and_the_driver_goes_on():
         hang.release()
 
         # then the cluster converges, with its state kept
-        assert waiting.result(timeout=30).counts.ready == 2
+        assert waiting.result(timeout=DEADLINE_S).counts.ready == 2
         assert [node.attempt for node in cluster.status().nodes] == [1, 2]
 
 
@@ -74,9 +75,9 @@ def test_the_death_of_the_driver_ends_every_wait_with_an_error():
         # then the waits end with an error that names possible leftovers, and the events end
         for one in waiting:
             with pytest.raises(DriverDied) as raised:
-                one.result(timeout=30)
+                one.result(timeout=DEADLINE_S)
             assert [lease.node for lease in raised.value.left] == [first.node]
-        assert reading.result(timeout=30) == list(cluster.events(past=True))
+        assert reading.result(timeout=DEADLINE_S) == list(cluster.events(past=True))
         assert first in reading.result()
 
     # and later calls raise as well, except for the story
@@ -99,5 +100,5 @@ def test_a_pass_that_fails_is_repeated_at_the_safety_tick(monkeypatch):
     monkeypatch.setattr(Driver, "_plan_and_apply", plan_and_apply)
     tick = timedelta(milliseconds=50)
     with Cluster.start(shape(), providers=[MemoryProvider()], safety_tick=tick) as cluster:
-        status = cluster.wait_converged(timeout=30)
+        status = cluster.wait_converged(timeout=DEADLINE_S)
         assert (status.counts.ready, status.warnings) == (1, ())

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.driver.driver_kit import Stepped
+from tests.kits.waiting import DEADLINE_S
 
 
 def test_the_next_failure_waits_by_the_new_policy_and_the_present_wait_stays():
@@ -50,7 +51,7 @@ def test_the_trace_contains_the_change_and_can_be_replayed(tmp_path):
         next(e for e in running.events(past=True) if e.kind is EventKind.RETRY)
         changed = RetryPolicy(initial_delay=timedelta(milliseconds=20), jitter=0.0)
         running.update_retry(changed)
-        running.wait_converged(timeout=20)
+        running.wait_converged(timeout=DEADLINE_S)
 
     header, *lines = read_trace(trace)
     replay = Replay(header)

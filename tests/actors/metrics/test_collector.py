@@ -24,7 +24,7 @@ from tests.kits.metrics_kit import (
     promtool,
 )
 from tests.kits.runtime.cluster_kit import identity, start, started
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -40,7 +40,7 @@ def all_running(cluster, restarts=0):
 def test_each_group_has_every_state_and_no_label_names_a_node():
     with started(shape=shape(group("web", 3), group("spare", 0))) as cluster:
         cluster.stop_nodes("web-2")
-        cluster.wait_converged(20)
+        cluster.wait_converged(DEADLINE_S)
 
         page = collected(cluster)
 
@@ -78,7 +78,7 @@ def test_groups_that_are_long_gone_leave_no_series():
 
         for generation, name in (5, "second"), (6, "third"):
             cluster.update_desired(shape(group(name), generation=generation))
-            cluster.wait_converged(20)
+            cluster.wait_converged(DEADLINE_S)
 
         assert {s.labels["group"] for s in collected(cluster).all("nodes")} == {"third"}
 
@@ -92,7 +92,7 @@ def test_jobs_show_as_queued_and_then_with_their_results():
         provider.exit(identity("g-0", 1), 0)
         provider.exit(identity("g-1", 2), 1)
         with pytest.raises(JobsFailed):
-            cluster.wait_finished(20)
+            cluster.wait_finished(DEADLINE_S)
 
         page = collected(cluster)
     assert (page.states("g"), page.states("next")) == (
@@ -132,7 +132,7 @@ def test_provider_calls_are_counted_from_the_start_with_errors_and_those_that_ha
         until(lambda: cluster.status().counts.ready == 1, "g-0 runs")
         during = collected(cluster)
         stuck.release()
-        cluster.wait_converged(20)
+        cluster.wait_converged(DEADLINE_S)
         after = collected(cluster)
         listings = "provider_call_duration_seconds_count"
         until(lambda: collected(cluster)(listings, operation="list_leases"), "a listing")
@@ -205,13 +205,13 @@ def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monk
     def slow(driver, message, now):
         if isinstance(message, Trigger):
             is_busy.set()
-            may_go_on.wait(60)
+            may_go_on.wait(DEADLINE_S)
         return handle(driver, message, now)
 
     monkeypatch.setattr(Driver, "handle", slow)
     with started(count=2) as cluster:
         cluster._actor.tell(Trigger())
-        is_busy.wait(60)
+        is_busy.wait(DEADLINE_S)
         waiting = cluster._actor.depth
         for _ in range(3):
             cluster._actor.tell(Trigger())
@@ -231,7 +231,7 @@ def test_the_nodes_are_counted_again_only_after_a_rest_that_grows_with_the_cost(
         collector = MetricsCollector(cluster)
         collected(collector)
         cluster.scale(g=2)
-        cluster.wait_converged(20)
+        cluster.wait_converged(DEADLINE_S)
 
         now[0] = 4.9
         assert collected(collector).states("g") == {"running": 1}
@@ -243,7 +243,7 @@ def test_one_collector_takes_clusters_of_both_kinds_and_drops_the_closed_ones():
     async def host():
         two = shape(group(count=2, run=8), run=8)
         async with AsyncCluster.start(two, providers=[MemoryProvider()]) as second:
-            await second.wait_converged(20)
+            await second.wait_converged(DEADLINE_S)
             collector.add(second, name="second")
             return collected(collector)
 

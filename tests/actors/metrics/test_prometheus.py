@@ -22,7 +22,7 @@ from tests.kits.metrics_kit import (
 )
 from tests.kits.ports import free_port
 from tests.kits.runtime.cluster_kit import started
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
@@ -75,11 +75,11 @@ def test_the_alerts_and_queries_of_the_manual_work(repository, tmp_path, monkeyp
         provider.script.start("fails-0").refuse("it cannot start", times=1)
         cluster.update_desired(replace(roomy, generation=2, budget=Budget(total=2.5)))
         for _ in range(4):
-            cluster.wait_converged(20)
+            cluster.wait_converged(DEADLINE_S)
             (machine,) = (one for one in provider.world.live if one.node == "fails-0")
             provider.lose(machine, "it has crashed")
             until(lambda: machine not in provider.world.live)
-        cluster.wait_converged(20)
+        cluster.wait_converged(DEADLINE_S)
 
         all_three = {
             ("MachinesIdle", "g"),

@@ -10,6 +10,7 @@ from cluster_reconciler.actors.metrics import server as serving
 from cluster_reconciler.actors.metrics.address import MetricsAddress
 from tests.kits.metrics_kit import is_closed, request, scraped
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(
@@ -44,7 +45,7 @@ def test_the_server_of_a_cluster_ends_with_it_and_frees_its_port():
         cluster.close()
 
         assert is_closed(server.port)
-        silent.settimeout(5)
+        silent.settimeout(DEADLINE_S)
         assert silent.recv(1) == b""
     server.close()
     serve_metrics(MetricsCollector(), server.port).close()
@@ -78,7 +79,7 @@ def test_only_the_metrics_are_served(port, capfd):
 def test_silent_clients_are_pushed_out_and_keep_no_scrape_away(port):
     with ExitStack() as stack:
         count = 2 * serving.CLIENTS_MAX
-        connect = lambda: socket.create_connection(("127.0.0.1", port), timeout=5)
+        connect = lambda: socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S)
         silent = [stack.enter_context(connect()) for _ in range(count)]
 
         assert request(port)[0] == 200
@@ -88,5 +89,5 @@ def test_silent_clients_are_pushed_out_and_keep_no_scrape_away(port):
 
 def test_a_client_that_is_out_of_time_is_disconnected(port, monkeypatch):
     monkeypatch.setattr(serving, "CLIENT_S", 0.0)
-    with socket.create_connection(("127.0.0.1", port), timeout=20) as client:
+    with socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S) as client:
         assert client.recv(1) == b""

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.driver.driver_kit import World
 from tests.kits.driver.random_life import Life, told
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -158,7 +159,7 @@ def test_a_provider_that_does_not_answer_delays_no_status():
     providers = [Silent("silent"), Talking("talking")]
     groups = [replace(group(p.kind[0]), provider=p.kind) for p in providers]
     with Cluster.start(shape(*groups), providers=providers) as cluster:
-        cluster._calls.wait_converged(1, 30)
+        cluster._calls.wait_converged(1, DEADLINE_S)
         quick = cluster.status(details=False)
         spans = [timedelta(milliseconds=100)] + [timedelta(milliseconds=10)] * 10
         told = [[node.details for node in described(quick, providers, span)] for span in spans]

@@ -17,6 +17,7 @@ from cluster_reconciler import (
 from cluster_reconciler.actors.runtime.arguments import StartOptions
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.runtime.cluster_kit import nodes, wait_for_threads
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -46,9 +47,9 @@ def test_real_nodes_are_started_changed_and_followed(tmp_path, monkeypatch):
     async def host():
         async with AsyncCluster.from_file(file) as cluster:
             events = cluster.events(past=True)
-            await cluster.wait_converged(30)
+            await cluster.wait_converged(DEADLINE_S)
             await cluster.restart("w")
-            assert (await cluster.wait_converged(30)).nodes[0].restarts == 1
+            assert (await cluster.wait_converged(DEADLINE_S)).nodes[0].restarts == 1
         assert cluster.possibly_left() == ()
         return [event.line async for event in events if event.stream == "stdout"]
 
@@ -71,7 +72,7 @@ def test_waits_hold_no_thread_and_a_cancelled_read_loses_no_event(provider):
             assert all(task.cancel() for task in tasks)
             await asyncio.wait(tasks)
             hang.release()
-            await cluster.wait_converged(20)
+            await cluster.wait_converged(DEADLINE_S)
         assert EventKind.READY in [event.kind async for event in events]
 
     asyncio.run(host())
@@ -97,7 +98,7 @@ def test_a_cancellation_does_not_hide_machines_that_are_left(provider):
     async def host():
         start = AsyncCluster.start(nodes(1), providers=[provider], drain_timeout=0.1)
         cluster = await asyncio.create_task(start)
-        await cluster.wait_converged(20)
+        await cluster.wait_converged(DEADLINE_S)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(cluster.drain(3600), 0.01)
         with pytest.raises(DrainIncomplete, match="g-0"):

@@ -17,6 +17,7 @@ from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.decider.lives_kit import job
 from tests.kits.decider.renting import HOUR, RentingProvider
+from tests.kits.waiting import DEADLINE_S
 
 A_CENT_A_SECOND = (36.0,)
 
@@ -37,7 +38,7 @@ def age(store, by):
 def test_the_spend_survives_a_takeover_and_counts_the_absence(tmp_path, has_ended, cost):
     provider, store, one = renting(lasts=HOUR), RunStore(tmp_path / "store"), shape(group("g", 1))
     cluster = Cluster.start(one, providers=[provider], store=store)
-    now = cluster.wait_converged(10).at
+    now = cluster.wait_converged(DEADLINE_S).at
     cluster.close(drain=False)
     age(store, 10 * HOUR)
     if has_ended:
@@ -45,13 +46,13 @@ def test_the_spend_survives_a_takeover_and_counts_the_absence(tmp_path, has_ende
 
     with Cluster.start(one, providers=[provider], store=store) as cluster:
         assert store.read().spend(now).total == pytest.approx(cost, abs=0.01)
-        assert cluster.wait_converged(10).spend.total == pytest.approx(cost, abs=0.01)
+        assert cluster.wait_converged(DEADLINE_S).spend.total == pytest.approx(cost, abs=0.01)
 
 
 def test_a_machine_that_had_stopped_before_the_absence_is_not_counted_at_its_full_price(tmp_path):
     provider, store, one = renting(), RunStore(tmp_path / "store"), shape(group("g", 1))
     cluster = Cluster.start(one, providers=[provider], store=store)
-    cluster.wait_converged(10)
+    cluster.wait_converged(DEADLINE_S)
     provider.spending.costs(*provider.world.live, 0.01)
     cluster.status()
     cluster.close(drain=False)
@@ -59,7 +60,7 @@ def test_a_machine_that_had_stopped_before_the_absence_is_not_counted_at_its_ful
     provider.remove(*provider.world.live)
 
     with Cluster.start(one, providers=[provider], store=store) as cluster:
-        assert cluster.wait_converged(10).spend.total == pytest.approx(0.1, abs=0.01)
+        assert cluster.wait_converged(DEADLINE_S).spend.total == pytest.approx(0.1, abs=0.01)
 
 
 @pytest.mark.parametrize(("is_listed", "rate"), [(True, 0.0), (False, 0.01)])
@@ -68,7 +69,7 @@ def test_a_machine_that_is_gone_or_stopped_does_not_return_to_its_full_price(
 ):
     provider, store, two = renting(), RunStore(tmp_path / "store"), shape(group("g", 2))
     cluster = Cluster.start(two, providers=[provider], store=store)
-    cluster.wait_converged(10)
+    cluster.wait_converged(DEADLINE_S)
     provider.spending.costs(stopped := min(provider.world.live), 0.01)
     cluster.status()
     cluster.close(drain=False)
@@ -87,7 +88,7 @@ def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_p
     provider, store = renting(lasts=HOUR), RunStore(tmp_path / "store")
     one = replace(shape(group("g", 1)), budget=Budget(total=0.25))
     cluster = Cluster.start(one, providers=[provider], store=store)
-    now = cluster.wait_converged(10).at
+    now = cluster.wait_converged(DEADLINE_S).at
     cluster.close(drain=False)
     age(store, 10 * HOUR)
     provider.remove(*provider.world.live)
@@ -95,7 +96,7 @@ def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_p
     alone = store.read().spend(now, HOUR)
     with Cluster.start(one, providers=[provider], store=store) as cluster:
         with pytest.raises(BudgetSpent) as spent:
-            cluster.wait_converged(10)
+            cluster.wait_converged(DEADLINE_S)
         assert spent.value.status.spend.total == pytest.approx(0.25, abs=0.001)
 
     assert (alone.total, alone.machines) == (0.25, 0)
@@ -103,7 +104,7 @@ def test_a_machine_whose_timer_has_kept_the_total_is_not_counted_beyond_it(tmp_p
 
 def test_time_that_this_machine_sleeps_is_billed(monkeypatch):
     with Cluster.start(shape(group("g", 1)), providers=[renting(lasts=2 * HOUR)]) as cluster:
-        cluster.wait_converged(10)
+        cluster.wait_converged(DEADLINE_S)
 
         monkeypatch.setattr(wall_clock.time, "time", lambda real=time.time: real() + 5 * 3600)
         cluster.status()  # Any message shows the step to the driver.
@@ -121,11 +122,11 @@ def test_a_spent_total_ends_the_waits_and_is_not_spent_again_until_it_is_raised(
 
     for _ in range(2):
         with start(0.002) as cluster, pytest.raises(BudgetSpent, match="raise it to go on"):
-            cluster.wait_finished(10)
+            cluster.wait_finished(DEADLINE_S)
     assert (len(provider.ledger), provider.world.live) == (1, frozenset())
 
     with start(100) as cluster:
-        spend = cluster.wait_converged(10).spend
+        spend = cluster.wait_converged(DEADLINE_S).spend
     assert (spend.is_spent, spend.machines) == (False, 1)
     assert spend.total >= 0.0016
 
@@ -153,7 +154,7 @@ def test_a_listing_that_lags_for_a_moment_after_a_drain_causes_no_warning(monkey
     monkeypatch.setattr(lease_check, "RELIST_S", 0.01)
     provider = RentingProvider(settle_time=60)
     with Cluster.start(shape(group("g", 1)), providers=[provider]) as cluster:
-        cluster.wait_converged(10)
+        cluster.wait_converged(DEADLINE_S)
         provider.script.list().answer(provider.list_leases(cluster.shape.run_id), times=2)
 
         cluster.drain()

@@ -27,7 +27,7 @@ from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, ShapeRefuse
 from tests.kits.log_kit import logged
 from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started, wait_for_threads
 from tests.kits.trace.replay_kit import proved
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -54,7 +54,7 @@ def test_a_second_close_returns_when_the_first_is_done():
         assert hang.wait_until_reached()
         assert [one.done() for one in closing] == [False, False]
         hang.release()
-        assert [one.result(timeout=10) for one in closing] == [None, None]
+        assert [one.result(timeout=DEADLINE_S) for one in closing] == [None, None]
     assert (provider.world.leases, provider.closed) == ((), True)
 
 
@@ -67,7 +67,7 @@ def test_a_close_without_a_drain_ends_the_drain_of_another_thread():
         assert hang.wait_until_reached()
         cluster.close(drain=False)
         with pytest.raises(DrainIncomplete) as raised:
-            draining.result(timeout=10)
+            draining.result(timeout=DEADLINE_S)
         hang.release()
     assert [left.node for left in raised.value.left] == ["g-0"]
 
@@ -118,7 +118,7 @@ def test_a_drain_wins_over_updates_at_the_same_time():
         updating = threading.Thread(target=update)
         updating.start()
         cluster.close()
-        updating.join(10)
+        updating.join(DEADLINE_S)
         assert provider.world.leases == ()
 
 
@@ -141,23 +141,23 @@ def test_a_call_during_a_close_fails_once_and_has_no_effect(began, caplog, monke
 
     def hang(driver, now):
         reached.set()
-        release.wait(30)
+        release.wait(DEADLINE_S)
         return status(driver, now)
 
     monkeypatch.setattr(Driver, "status", hang)
     cluster = start()
     with logged("ERROR") as log, ThreadPoolExecutor() as pool:
         asking = [pool.submit(cluster.status)]
-        assert reached.wait(10)
+        assert reached.wait(DEADLINE_S)
         if not began:
             asking.append(pool.submit(cluster.update_desired, nodes(2, generation=2)))
             until(lambda: cluster._actor.depth > 0, "the update is queued")
 
         # When the cluster is closed, and the driver goes on later
         cluster.close(drain=False)
-        errors = [type(one.exception(timeout=10)) for one in asking]
+        errors = [type(one.exception(timeout=DEADLINE_S)) for one in asking]
         release.set()
-        assert cluster._actor.ended.wait(10)
+        assert cluster._actor.ended.wait(DEADLINE_S)
 
     assert errors == [ClusterClosed] * len(asking)
     assert cluster._driver.desired.shape.generation == 1
@@ -231,7 +231,7 @@ def test_a_trace_with_an_operation_that_timed_out_replays_equal(tmp_path):
     with start(provider, count=2, retry=retry, trace=trace) as cluster:
         expired = first(cluster.events(past=True), EventKind.RETRY)
         hang.release()
-        cluster.wait_converged(timeout=10)
+        cluster.wait_converged(timeout=DEADLINE_S)
 
     proved(trace)
     header, *lines = read_trace(trace)

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.trace import read_trace
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import ShapeError
 from tests.kits.trace.replay_kit import proved
+from tests.kits.waiting import DEADLINE_S
 
 README = Path(__file__).resolve().parents[3] / "README.md"
 EXAMPLE = README.read_text(encoding="utf-8").partition("```python\n")[2].partition("```")[0]
@@ -185,6 +186,6 @@ def test_updates_of_two_threads_are_counted_apart_and_replay_equal(tmp_path):
             update.start()
         for update in updates:
             update.join()
-        assert cluster.wait_converged(timeout=20).generation == 3
+        assert cluster.wait_converged(timeout=DEADLINE_S).generation == 3
     proved(trace)
     assert next(iter(read_trace(trace))).shape == workers(1).canonical()

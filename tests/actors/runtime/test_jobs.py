@@ -23,6 +23,7 @@ from cluster_reconciler import (
 )
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors import MemoryProvider
+from tests.kits.waiting import DEADLINE_S
 
 QUICK = RetryPolicy(initial_delay=timedelta(seconds=0.02), max_delay=timedelta(seconds=0.1))
 
@@ -65,7 +66,7 @@ def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(
     trace = project.parent / "run.jsonl"
 
     with start(rank, merge, trace=trace) as cluster:
-        status = cluster.wait_finished(60)
+        status = cluster.wait_finished(DEADLINE_S)
 
     assert Path("outputs/merge-0/all").read_text() == "0/2 once 2\n1/2 once 2\n"
     assert [(n.result, n.exit_code) for n in status.nodes] == [("succeeded", 0)] * 3
@@ -80,10 +81,10 @@ def test_retries_keep_their_code_and_an_edit_reaches_only_what_has_not_succeeded
     with start(task) as cluster:
         Path("task.sh").write_text(f"echo $CLUSTER_RECONCILER_NODE >> {project}/../fixed")
         with pytest.raises(JobsFailed, match="1 of 2 jobs failed: task-1: exited with code 3: bug"):
-            cluster.wait_finished(60)
+            cluster.wait_finished(DEADLINE_S)
         assert cluster.edited_code() == {"task": ["task-1"]}
         cluster.update_code()
-        cluster.wait_finished(60)
+        cluster.wait_finished(DEADLINE_S)
 
         assert Path("../fixed").read_text() == "task-1\n" and not cluster.edited_code()
 
@@ -92,12 +93,14 @@ def test_an_edit_is_rolled_out_to_a_group_without_a_lifecycle_too(project):
     Path("serve.sh").write_text("exec sleep 100")
 
     with start(Group("web", copy=".", command="sh serve.sh")) as cluster:
-        cluster.wait_converged(60)
+        cluster.wait_converged(DEADLINE_S)
         Path("serve.sh").write_text("exec sleep 200")
         assert cluster.edited_code() == {"web": ["web-0"]}
         cluster.update_code()
 
-        assert cluster.wait_converged(60).nodes[0].restarts == 1 and not cluster.edited_code()
+        assert (
+            cluster.wait_converged(DEADLINE_S).nodes[0].restarts == 1 and not cluster.edited_code()
+        )
         with pytest.raises(ClusterError, match="no job to wait for"):
             cluster.wait_finished()
 
@@ -108,7 +111,7 @@ def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_
     command = f"echo ran >> {witness}; until [ -e {go} ]; do sleep 0.01; done; echo 1 > result"
     task = Group("task", copy=".", command=command, restart="never", outputs="result")
     first = start(task, unattended=60, store=store)
-    first.wait_converged(60)
+    first.wait_converged(DEADLINE_S)
     with pytest.raises(NotFinished, match="0 of 1 jobs have ended"):
         first.wait_finished(0)
     first.close(drain=False)
@@ -118,7 +121,7 @@ def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_
         store.unlink()
 
     second = start(task, unattended=60, store=store)
-    second.wait_finished(60)
+    second.wait_finished(DEADLINE_S)
     second.close(drain=False)
     with start(task, unattended=60, store=store) as third:
         assert third.wait_finished(0).nodes[0].outputs == str(project / "outputs/task-0")
@@ -142,12 +145,12 @@ def test_a_machine_stays_until_its_success_is_stored(project, monkeypatch):
             assert "stays until its success is stored" in until(cluster, "retry").text
             assert cluster.possibly_left()
 
-        cluster.wait_finished(60)
+        cluster.wait_finished(DEADLINE_S)
 
 
 def test_a_drain_keeps_a_machine_whose_outputs_cannot_be_fetched_until_they_are_abandoned(project):
     cluster = start(Group("web", command="echo 1 > log; exec sleep 100", outputs="log"))
-    cluster.wait_converged(60)
+    cluster.wait_converged(DEADLINE_S)
     Path("outputs").write_text("a file is in the way")
 
     with pytest.raises(DrainIncomplete, match="web-0"):
@@ -167,7 +170,7 @@ def test_asyncio_waits_for_jobs_and_runs_the_failed_ones_again(project):
     async def main():
         async with start(task, kind=AsyncCluster) as cluster:
             with pytest.raises(JobsFailed):
-                await cluster.wait_finished(60)
+                await cluster.wait_finished(DEADLINE_S)
             await cluster.rerun_failed()
             return await cluster.wait_finished()
 

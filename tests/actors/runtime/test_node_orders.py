@@ -10,7 +10,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import ShapeRefused
 from tests.kits.runtime.cluster_kit import nodes, start, started
 from tests.kits.trace.replay_kit import proved
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 def test_orders_of_many_callers_all_count_and_leave_the_generation_to_the_caller(tmp_path):
@@ -20,11 +20,18 @@ def test_orders_of_many_callers_all_count_and_leave_the_generation_to_the_caller
         list(callers.map(cluster.stop_nodes, ["g-0", "g-1", "g-2", "g-3"]))
         cluster.update_desired(before)
         cluster.restart("g")
-        assert [node.restarts for node in cluster.wait_converged(20).nodes] == [0, 0, 0, 0, 1, 1]
+        assert [node.restarts for node in cluster.wait_converged(DEADLINE_S).nodes] == [
+            0,
+            0,
+            0,
+            0,
+            1,
+            1,
+        ]
         cluster.update_desired(nodes(7, generation=2))
         cluster.start_nodes(["g-0", "g-1"])
 
-        assert cluster.wait_converged(20).counts.ready == 5
+        assert cluster.wait_converged(DEADLINE_S).counts.ready == 5
         assert cluster.shape.stopped == ("g-2", "g-3")
     proved(tmp_path / "trace")
 
@@ -49,7 +56,7 @@ def test_the_next_process_keeps_a_stop_and_changes_one_node_at_a_time(tmp_path):
     provider, store = Keeping(), tmp_path / "store"
     before = started(provider, 4, store=store)
     before.stop_nodes("g-3")
-    before.wait_converged(20)
+    before.wait_converged(DEADLINE_S)
     before.close(drain=False)
     provider.script.start("g-0").never_join(times=None)
     changed = replace(nodes(4), groups=(replace(nodes(4).groups[0], role="b", max_unavailable=1),))

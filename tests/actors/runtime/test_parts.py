@@ -15,6 +15,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.messages import ShapeError
 from tests.kits.runtime.cluster_kit import nodes, start, started
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -66,8 +67,8 @@ def test_every_part_takes_seconds():
     swarm = SwarmListener(heartbeat=0.5, grace=2, reconnect_grace=1, hello_timeout=3.0)
     times = {"drain_timeout": 20, "safety_tick": 5, "lease_check": 0.5}
     with start(provider, swarm=swarm, **times) as cluster:
-        assert cluster.wait_converged(10).counts.ready == 1
-        cluster.drain(timeout=10)
+        assert cluster.wait_converged(DEADLINE_S).counts.ready == 1
+        cluster.drain(timeout=DEADLINE_S)
     assert (provider.world.leases, swarm.heartbeat) == ((), SECOND / 2)
     assert ProviderError("later", retry_after=2).error.retry_after == 2 * SECOND
 

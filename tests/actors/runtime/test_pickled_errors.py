@@ -13,6 +13,7 @@ from cluster_reconciler import ExecResult, LeftLease, ProviderError
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.messages import Disposition, EffectError
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import DEADLINE_S
 
 LEFT = [LeftLease("g-0", 1, "memory", "lease-1", "run 7", True, "still there")]
 
@@ -108,6 +109,8 @@ def test_a_pool_of_processes_hands_over_the_error_and_goes_on(tmp_path, reposito
     (tmp_path / "pool.py").write_text(POOL)
     monkeypatch.setenv("PYTHONPATH", str(repository))
 
-    printed = subprocess.check_output([sys.executable, tmp_path / "pool.py"], text=True, timeout=60)
+    printed = subprocess.check_output(
+        [sys.executable, tmp_path / "pool.py"], text=True, timeout=DEADLINE_S
+    )
 
     assert printed == "NotConverged 1 2\n"

@@ -36,7 +36,7 @@ from tests.kits.runtime.cluster_kit import (
     started,
     wait_for_threads,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -44,9 +44,9 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 def test_a_cluster_converges_scales_and_drains():
     provider, threads = MemoryProvider(), threading.active_count()
     with start(provider, count=20) as cluster:
-        assert cluster.wait_converged(timeout=20).counts.ready == 20
+        assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 20
         cluster.update_desired(nodes(1, generation=2))
-        assert [node.node for node in cluster.wait_converged(timeout=20).nodes] == ["g-0"]
+        assert [node.node for node in cluster.wait_converged(timeout=DEADLINE_S).nodes] == ["g-0"]
         assert len(provider.world.leases) == 1
     assert (provider.world.leases, provider.closed) == ((), True)
     wait_for_threads(threads)
@@ -57,7 +57,7 @@ def test_a_lost_node_is_replaced_before_the_cluster_is_converged_again():
     with started(provider, count=2) as cluster:
         events = cluster.events()
         provider.lose(identity("g-0", 1), "its power failed")
-        status = cluster.wait_converged(timeout=10)
+        status = cluster.wait_converged(timeout=DEADLINE_S)
         [g0, g1] = status.nodes
         assert (status.converged, g0.ready, g0.attempt, g1.attempt) == (True, True, 3, 2)
         assert "its power failed" in g0.last_failure.reason
@@ -121,7 +121,7 @@ def test_a_refused_shape_changes_nothing(offered, error, says):
         with pytest.raises(error, match=says):
             cluster.update_desired(offered)
         cluster.update_desired(nodes(1, generation=3))
-        status = cluster.wait_converged(timeout=10)
+        status = cluster.wait_converged(timeout=DEADLINE_S)
         assert (status.generation, status.counts.wanted) == (3, 1)
 
 
@@ -155,7 +155,7 @@ def test_one_hanging_call_delays_nobody_else():
         expected = (False, None, "run 7, node g-0, attempt 1")
         assert (left.certain, left.lease_id, left.identity) == expected
         hang.release()
-        assert cluster.wait_converged(timeout=10).counts.ready == 5
+        assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 5
 
 
 def test_a_call_fails_when_the_driver_dies_of_it(monkeypatch):
@@ -196,7 +196,7 @@ def test_a_node_whose_lease_is_gone_is_replaced_although_a_listing_has_failed():
         events = cluster.events()
         warning = first(events, EventKind.WARNING).text
         assert "could not list its machines: SystemExit: 3" in warning
-        cluster.wait_converged(timeout=10)
+        cluster.wait_converged(timeout=DEADLINE_S)
         provider.remove(identity("g-0", 1))
         failed = first(events, EventKind.FAILED)
         assert (failed.node, failed.attempt) == ("g-0", 1)
@@ -212,4 +212,4 @@ def test_a_command_that_closes_its_output_joins_all_the_same(tmp_path, command):
     wanted = shape(replace(group(), provider="process", boot=boot))
     provider = ProcessProvider(tmp_path, join_after=0.1)
     with Cluster.start(wanted, providers=[provider], retry=QUICK) as cluster:
-        assert cluster.wait_converged(timeout=20).counts.ready == 1
+        assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 1

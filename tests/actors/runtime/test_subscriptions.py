@@ -9,6 +9,7 @@ import pytest
 from cluster_reconciler import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime import subscriptions as subscriptions_module
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions, is_about_output
+from tests.kits.waiting import DEADLINE_S
 
 
 def publish(subscriptions, kind, *texts):
@@ -64,11 +65,11 @@ def test_only_few_events_that_follow_others_have_to_gather(monkeypatch):
     events = subscriptions.gathered()
     with ThreadPoolExecutor(1) as pool, closing(subscriptions):
         publish(subscriptions, EventKind.READY, "first")
-        assert pool.submit(next, events).result(30).text == "first"
+        assert pool.submit(next, events).result(DEADLINE_S).text == "first"
 
         flood = pool.submit(next, events)
         publish(subscriptions, EventKind.OUTPUT, *["line"] * subscriptions_module.GATHER_MAX)
-        assert flood.result(30).text == "line"
+        assert flood.result(DEADLINE_S).text == "line"
 
         rest = pool.submit(list, events)
         publish(subscriptions, EventKind.READY, "last")

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.system.clock import END_OF_TIME, SystemClock
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.runtime.cluster_kit import first, nodes, start, started
+from tests.kits.waiting import DEADLINE_S
 
 HOUR = timedelta(hours=1)
 
@@ -34,7 +35,7 @@ def test_events_status_and_story_follow_the_wall_clock(set_ahead, tmp_path, step
             set_ahead(hours)
             cluster.status()
         cluster.update_desired(nodes(2, generation=2))
-        status, ready = cluster.wait_converged(20), first(events, EventKind.READY)
+        status, ready = cluster.wait_converged(DEADLINE_S), first(events, EventKind.READY)
 
         assert hours_ahead(status.at) == hours_ahead(ready.at) == hours
         assert [hours_ahead(node.started_at) for node in status.nodes] == [past, hours]

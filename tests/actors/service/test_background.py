@@ -22,13 +22,15 @@ from cluster_reconciler.actors.service.resume.run_identity import folder_of
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.messages.codes import WaitKind
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.slow
 def test_two_starts_at_once_make_one_run_and_hold_no_pipe(user):
     def start(_):
-        return subprocess.run([*PROGRAM, "up", "-d"], capture_output=True, timeout=60, check=False)
+        return subprocess.run(
+            [*PROGRAM, "up", "-d"], capture_output=True, timeout=DEADLINE_S, check=False
+        )
 
     with ThreadPoolExecutor() as threads:
         assert [done.returncode for done in threads.map(start, "ab")] == [0, 0]
@@ -102,7 +104,7 @@ def test_down_wins_over_a_pause_a_kill_and_a_restart_of_the_service(user, monkey
     assert "kill -CONT" in user("down", 1)
     user.kill()
 
-    subprocess.run([*PROGRAM, "up", "--service"], timeout=60, check=True)
+    subprocess.run([*PROGRAM, "up", "--service"], timeout=DEADLINE_S, check=True)
     assert (user.commands(0), list_runs()) == (set(), ())
 
 
@@ -130,7 +132,7 @@ def test_gc_removes_only_the_machines_of_a_lost_run(user):
     user.kill()
     user.write("own.toml", top="run_id = 5", count=1)
     with Cluster.start(load("own.toml").loaded.shape, providers=[ProcessProvider()]) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         assert user.json("gc --yes")["machines"] == []
 
         shutil.rmtree(runs_dir())

@@ -14,13 +14,13 @@ from cluster_reconciler import (
     load_shape,
 )
 from tests.kits.runtime.cluster_kit import nodes, start, started, wait_for_threads
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 def test_a_file_is_run_with_its_providers_and_has_the_faults_of_validate(user):
     user.write(more='provider = "own"\n[providers.own]\nkind = "process"\nstate_dir = "nodes"')
     with Cluster.from_file(user.folder / "cluster.toml") as cluster:
-        node = cluster.wait_converged(30).nodes[0]
+        node = cluster.wait_converged(DEADLINE_S).nodes[0]
         assert node.details["directory"].startswith(str(user.folder / "nodes"))
         assert list_runs() == ()
     user.commands(0)

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused, RunFailed
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 UNTIL_GO = "until [ -e {here}/go ]; do sleep 0.01; done; echo 1 > out; "
 NEVER = 'restart = "never"\n'
@@ -101,9 +101,9 @@ def test_a_stopped_job_is_waited_for_and_has_not_succeeded(user):
                 user("down")
 
         with pytest.raises(RunFailed, match="before 2 of its 3 jobs had finished"):
-            Run(find_run(None), end_the_run).wait(30)
+            Run(find_run(None), end_the_run).wait(DEADLINE_S)
         assert len(told) == 1 and "`down`" in told[0]
-        assert up.wait(60) == 5
+        assert up.wait(DEADLINE_S) == 5
 
 
 @pytest.mark.parametrize("verb", ["up", "up -d"])

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control.errors import RunFailed
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, commands_dir
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -99,7 +99,7 @@ def test_once_ends_when_its_last_job_is_taken_away(user):
         user.commands(1)
         connect().scale({"task": 0}, wait=False)
 
-        assert first.wait(60) == 0
+        assert first.wait(DEADLINE_S) == 0
 
 
 def test_once_leaves_a_job_all_its_tries_and_only_a_given_timeout_ends_it(user):
@@ -204,7 +204,7 @@ def test_a_sweep_that_is_ended_midway_fetches_and_goes_on_later(user, end):
     with spawn("up", "--unattended=60") as first:
         user.commands(1)
         first.send_signal(signal.SIGINT if end == "Ctrl-C" else signal.SIGKILL)
-        said = first.communicate(timeout=60)[0]
+        said = first.communicate(timeout=DEADLINE_S)[0]
 
     assert "fetching the outputs" in said if end == "Ctrl-C" else "fetched 1 file" in user("down")
     assert Path("outputs/task-1/out").exists()
@@ -220,7 +220,7 @@ def test_outputs_that_cannot_be_fetched_keep_their_machine_until_they_are_abando
         user.commands(1)
         Path("outputs").write_text("a file is in the way")
         first.send_signal(signal.SIGINT)
-        said = first.communicate(timeout=60)[0]
+        said = first.communicate(timeout=DEADLINE_S)[0]
     assert first.returncode == 1 and "`down --abandon-outputs -r job`" in said
 
     assert "found no machine" in user("gc --yes")
@@ -235,7 +235,7 @@ def test_the_results_of_a_served_program_stay_readable(user):
     write_jobs(user, "echo 1 > out", 'restart = "never"\noutputs = "out"')
 
     with Cluster.from_file("cluster.toml", serve=True) as cluster:
-        cluster.wait_finished(60)
+        cluster.wait_finished(DEADLINE_S)
 
     [node] = user.json("status")["nodes"]
     assert (node["state"], node["outputs"]) == ("succeeded", f"{user.folder}/outputs/task-0")
@@ -247,7 +247,7 @@ def test_down_does_not_leave_the_outputs_of_a_dead_program_to_gc(user):
     write_jobs(user, "echo 1 > out; exec sleep 300", 'restart = "never"\noutputs = "out"')
     loaded = load_shape("cluster.toml")
     cluster = Cluster.start(loaded.shape, providers=loaded.make_providers(), serve="job")
-    cluster.wait_converged(60)
+    cluster.wait_converged(DEADLINE_S)
     user("status")
     cluster.close(drain=False)
 
@@ -271,7 +271,7 @@ def test_run_needs_no_file_and_meets_no_other_run(user):
         ]
         assert len(user.processes("sleep")) == 2 and other.poll() is None
         user("down other")
-        assert other.wait(60) == 5
+        assert other.wait(DEADLINE_S) == 5
 
     failing = (
         "-n 2 -- sh -c 'echo $CLUSTER_RECONCILER_NODE >> witness; exit $CLUSTER_RECONCILER_INDEX'"

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import expand_node_group
+from tests.kits.waiting import DEADLINE_S
 
 PROVIDERS = '[providers]\nlab = { kind = "ssh", hosts = ["a"] }\nbox.kind = "docker"\n'
 
@@ -117,12 +118,12 @@ def test_a_cluster_from_a_file_keeps_its_node_when_it_gets_the_same_group_from_p
     command = "echo up; exec sleep 60"
     file = loaded(f'[groups.w]\ncommand = "{command}"\nready.output = "up"')
     with Cluster.start(file.shape, providers=file.make_providers()) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         [before] = cluster.status().nodes
 
         more = Group("w", count=2, command=command, ready={"output": "up"})
         cluster.update_desired(ClusterShape(groups=[more]))
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         kept, _ = cluster.status().nodes
         assert kept.attempt == before.attempt

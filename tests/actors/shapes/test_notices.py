@@ -9,6 +9,7 @@ from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.shapes.checks import jobs
 from cluster_reconciler.executors import copied_files
 from tests.kits.cli.shape_file_kit import read, told
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(
@@ -70,7 +71,9 @@ def test_links_that_lead_out_of_a_copy_are_named_once(tmp_path):
 def test_a_check_does_not_wait_for_the_search_of_a_huge_folder(monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(jobs, "SEARCH_S", 0.01)
-    monkeypatch.setattr(copied_files, "links_outside", lambda _: ["late"] * released.wait(60))
+    monkeypatch.setattr(
+        copied_files, "links_outside", lambda _: ["late"] * released.wait(DEADLINE_S)
+    )
 
     loading = read('groups.w.copy = "."')
     released.set()

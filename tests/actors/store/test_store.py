@@ -18,7 +18,7 @@ from cluster_reconciler.messages import ClusterShape
 from tests.kits.decider.lives_kit import grid
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
 from tests.kits.runtime.keeping import Keeping
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 GOLDEN = Path(__file__).with_name("store_version_1.json")
@@ -92,7 +92,7 @@ def test_a_full_or_hanging_disk_stops_nothing(store, monkeypatch, hangs):
 
         cluster.update_desired(nodes(3, generation=2))
 
-        assert "run.json cannot be written" in cluster.wait_converged(20).warnings[0]
+        assert "run.json cannot be written" in cluster.wait_converged(DEADLINE_S).warnings[0]
         assert len(store.read().attempts) == 1
         assert store.read().next_attempt > 3
         mended.set()

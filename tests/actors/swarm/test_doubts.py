@@ -10,7 +10,7 @@ from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvid
 from tests.kits.runtime.cluster_kit import first, identity, started
 from tests.kits.swarm_kit import WELCOME, World
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -36,7 +36,7 @@ def test_a_node_whose_machine_is_there_may_come_back_after_its_grace():
 
         assert world.present(identity=NODE)[1] == WELCOME
 
-        assert cluster.wait_converged(timeout=20).warnings == ()
+        assert cluster.wait_converged(timeout=DEADLINE_S).warnings == ()
         assert provider.world.live == {NODE}
 
 
@@ -69,7 +69,7 @@ def test_an_outage_restarts_one_node_and_the_status_says_so():
             world.present(identity=node)
             world.sockets[-1].close()
         first(events, EventKind.READY)
-        [warning] = cluster.wait_converged(timeout=20).warnings
+        [warning] = cluster.wait_converged(timeout=DEADLINE_S).warnings
         assert "only one is restarted" in warning
         assert len(old & provider.world.live) == 5
 

@@ -18,6 +18,7 @@ from cluster_reconciler.messages import AttemptIdentity, Drain, RunPass, UpdateD
 from tests.kits.cli.process_kit import Command
 from tests.kits.trace.replay_kit import lines_of, proved, replay, replayed, report
 from tests.kits.trace.trace_kit import trace
+from tests.kits.waiting import DEADLINE_S
 
 SHAPE = """\
 run_id = 41
@@ -110,11 +111,11 @@ def test_a_run_of_a_host_program_with_faults_replays_equal(tmp_path):
     with Cluster.start(
         desired, providers=[provider], retry=quick, trace=path, debug_invariants=True
     ) as cluster:
-        cluster.wait_converged(timeout=30)
+        cluster.wait_converged(timeout=DEADLINE_S)
         cluster.update_retry(RetryPolicy(initial_delay=timedelta(milliseconds=2)))
         provider.lose(AttemptIdentity(7, "g-0", 1), "its power failed")
         cluster.update_desired(shape(group(count=5), generation=2))
-        cluster.wait_converged(timeout=30)
+        cluster.wait_converged(timeout=DEADLINE_S)
 
     assert next(read_trace(path)).check_invariants
     assert proved(path).state.nodes == {}

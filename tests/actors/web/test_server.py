@@ -17,7 +17,7 @@ from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.web import logs, runs
 from cluster_reconciler.executors.providers import ssh_agents
 from tests.kits.control.customer import shop
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.web.web_kit import simulated
 
 __all__ = ["shop"]
@@ -45,9 +45,9 @@ def test_a_run_is_shown_and_changed_from_its_start_to_after_its_end(site):
         # when it is scaled, restarted and ended
         assert site.post(f"{run}/quote", counts={"g": 3}) is None
         site.post(f"{run}/scale", counts={"g": 3})
-        cluster.wait_converged(20)
+        cluster.wait_converged(DEADLINE_S)
         site.post(f"{run}/restart", names=["g-0"])
-        cluster.wait_converged(20)
+        cluster.wait_converged(DEADLINE_S)
         site.until(run, lambda status: [n["attempt"] for n in status["nodes"]] == [4, 2, 3])
         site.post(f"{run}/down")
 

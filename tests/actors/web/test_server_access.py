@@ -7,6 +7,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from cluster_reconciler.actors.web import access
+from tests.kits.waiting import DEADLINE_S
 from tests.kits.web.web_kit import dashboard, simulated
 
 READS = ("", "/timeline", "/events", "/logs")
@@ -21,7 +22,7 @@ def run(site):
 
 
 def connected(site):
-    return socket.create_connection(("127.0.0.1", site.port), timeout=30)
+    return socket.create_connection(("127.0.0.1", site.port), timeout=DEADLINE_S)
 
 
 def until_closed(peer):

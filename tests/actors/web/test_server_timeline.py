@@ -12,7 +12,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import WaitKind
 from tests.kits.control.customer import shop
 from tests.kits.runtime.cluster_kit import identity, start
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.web.web_kit import simulated
 
 __all__ = ["shop"]
@@ -105,7 +105,7 @@ def test_jobs_wait_their_turn_fail_with_a_cause_and_are_run_again(site, user):
 def test_a_gang_shows_who_has_failed_and_who_waits_for_the_rest(site, user):
     with served(user, GANG) as cluster:
         line = Timeline(site, "job")
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         (user.folder / "go").touch()
 
         first = "booting running:failed backoff booting running:succeeded finishing"

@@ -15,6 +15,7 @@ from tests.kits.conformance.broken_processes import BROKEN_PROCESSES
 from tests.kits.conformance.cloud import Cloud, Lawful
 from tests.kits.conformance.lives import WithLives
 from tests.kits.conformance.matrix import BROKEN, TAGS, outcome
+from tests.kits.waiting import DEADLINE_S
 
 ADOPTED = "a_lost_reply_is_adopted"
 
@@ -109,7 +110,7 @@ def test_a_create_that_hangs_fails_and_is_named_as_a_possible_leftover():
     class Hanging(Lawful):
         def create_lease(self, identity, spec):
             self.cloud.sleep(6)
-            released.wait(60)
+            released.wait(DEADLINE_S)
 
     with pytest.raises(LawBroken, match=r"(?s)has not returned.*still runs.*remove them by hand"):
         check(ADOPTED, Cloud().subject(Hanging))

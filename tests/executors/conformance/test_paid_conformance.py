@@ -25,7 +25,7 @@ from cluster_reconciler.executors.conformance.paid_run import (
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 slow = pytest.mark.slow
 
@@ -123,7 +123,7 @@ def test_a_signal_during_a_boot_leaves_nothing_or_what_has_a_timer_and_gc_finds(
     with started(project, "0.05", "--from", "outputs_are_fetched") as process:
         until(project.fake.existing, "a machine is rented")
         process.send_signal(number)
-        said = process.communicate(timeout=30)[0]
+        said = process.communicate(timeout=DEADLINE_S)[0]
 
     if number == signal.SIGKILL:
         [rental] = project.fake.existing()
@@ -158,7 +158,7 @@ def test_a_machine_that_cannot_be_destroyed_is_named(project):
         time.sleep(SAME_S)  # Sooner, the two signals would count as one.
         process.send_signal(signal.SIGINT)
         said = process.stdout.read()
-        process.wait(10)
+        process.wait(DEADLINE_S)
 
     assert process.returncode == 1
     assert re.search(r"may be left, and billed: .* of run \d+; run `.* gc cluster.toml`", said)
@@ -171,7 +171,7 @@ def test_on_a_terminal_it_asks_first(project):
         os.close(theirs)
         keys.write(b"n\n")
 
-        assert process.wait(30) == 2
+        assert process.wait(DEADLINE_S) == 2
         assert b"rent them? [y/N]" in os.read(ours, 4096)
     assert not project.fake.rentals
 
@@ -287,7 +287,7 @@ def test_an_empty_listing_does_not_prove_that_the_timer_works(project):
     with started(project, "1", "--timeout=12s", *only("the_timer_destroys_its_machine")) as process:
         until(lambda: "destroy" in dict(project.fake.requests), "its timer is refused")
         project.fake.outage = "empty"
-        said = process.communicate(timeout=90)[0]
+        said = process.communicate(timeout=DEADLINE_S)[0]
 
     assert "broken   the_timer_destroys_its_machine" in said, said
 
@@ -301,7 +301,7 @@ def test_ctrl_c_while_a_machine_is_stopped_leaves_nothing_but_the_report(project
     with started(project, "1", *only(STOPS_A_MACHINE)) as process:
         until(is_stopped, "a machine has stopped, and cannot start")
         process.send_signal(signal.SIGINT)
-        said = process.communicate(timeout=60)[0]
+        said = process.communicate(timeout=DEADLINE_S)[0]
 
     assert "ended by SIGINT" in report_in(said) and "no machine is left" in said
     assert not project.fake.existing()

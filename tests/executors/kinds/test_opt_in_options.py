@@ -16,6 +16,7 @@ from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.executors.providers.process.working_folder import ProcessOptions
 from cluster_reconciler.executors.providers.ssh.placement import SshOptions
 from cluster_reconciler.messages import ClusterShape, DesiredNodeShape
+from tests.kits.waiting import DEADLINE_S
 
 RELEASED = """
 run_id = 7
@@ -93,7 +94,7 @@ def test_a_released_program_runs_its_local_node():
     )  # fmt: skip
 
     with Cluster.start(ClusterShape(7, 1, (group,)), providers=[ProcessProvider()]) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         assert not cluster.edited_code()
 

@@ -27,6 +27,7 @@ from tests.kits.executors_kit import (
     effect,
 )
 from tests.kits.log_kit import logged
+from tests.kits.waiting import DEADLINE_S
 
 ONE = create(1).operation
 
@@ -162,12 +163,12 @@ def test_closing_ends_with_the_last_operation(rig, monkeypatch):
 
     def close():
         closing.start()
-        assert waits.wait(10)
+        assert waits.wait(DEADLINE_S)
 
     monkeypatch.setattr(changed, "wait", announced)
     rig.during(rig.script.create(), close)
     assert rig.run(create(1)) == FOUND
-    closing.join(10)
+    closing.join(DEADLINE_S)
     assert not closing.is_alive()
 
 

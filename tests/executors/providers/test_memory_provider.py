@@ -19,6 +19,7 @@ from cluster_reconciler.messages import (
     SwactorJoined,
 )
 from tests.kits.executors_kit import FACTS, FOUND, IDENTITY, RUN, T0, session, spec, ticket
+from tests.kits.waiting import DEADLINE_S
 
 SECOND = timedelta(seconds=1)
 WAITING = BootstrapStage.WAITING_FOR_SWACTOR_JOIN
@@ -175,7 +176,7 @@ def test_a_hang_ends_when_it_is_cleared_or_at_its_limit(machines):
     assert stuck.wait_until_reached()
     assert machines.world.live == {IDENTITY}
     machines.script.clear()
-    caller.join(20)
+    caller.join(DEADLINE_S)
     assert not caller.is_alive()
     machines.script.create().hang(limit=timedelta(0))
     with pytest.raises(TimeoutError, match="nobody released"):

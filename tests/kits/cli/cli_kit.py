@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from cluster_reconciler.actors.service.report import UpReport
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 SHAPE = "run_id: 7\ngroups:\n- {group_id: w, role: r, count: 1, provider: process}\n"
 
@@ -153,7 +153,7 @@ class Up:
 
     def end(self):
         """Exit code, stdout, stderr; no traceback may be in it."""
-        out, _ = self.process.communicate(timeout=30)
+        out, _ = self.process.communicate(timeout=DEADLINE_S)
         errors = self.errors.read_text()
         assert "Traceback" not in errors
         assert "Exception ignored" not in errors

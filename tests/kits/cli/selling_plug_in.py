@@ -5,6 +5,7 @@ import threading
 from cluster_reconciler.executors.machines import Throttled, Traits
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.renting import Finding, Offer
+from tests.kits.waiting import DEADLINE_S
 
 STOCK = (
     Offer("a", 0.40, "1x RTX 4090", "Oslo", details={"traffic": "$0.01/GB"}),
@@ -43,7 +44,7 @@ class Shop(Silent):
 
     def offers(self, shape):
         if self.mood == "hangs":
-            answer.wait(60)
+            answer.wait(DEADLINE_S)
         if self.mood == "busy":
             self.mood = ""
             raise Throttled("too many requests", retry_after=0.01)
@@ -60,9 +61,9 @@ class Shop(Silent):
 
     def diagnose(self, groups):
         if self.mood == "hangs":
-            answer.wait(60)
+            answer.wait(DEADLINE_S)
         if self.mood == "meets":
-            both_ask.wait(10)
+            both_ask.wait(DEADLINE_S)
         if self.mood == "raises":
             raise KeyError(self.token)
         if self.mood == "refuses":

@@ -9,6 +9,7 @@ from unittest import mock
 from cluster_reconciler import DesiredNodeShape
 from tests.kits.clouds.fake_ec2 import REGION, FakeEc2
 from tests.kits.clouds.rack import Rack
+from tests.kits.waiting import DEADLINE_S
 from tests.proofs.real_jobs import PROGRAM, Project
 
 
@@ -54,7 +55,7 @@ class Ec2Project(Project):
         """The exit code, and all that the command has printed."""
         done = subprocess.run(
             [*PROGRAM, *words], cwd=self.folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, timeout=100, check=False,
+            stderr=subprocess.STDOUT, text=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         return done.returncode, done.stdout
 

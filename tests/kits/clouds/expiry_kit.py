@@ -13,7 +13,7 @@ from cluster_reconciler import Cluster, ClusterShape, Group, MachinesProvider
 from cluster_reconciler.executors.providers.common import first_process as words
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.machines_kit import RETRY
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 class Site:
@@ -77,7 +77,7 @@ class Ending(Batch):
 
     def await_end(self, machine):
         """Returns the exit code."""
-        code = (first := self._firsts[machine]).wait(60)
+        code = (first := self._firsts[machine]).wait(DEADLINE_S)
         self.change(
             machine, address=None, cause=words.cause_of_exit(code), last_words=first.stderr.read()
         )

@@ -39,6 +39,7 @@ import yaml
 
 from tests.kits.clouds.rack import Rack
 from tests.kits.ssh.hosts import lacks, make_bridge
+from tests.kits.waiting import DEADLINE_S
 
 REGION, KEY_ID, SECRET = "us-east-1", "FAKEKEYFOREC2TESTS", "fake-secret-for-ec2-tests"
 OTHER_KEY_ID = "FAKEKEYOFANOTHERACCOUNT"
@@ -330,7 +331,10 @@ class FakeEc2(ExitStack):
         if without:
             body = "&".join(part for part in body.split("&") if not part.startswith(without))
         kept = {name: headers[name] for name in ("Authorization", "Content-Type")}
-        with self._lock, closing(HTTPConnection("127.0.0.1", self._moto, timeout=60)) as moto:
+        with (
+            self._lock,
+            closing(HTTPConnection("127.0.0.1", self._moto, timeout=DEADLINE_S)) as moto,
+        ):
             moto.request("POST", "/", body, kept | {"x-moto-account-id": account})
             answer = moto.getresponse()
             text = answer.read().decode()

@@ -30,6 +30,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from tests.kits.clouds import vast_container, vast_schema
 from tests.kits.clouds.rack import Rack
+from tests.kits.waiting import DEADLINE_S
 
 KEY = "fake-account-key-0123456789abcdef"
 EXPIRED = "Session expired. Please log in again."
@@ -303,7 +304,7 @@ class FakeVast(ExitStack):
         for rental in self.rentals.values():
             self._remove(rental)
         for worker in self._workers:
-            worker.join(30)
+            worker.join(DEADLINE_S)
         for rental in self.rentals.values():
             self._remove(rental)
 

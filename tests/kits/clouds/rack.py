@@ -21,6 +21,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from tests.kits.ssh.hosts import IP, QUICK, SSHD, lacks, make_bridge, new_key, run
+from tests.kits.waiting import DEADLINE_S
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 POWERED_OFF = 42
@@ -162,7 +163,7 @@ class Box:
         self._parts.callback(run, IP, "link", "delete", self._cable)
         lines = f"address add {self.ip}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"
         inside = "nsenter", "--net", "-t", str(pid), IP, "-batch", "-"
-        subprocess.run(inside, input=lines.encode(), check=True, timeout=30)
+        subprocess.run(inside, input=lines.encode(), check=True, timeout=DEADLINE_S)
         self._disk = Path(f"/proc/{pid}/root{self._folder}")
         self._install(script, env, host_key)
 
@@ -244,7 +245,7 @@ class Box:
                 self.plug(False)
                 self._init = None
                 init.stdin.close()
-                init.wait(30)
+                init.wait(DEADLINE_S)
 
     def reboot(self):
         with self.lock:
@@ -259,7 +260,7 @@ class Box:
 
     def join(self):
         for watcher in self._watchers:
-            watcher.join(30)
+            watcher.join(DEADLINE_S)
 
     def plug(self, is_in):
         with self.lock:
@@ -283,7 +284,7 @@ class Box:
         words = "nsenter", "-t", first, "-m", "-n", "-p", "-u", "-i", *WITHOUT_POWER, "sh", "-c"
         done = subprocess.run(
             [*words, command], env={"PATH": PATH, "HOME": "/root"}, stdin=subprocess.DEVNULL,
-            capture_output=True, text=True, timeout=60, check=False,
+            capture_output=True, text=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert not check or done.returncode == 0, f"{command}: {done.returncode}: {done.stderr}"
         return done.stdout

@@ -12,6 +12,7 @@ from cluster_reconciler.messages import (
     LeaseCreated,
 )
 from tests.kits.conformance.cloud import breaks
+from tests.kits.waiting import DEADLINE_S
 
 
 def is_own(p, identity):
@@ -68,7 +69,7 @@ def names_without_the_run(p, real, identity):
 def shares_a_field_between_threads(p, real, identity, spec):
     p.answer = real(identity, spec)
     if "parallel" in identity.node:  # Makes the race certain, and costs the other laws no time.
-        vars(p).setdefault("barrier", threading.Barrier(3)).wait(30)
+        vars(p).setdefault("barrier", threading.Barrier(3)).wait(DEADLINE_S)
     return p.answer
 
 

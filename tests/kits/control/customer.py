@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.cli.process_kit import Command
+from tests.kits.waiting import DEADLINE_S
 
 SERVICE = 'command = "echo up; exec sleep 300"\nready.output = "up"'
 JOB = 'command = "sleep 300"\nrestart = "never"'
@@ -55,7 +56,7 @@ class Customer:
         try:
             command, shown = self.command(line, stdin=theirs, err=theirs), b""
             while b"[y/N]" not in shown:
-                assert select.select([ours], [], [], 30)[0], shown
+                assert select.select([ours], [], [], DEADLINE_S)[0], shown
                 shown += os.read(ours, 4096)
             if isinstance(answer, str):
                 os.write(ours, f"{answer}\n".encode())

@@ -18,7 +18,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 IMAGE = "localhost/busybox:test"
 
@@ -188,7 +188,7 @@ def own_engine(program="dockerd", *, own_network=False):
         finally:
             for first in children(process.pid) if process.poll() is None else ():
                 os.kill(first, signal.SIGKILL)
-            process.wait(60)
+            process.wait(DEADLINE_S)
             _remove_cgroups("libpod_parent" if program == "podman" else folder.name)
 
 

@@ -19,7 +19,7 @@ from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads, rea
 from cluster_reconciler.messages.codes import FOR_GPUS
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.ssh.hosts import QUICK, Lab
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 A100 = "NVIDIA A100-SXM4-80GB"
 PYTHON = os.path.realpath(sys.executable)
@@ -215,7 +215,7 @@ class Run:
         if self.process is not None:
             self.bench.cli("down", self.name, env=self.env, check=False)
             self.process.terminate()
-            self.process.wait(60)
+            self.process.wait(DEADLINE_S)
             self.process = None
 
     def nodes(self):

@@ -7,7 +7,7 @@ from cluster_reconciler.actors import Cluster, RetryPolicy
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 QUICK = RetryPolicy(initial_delay=timedelta(milliseconds=20), jitter=0.0)
 
@@ -31,7 +31,7 @@ def start(provider=None, count=1, **options):
 def started(provider=None, count=1, **options):
     """The same, with all nodes ready."""
     cluster = start(provider, count, **options)
-    cluster.wait_converged(timeout=20)
+    cluster.wait_converged(timeout=DEADLINE_S)
     return cluster
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.docker.engines import GOGC, children, lacking, need
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 NETWORK, ADDRESS, USER, UID = "198.18.0.0/24", "198.18.0.1", "alice", 1500
 HOME = f"/home/{USER}"
@@ -223,7 +223,7 @@ class Box(ExitStack):
         """Its output.  Words such as `NAME=value` may come first."""
         words = [*self.words(user=user), *map(str, words)]
         done = subprocess.run(
-            words, input=stdin, capture_output=True, text=True, timeout=100, check=False
+            words, input=stdin, capture_output=True, text=True, timeout=DEADLINE_S, check=False
         )
         assert not (check and done.returncode), f"{words}: {done.stderr}"
         return done.stdout

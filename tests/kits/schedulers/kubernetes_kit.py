@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.kits.schedulers.kubernetes_cluster import IMAGE
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
 SERVICE = "command = 'echo started; exec sleep 1000'\nstop_time = '1s'"
@@ -47,7 +47,7 @@ class Project:
         """All that it has printed.  `code=None` accepts any exit code."""
         done = subprocess.run(
             [*PROGRAM, *words], cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL, text=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=100, check=False,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert code in {None, done.returncode}, done.stdout
         return done.stdout

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.kits.cli.process_kit import MODULE, Command
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 SERVICE = 'command = "echo pid $$; exec sleep 600"\nready.output = "pid"'
 
@@ -38,7 +38,7 @@ class Project:
         """Its stdout and stderr as one text; in `printed` its stdout as bytes."""
         done = subprocess.run(
             [sys.executable, *MODULE, *words], cwd=self.folder, env={**os.environ, **env},
-            input=stdin, capture_output=True, timeout=100, check=False,
+            input=stdin, capture_output=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         self.printed, said = done.stdout, (done.stdout + done.stderr).decode(errors="replace")
         assert "Traceback" not in said

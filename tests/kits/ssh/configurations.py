@@ -13,6 +13,7 @@ from tests.kits.ports import free_port
 from tests.kits.ssh import kerberos
 from tests.kits.ssh.agents import agent_with
 from tests.kits.ssh.hosts import new_key, run
+from tests.kits.waiting import DEADLINE_S
 
 SECOND_FACTOR = "AuthenticationMethods publickey,publickey"
 
@@ -33,7 +34,7 @@ def verdicts(lab, case):
     with closing(SshProvider([host], ssh_config=lab.config)) as provider:
         [ours] = (one for one in provider.diagnose(()) if one.topic == f"host {host}")
     done = subprocess.run(
-        ["ssh", "-F", lab.config, host, "true"], input=b"", capture_output=True, timeout=30,
+        ["ssh", "-F", lab.config, host, "true"], input=b"", capture_output=True, timeout=DEADLINE_S,
         check=False, start_new_session=True, env={**os.environ, "SSH_ASKPASS_REQUIRE": "never"},
     )  # fmt: skip
     return done.returncode == 0, "" if ours.level == "ok" else f"{ours.text}; {ours.advice}"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.kits.cli.process_kit import Command
 from tests.kits.ssh.hosts import QUICK, Lab
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 PROGRAM = [sys.executable, "-P", "-m", "cluster_reconciler"]
 
@@ -71,7 +71,7 @@ class Laptop:
             input=stdin,
             capture_output=True,
             text=True,
-            timeout=100,
+            timeout=DEADLINE_S,
             check=False,
         )
         done.said = done.stdout + done.stderr

@@ -21,7 +21,7 @@ import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
 from tests.kits.ports import free_port
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 SSHD, IP = (shutil.which(name, path="/usr/sbin:/usr/bin:/sbin:/bin") for name in ("sshd", "ip"))
 QUICK = "KexAlgorithms curve25519-sha256"
@@ -33,7 +33,7 @@ def lacks(what):
 
 
 def run(*words):
-    subprocess.run(list(map(str, words)), check=True, capture_output=True, timeout=30)
+    subprocess.run(list(map(str, words)), check=True, capture_output=True, timeout=DEADLINE_S)
 
 
 def new_key(path, passphrase=""):

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from cluster_reconciler.actors.web.server import Dashboard
 from tests.kits.runtime.cluster_kit import started
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 class Site:
@@ -23,7 +23,7 @@ class Site:
         """The response, with its body as `data`.  A header that is None is left out."""
         usual = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         given = usual | {name.replace("_", "-"): value for name, value in headers.items()}
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=DEADLINE_S)
         try:
             connection.request(
                 method, path, body, {k: v for k, v in given.items() if v is not None}

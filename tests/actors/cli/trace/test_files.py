@@ -11,6 +11,7 @@ import pytest
 
 from cluster_reconciler.actors.testing.words import group, shape
 from tests.kits.trace.trace_kit import Recording, damage_header, run_verb, trace
+from tests.kits.waiting import DEADLINE_S
 
 TORN = b'{"type":"message","sequence":99,"at":"2026-01-0'
 DEEP = b',"deep":' + b'{"a":' * 100_000 + b"1" + b"}" * 100_001 + b"\n"
@@ -142,7 +143,7 @@ def test_a_pipe_is_read(log, tmp_path, verb):
     writer = threading.Thread(target=pipe.write_bytes, args=(log.read_bytes(),))
     writer.start()
     said = run_verb(verb, pipe)
-    writer.join(10)
+    writer.join(DEADLINE_S)
     assert (said.code, said.out) == (0, run_verb(verb, log).out.replace(str(log), str(pipe)))
 
 
@@ -154,4 +155,4 @@ def test_a_reader_that_goes_away_ends_it(log):
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout.readline().startswith(b'{"type":"header"')
         process.stdout.close()
-        assert (process.wait(timeout=60), process.stderr.read()) == (141, b"")
+        assert (process.wait(timeout=DEADLINE_S), process.stderr.read()) == (141, b"")

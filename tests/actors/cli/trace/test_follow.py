@@ -17,7 +17,7 @@ from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.cli.trace.document import TraceSummary
 from cluster_reconciler.actors.testing.words import shape
 from tests.kits.trace.trace_kit import Recording, damage_header
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("utc")
 
@@ -49,7 +49,7 @@ class Following:
 
     def wait(self):
         """The exit code."""
-        self._thread.join(30)
+        self._thread.join(DEADLINE_S)
         assert not self._thread.is_alive()
         return self._code
 

@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from tests.kits.cli.cli_kit import report_of, run
+from tests.kits.waiting import DEADLINE_S
 
 __all__ = ["run"]
 
@@ -23,7 +24,7 @@ def test_a_reader_that_stalls_holds_up_neither_the_drain_nor_the_end(run, words,
     up = run(*words, floods=True, reader_s=reader_s)
     up.wait_for("converged")
     up.send(signal.SIGINT)
-    assert up.process.wait(timeout=30) == 130
+    assert up.process.wait(timeout=DEADLINE_S) == 130
     errors = up.errors.read_text()
     assert "drained: nothing is left" in errors
     assert told in errors
@@ -53,7 +54,7 @@ def test_a_reader_that_goes_away_ends_it(run, words, behaviour, printed, told):
     up = run(*words, **behaviour)
     up.wait_for(printed)
     up.process.stdout.close()
-    assert up.process.wait(timeout=30) == 141
+    assert up.process.wait(timeout=DEADLINE_S) == 141
     errors = up.errors.read_text()
     assert told in errors
     assert "drained: nothing is left" in errors

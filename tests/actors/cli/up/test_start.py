@@ -15,6 +15,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.cli.cli_kit import SHAPE, report_of
 from tests.kits.cli.fake_internals import start_with
+from tests.kits.waiting import DEADLINE_S
 
 
 class WrongProvider(MemoryProvider):
@@ -81,7 +82,7 @@ def test_without_threads_after_the_start_the_report_still_comes(run, monkeypatch
 
     def start(*given, **options):
         cluster = start_cluster(*given, **options)
-        cluster.wait_converged(timeout=20)
+        cluster.wait_converged(timeout=DEADLINE_S)
         monkeypatch.setattr(threading.Thread, "start", refuse)
         return cluster
 

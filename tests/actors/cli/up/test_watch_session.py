@@ -13,7 +13,7 @@ from tests.kits.cli.cli_watch_kit import (
     watch,
     with_count,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["converged", "heard", "watch"]
 
@@ -122,7 +122,7 @@ def test_an_edit_before_the_first_convergence_starts_the_timeout_again(watch, he
     watched, cluster = watch("--timeout", "1500ms", converges=False)
     watched.save(with_count(2))
     until(lambda: asked(cluster) == [(2, 2)])
-    watched.thread.join(20)
+    watched.thread.join(DEADLINE_S)
     # then the time was waited for in full after the edit, and the latest shape is named
     _, edited, ended = cluster.waits
     assert (watched.end(), ended - edited > 1.4) == (4, True)

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.kits.runtime.cluster_kit import identity, nodes, started
 from tests.kits.runtime.leases import make
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -100,7 +100,7 @@ def test_a_machine_behind_an_answer_with_a_neighbours_id_is_ended_or_named(made,
         provider.find_lease = lambda _identity: neighbours
 
     cluster.update_desired(nodes(2, generation=2))
-    cluster.wait_converged(timeout=20)
+    cluster.wait_converged(timeout=DEADLINE_S)
 
     # then g-0 keeps its machine, and none is left without a word
     assert identity("g-0", 1) in provider.world.live
@@ -129,7 +129,7 @@ def test_a_drain_whose_last_machine_ends_during_the_listing_is_complete(monkeypa
     provider, listing = MemoryProvider(), threading.Event()
     with started(provider) as cluster:
         destroy = provider.destroy_lease
-        provider.destroy_lease = lambda *given: listing.wait(20) and destroy(*given)
+        provider.destroy_lease = lambda *given: listing.wait(DEADLINE_S) and destroy(*given)
 
         def list_leases(_run):
             listing.set()
@@ -146,7 +146,7 @@ def test_a_late_answer_of_an_older_listing_erases_nothing():
 
     def late(_run):
         asking.append(threading.current_thread())
-        answer.wait(20)
+        answer.wait(DEADLINE_S)
         return ()
 
     provider.list_leases = late
@@ -164,7 +164,7 @@ def test_a_listing_that_hangs_gets_its_time_once(monkeypatch):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)
     provider, answer = MemoryProvider(), threading.Event()
     with started(provider, count=0) as cluster:
-        provider.list_leases = lambda _run: answer.wait(20) and ()
+        provider.list_leases = lambda _run: answer.wait(DEADLINE_S) and ()
         for seconds in (0.5, 0.25):
             cluster.drain()
             assert f"within {seconds} s" in cluster.status().warnings[0]

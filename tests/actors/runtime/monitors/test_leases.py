@@ -11,7 +11,7 @@ from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.kits.runtime.cluster_kit import first, identity, started
 from tests.kits.runtime.leases import make
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -146,7 +146,7 @@ def test_an_empty_listing_ends_no_node_however_often_it_comes(looks_fail):
 
         # then all go on as before
         provider.script.clear()
-        assert cluster.wait_converged(timeout=20).counts.ready == 6
+        assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 6
         assert provider.world.calls(CallKind.DESTROY_LEASE) == ()
         assert provider.world.live == before
 

@@ -10,7 +10,7 @@ from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import LeaseCreated, LeaseFacts, SshEndpoint, SwactorJoined
 from tests.kits.log_kit import logged
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -74,7 +74,7 @@ def test_a_node_that_is_given_the_machine_of_another_fails_and_leaves_it_alone()
         cluster.update_desired(nodes(2, generation=2))
         until(lambda: SHARED in str(cluster.status()), "the reason")
         cluster.update_desired(nodes(1, generation=3))
-        [kept] = cluster.wait_converged(timeout=10).nodes
+        [kept] = cluster.wait_converged(timeout=DEADLINE_S).nodes
         assert (kept.node, kept.attempt, kept.ready) == ("g-0", 1, True)
         assert identity("g-0", 1) in provider.world.live
 
@@ -87,7 +87,7 @@ def test_a_machine_can_be_given_again_when_its_node_is_gone():
         assert hang.wait_until_reached()
         until(lambda: "which g-0 still has" in str(cluster.status()), "the refusal")
         hang.release()
-        [node] = cluster.wait_converged(timeout=10).nodes
+        [node] = cluster.wait_converged(timeout=DEADLINE_S).nodes
         assert (node.node, node.ready) == ("other-0", True)
 
 

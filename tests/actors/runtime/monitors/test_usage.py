@@ -16,6 +16,7 @@ from cluster_reconciler.decider.life import Life
 from cluster_reconciler.executors.usage import GpuReading, Reading
 from cluster_reconciler.messages import Lifecycle
 from tests.kits.runtime.cluster_kit import started
+from tests.kits.waiting import DEADLINE_S
 
 IDLE_GPU, BUSY_GPU = GpuReading(0, 2 * 10**9), GpuReading(30, 10**9)
 
@@ -251,7 +252,7 @@ def test_the_status_does_not_wait_for_a_provider_that_hangs_and_drops_old_figure
     meter.fault = lambda _identities: (asked.set(), released.wait(), {})[-1]
     (thread := threading.Thread(target=meter.run, args=[1])).start()
     try:
-        assert asked.wait(20)
+        assert asked.wait(DEADLINE_S)
         assert meter.node().usage is not None
 
         meter.now += usage.STALE_S + 1

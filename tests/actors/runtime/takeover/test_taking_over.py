@@ -17,7 +17,7 @@ from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
 from tests.kits.runtime.cluster_kit import QUICK, identity, nodes, start
 from tests.kits.runtime.keeping import Keeping
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 SHORT = timedelta(milliseconds=10)
@@ -36,14 +36,14 @@ class Run:
         return self.cluster
 
     def attempts(self):
-        return [node.attempt for node in self.cluster.wait_converged(20).nodes]
+        return [node.attempt for node in self.cluster.wait_converged(DEADLINE_S).nodes]
 
     def leave(self):
         self.cluster.close(drain=False)
         assert self.cluster._actor.broken is None
 
     def left_with(self, wanted, **options):
-        self.start(wanted, **options).wait_converged(20)
+        self.start(wanted, **options).wait_converged(DEADLINE_S)
         self.leave()
 
     def node(self, number=0):
@@ -145,7 +145,7 @@ def test_further_machines_of_a_node_are_removed_side_by_side_while_it_runs(run):
 
 
 def test_a_drain_that_was_cut_short_is_completed(run):
-    run.start(nodes(1)).wait_converged(20)
+    run.start(nodes(1)).wait_converged(DEADLINE_S)
     run.provider.script.destroy().unfinished(times=None)
     with pytest.raises(DrainIncomplete):
         run.cluster.drain(0)
@@ -169,7 +169,7 @@ def test_machines_of_a_missing_provider_are_named_until_it_is_back(run):
     run.left_with(nodes(1))
     other, moved = Keeping("other"), shape(running("", provider="other"))
 
-    status = run.start(moved, providers=[other]).wait_converged(20)
+    status = run.start(moved, providers=[other]).wait_converged(DEADLINE_S)
 
     assert "provider memory is missing" in status.warnings[0]
     with pytest.raises(DrainIncomplete, match="memory-7-g-0-1"):
@@ -233,7 +233,7 @@ def test_a_node_is_attached_while_the_node_that_it_names_is_down(run):
 def test_a_change_goes_on_a_few_at_a_time(run, has_begun):
     # given a change whose new nodes do not get ready
     old, new = (shape(running(command, count=4, max_unavailable=1)) for command in ("v1", "v2"))
-    run.start(old).wait_converged(20)
+    run.start(old).wait_converged(DEADLINE_S)
     if has_begun:
         run.provider.script.create().refuse(times=None)
         run.cluster.update_desired(replace(new, generation=2))

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.service.costs import uploads
 from cluster_reconciler.actors.service.resume import earlier_run
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.control.customer import JOB, SERVICE, shop
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["shop"]
 
@@ -222,9 +222,9 @@ def test_a_served_cluster_ends_with_its_budget_and_starts_again_only_when_asked(
 
     with Cluster.from_file("cluster.toml", serve=True) as cluster:
         with pytest.raises(OutOfBudget, match=r"of \$2.00 spent"):
-            connect().wait(30)
+            connect().wait(DEADLINE_S)
         with pytest.raises(BudgetSpent):
-            cluster.wait_finished(30)
+            cluster.wait_finished(DEADLINE_S)
 
     assert (shop.machines, run_folders()) == (0, [])
     with pytest.raises(StartFailed, match="would spend that again"):

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.service.notify import delivery, notifier, outbox
 from cluster_reconciler.actors.service.notify.delivery import Failure, deliver
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
 from tests.kits.control.customer import JOB, SERVICE, shop  # noqa: F401  # a fixture
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.webhook import TOKEN, webhook
 
 slow = pytest.mark.slow
@@ -152,7 +152,12 @@ def test_a_command_has_its_limit_without_a_reconciler(tmp_path):
     words = *delivery._LIMITED, "0.3", "sleep 300 & wait"
     # The pipe closes only when the child has ended too.
     ended = subprocess.run(
-        words, cwd=tmp_path, start_new_session=True, stdout=subprocess.PIPE, timeout=60, check=False
+        words,
+        cwd=tmp_path,
+        start_new_session=True,
+        stdout=subprocess.PIPE,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert ended.returncode == -signal.SIGKILL
 

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import named_inputs
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import BootSpec, Lifecycle, ShapeError
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 FILES = {"set/x": "", "other/x": "", "code/data/loader.py": "", "code/kept/.gitkeep": ""}
 FILES |= {".env": "A=1", "bad.env": "A=1\nTOKEN hunter2", "base.pt": ""}
@@ -121,7 +121,7 @@ def test_groups_share_one_search_of_a_huge_input_which_then_ends(monkeypatch):
 
     def endless(source, stop):
         searches.append(stop)
-        return ["late"] * stop.wait(60)
+        return ["late"] * stop.wait(DEADLINE_S)
 
     monkeypatch.setattr(named_inputs, "links_outside", endless)
     monkeypatch.setattr(inputs, "SEARCH_S", 0.01)

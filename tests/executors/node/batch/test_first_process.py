@@ -13,7 +13,7 @@ from cluster_reconciler.executors.node.keeper import presence
 from cluster_reconciler.executors.node.machine import children
 from cluster_reconciler.executors.providers.common import first_process as words
 from tests.kits.schedulers.held_kit import PYTHON, first_process
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 NOBODY = 65534
 needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs a second user")
@@ -32,7 +32,7 @@ def name(tmp_path):
 
 def hand_over(name, *command, **options):
     step = [*words.handover_words(PYTHON, name), *command]
-    return subprocess.run(step, capture_output=True, timeout=60, check=False, **options)
+    return subprocess.run(step, capture_output=True, timeout=DEADLINE_S, check=False, **options)
 
 
 def address_of(name):
@@ -42,7 +42,7 @@ def address_of(name):
 def connected(stack, address, packet):
     """Returns when the first process has read the packet, because it answers the next."""
     peer = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-    peer.settimeout(60)
+    peer.settimeout(DEADLINE_S)
     peer.connect(f"\0{address}")
     peer.send(packet)
     peer.send(b"ctrue\0")
@@ -93,7 +93,7 @@ def test_a_step_that_is_killed_takes_its_command_along(stack, name):
 def test_it_ends_if_no_reconciler_ever_comes(stack, name):
     first = first_process(stack, name, timeout=0.1)
 
-    assert first.wait(60) == program.UNATTENDED
+    assert first.wait(DEADLINE_S) == program.UNATTENDED
     assert first.stderr.read() == b"no reconciler was there for 0.1 s\n"
     assert "no reconciler" in words.cause_of_exit(first.returncode)
 
@@ -109,7 +109,7 @@ def test_the_patience_of_the_latest_reconciler_counts_once_nobody_is_left(stack,
         peer.send(b"r600" if peer is earlier else b"?")
         peer.close()
 
-    assert first.wait(60) == program.UNATTENDED
+    assert first.wait(DEADLINE_S) == program.UNATTENDED
 
 
 def test_it_ends_soon_after_a_keeper_has_given_it_back(stack, name):
@@ -121,7 +121,7 @@ def test_it_ends_soon_after_a_keeper_has_given_it_back(stack, name):
     keeper.close()
     agent.close()
 
-    assert first.wait(60) == program.GIVEN_BACK
+    assert first.wait(DEADLINE_S) == program.GIVEN_BACK
     assert first.stderr.read() == b"done\nno reconciler was there for 0.01 s\n"
 
 
@@ -159,7 +159,7 @@ def test_its_successor_after_a_kill_waits_as_long_as_it_would_have(stack, name, 
         connected(stack, address_of(name), packet)
 
     first.kill()
-    successor = subprocess.run(command, capture_output=True, timeout=60, check=False)
+    successor = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False)
 
     assert (successor.returncode, successor.stderr) == (0, b"no reconciler was there for 0.5 s\n")
 
@@ -174,14 +174,14 @@ def test_after_term_it_tells_keepers_and_agents_and_serves_until_they_have_ended
         assert peer.recv(16) == b"e"
         assert hand_over(name, "true").returncode == 0
         peer.close()
-    assert (first.wait(60), first.stderr.read()) == (program.TERMINATED, b"")
+    assert (first.wait(DEADLINE_S), first.stderr.read()) == (program.TERMINATED, b"")
 
 
 @needs_root
 def test_another_user_cannot_have_a_command_run(stack, name):
     first_process(stack, name)
     address, peer = address_of(name), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    stack.enter_context(peer).settimeout(60)
+    stack.enter_context(peer).settimeout(DEADLINE_S)
 
     with as_nobody():
         peer.connect(f"\0{address}")
@@ -196,7 +196,7 @@ def test_a_step_passes_over_the_socket_of_another_user_and_waits_for_its_own(sta
     with as_nobody():
         other.bind(f"\0{program.PREFIX}//{step[-2]}/000000000000")
         other.listen()
-    other.settimeout(60)
+    other.settimeout(DEADLINE_S)
     running = stack.enter_context(subprocess.Popen(step))
     stack.callback(running.kill)
 
@@ -204,7 +204,7 @@ def test_a_step_passes_over_the_socket_of_another_user_and_waits_for_its_own(sta
         assert peer.recv(16) == b""
 
     first_process(stack, name)
-    assert running.wait(60) == 0
+    assert running.wait(DEADLINE_S) == 0
 
 
 def test_what_running_machines_rely_on_stays():

@@ -19,7 +19,7 @@ from tests.kits.docker.docker_kit import IDLE, Node, Told, seconds, shape
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.docker.servers import Registry, Relay, own_sshd, serving
 from tests.kits.ports import free_port
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -60,7 +60,7 @@ def test_a_drain_does_not_wait_for_a_pull(make, registry):
     with Cluster.start(shape(), providers=[provider]) as cluster:
         until(lambda: provider.list_leases(1))
 
-        cluster.drain(30)
+        cluster.drain(DEADLINE_S)
 
         assert provider.list_leases(1) == []
 
@@ -74,7 +74,7 @@ def test_a_pull_may_take_longer_than_every_timeout(make, registry):
 
         registry.go.set()
 
-        assert cluster.wait_converged(60).counts.ready == 1
+        assert cluster.wait_converged(DEADLINE_S).counts.ready == 1
 
 
 def test_a_pull_without_a_login_says_what_to_do(make, registry, tmp_path):
@@ -301,7 +301,7 @@ def test_a_credential_helper_has_a_limit(tmp_path, monkeypatch, helper, fault):
 def test_nodes_that_fail_for_a_silent_engine_do_not_repeat_its_warning(relay, make):
     logged, retry = [], RetryPolicy(initial_delay=seconds(0.02), max_delay=seconds(0.05))
     with Cluster.start(shape(count=2), providers=[make(host=relay.host)], retry=retry) as cluster:
-        cluster.wait_converged(60)
+        cluster.wait_converged(DEADLINE_S)
         sink = logger.add(logged.append, level="WARNING")
         retries = (event for event in cluster.events() if event.kind == "retry")
         relay.state = "cut"

@@ -12,7 +12,7 @@ from tests.kits.control.fixtures import user  # noqa: F401 - a fixture
 from tests.kits.docker.docker_kit import IDLE
 from tests.kits.docker.engines import IMAGE
 from tests.kits.ssh.outage_kit import released_build
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 TAG = "localhost/app:latest"
 NOTE = "echo $CLUSTER_RECONCILER_NODE=$V >>/t/starts; echo up"
@@ -51,7 +51,7 @@ def test_containers_of_b118468_are_taken_over_and_get_a_new_image(user, engine, 
     build(engine, 1)
     write(engine, f"[groups.web]\ncount = 2\n{SERVICE}")
     words = [sys.executable, "-m", "cluster_reconciler", "up", "-d"]
-    subprocess.run(words, env=os.environ | {"PYTHONPATH": str(old)}, check=True, timeout=60)
+    subprocess.run(words, env=os.environ | {"PYTHONPATH": str(old)}, check=True, timeout=DEADLINE_S)
     assert new_starts(2) == ["web-0=1", "web-1=1"]
     before = pids(engine)
 

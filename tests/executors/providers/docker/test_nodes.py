@@ -13,17 +13,17 @@ from tests.kits.docker.engines import root_files
 from tests.kits.node_ends import assert_end, each_end
 from tests.kits.ports import free_port
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.slow
 def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine):
     with Cluster.start(shape(count=2), providers=[make()]) as cluster:
-        cluster.wait_converged(60)
+        cluster.wait_converged(DEADLINE_S)
         engine.api.remove_container(engine.containers()[0], force=True)
 
         until(lambda: len(engine.containers()) == 2)
-        assert cluster.wait_converged(60).counts.ready == 2
+        assert cluster.wait_converged(DEADLINE_S).counts.ready == 2
 
     assert engine.containers() == []
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import KEY_ID, SECRET
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +50,7 @@ def test_a_gang_meets_at_private_addresses_in_a_zone_with_room_and_leaves_its_ou
 
     project.up()
 
-    assert project.process.wait(40) == 0, project.said()
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
     first, second = sorted(cloud.instances.values(), key=lambda one: one.tags["Name"])
     met = [path.read_text() for path in project.folder.glob("outputs/rank-*/met")]
     assert met == [f"{first.private} 1000\n"] * 2
@@ -68,7 +68,7 @@ def test_a_stopped_instance_is_started_for_its_checkpoint(project):
 
     project.cloud.stop(*project.cloud.instances)
 
-    assert project.process.wait(60) == 0, project.said()
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
     assert (project.folder / "outputs/w-0/step").read_text() == "first\nsecond\n"
     assert not project.cloud.billing()
 
@@ -93,7 +93,7 @@ def test_at_the_notice_a_spot_job_saves_and_goes_on_elsewhere(project, key, trie
 
     cloud.announce(first.id)
 
-    assert project.process.wait(60) == 0, project.said()
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
     assert "taken back" in project.said() and "| resumed from saved" in project.said()
     assert len(cloud.instances) == 2 and not cloud.billing()
 
@@ -111,7 +111,7 @@ def test_a_notice_during_the_setup_uses_up_no_try(project):
 
     cloud.announce(*cloud.instances)
 
-    assert project.process.wait(60) == 0, project.said()
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
     assert "`setup` was stopped because its machine is being taken back" in project.said()
     assert project.said().count("| ran") == 1 and not cloud.billing()
 
@@ -154,7 +154,7 @@ def test_a_machine_with_a_notice_takes_no_further_task(project):
 
     cloud.announce(*cloud.instances)
 
-    assert project.process.wait(60) == 5, project.said()
+    assert project.process.wait(DEADLINE_S) == 5, project.said()
     assert project.said().count("| started") == 2 and "1 succeeded" in project.said()
     assert len(cloud.instances) == 2 and not cloud.billing()
 
@@ -174,7 +174,7 @@ def test_apt_in_setup_meets_no_automatic_upgrade_and_waits_for_a_lock(project):
 
     project.up()
 
-    assert project.process.wait(40) == 0, project.said()
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
     assert 'APT::Periodic::Enable "0"' in project.said()
 
 

@@ -24,7 +24,7 @@ from cluster_reconciler.executors.providers.remote.agent import link
 from tests.kits.docker.engines import IMAGE
 from tests.kits.gpus.kit import Machine, on_hosts
 from tests.kits.process.process_kit import paths_under
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 from tests.proofs.gpus import compete, kill
 
 pytestmark = pytest.mark.slow
@@ -102,7 +102,7 @@ def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(
     mounts = [f"{bench.shared}:{bench.shared}"]
     provider = DockerProvider(host=engine.host, image=IMAGE, network="host", mounts=mounts)
     with started(bench, provider, gpu=1) as cluster:
-        [node] = cluster.wait_converged(60).nodes
+        [node] = cluster.wait_converged(DEADLINE_S).nodes
 
     assert (node.details["gpu_uuids"], node.attempt, node.last_error) == (
         bench.machine.uuids[1],
@@ -114,7 +114,7 @@ def test_a_container_yields_to_one_that_another_machine_starts_at_the_same_time(
 def test_a_restart_keeps_the_devices_unless_one_is_gone(bench, machine):
     machine.set(0, **{"memory.used": 9000})
     with started(bench, ProcessProvider(), gpu=1, restart_on="same-machine") as cluster:
-        cluster.wait_converged(60)
+        cluster.wait_converged(DEADLINE_S)
         until(bench.starts)
         machine.set(0, **{"memory.used": 0})
         kill(*bench.commands())
@@ -145,7 +145,7 @@ def test_gangs_of_two_runs_take_turns_on_two_hosts_with_one_home(bench):
         until(lambda: "4 free GPUs for its gang" in waits(one) + waits(two))
         (bench.shared / "end-1").touch()
         (bench.shared / "end-2").touch()
-        nodes = [node for cluster in (one, two) for node in cluster.wait_finished(90).nodes]
+        nodes = [node for cluster in (one, two) for node in cluster.wait_finished(DEADLINE_S).nodes]
 
     assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 4
     assert (len(bench.starts()), bench.given_twice()) == (4, [])
@@ -166,7 +166,7 @@ def test_two_gangs_that_have_both_grown_take_turns_and_keep_their_devices(bench,
         until(lambda: len(bench.starts()) == 7)
         for run in "12":
             (bench.shared / f"end-{run}").touch()
-        nodes = [node for cluster in (one, two) for node in cluster.wait_finished(90).nodes]
+        nodes = [node for cluster in (one, two) for node in cluster.wait_finished(DEADLINE_S).nodes]
 
     assert [(node.result, node.last_error) for node in nodes] == [("succeeded", None)] * 6
     assert before.items() <= dict(bench.starts()).items()
@@ -230,20 +230,20 @@ def test_a_stream_of_jobs_on_a_host_lets_a_large_node_of_its_run_through(bench, 
         until(lambda: "GPU 2,3: kept for group large of run 1" in waits(cluster))
         (bench.shared / "go").touch()
         until(done.exists)
-        assert {node.result for node in cluster.wait_finished(90).nodes} == {"succeeded"}
+        assert {node.result for node in cluster.wait_finished(DEADLINE_S).nodes} == {"succeeded"}
 
 
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):
     monkeypatch.setattr(link, "PING_S", 0.3)
     with started(bench, on_hosts(bench), 1, gpu=1) as one:
-        one.wait_converged(60)
+        one.wait_converged(DEADLINE_S)
         until(bench.starts)
         before = bench.commands()
         bench.machine.set(fault="hang")
         with started(bench, on_hosts(bench), 2, gpu=1) as two:
             until(lambda: "h0 has not listed its GPUs yet" in waits(two))
             bench.machine.set(fault="")
-            two.wait_converged(60)
+            two.wait_converged(DEADLINE_S)
             until(lambda: len(bench.starts()) == 2)
 
         assert (bench.commands(), bench.lab.hosts[0].logins()) == (before, 2)

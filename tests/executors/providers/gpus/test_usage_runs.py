@@ -15,7 +15,7 @@ from cluster_reconciler.executors.providers.common import usage as common
 from cluster_reconciler.executors.usage import GpuReading
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.gpus.kit import on_hosts
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 SHORT_LIVED = "while :; do sh -c 'i=0; while [ $i -lt 3000 ]; do i=$((i+1)); done'; done"
 MIB = 2**20
@@ -72,7 +72,7 @@ def test_a_busy_node_and_one_that_holds_idle_gpus_differ(bench, machine, kind):
 def test_a_hung_nvidia_smi_is_left_alone_and_the_other_figures_go_on(bench, machine, monkeypatch):
     monkeypatch.setattr(common, "GPU_ANSWER_S", 1.0)
     with start(ProcessProvider(), w={"command": "sleep 1000", "gpu": 1}) as cluster:
-        cluster.wait_converged(60)
+        cluster.wait_converged(DEADLINE_S)
 
         machine.set(fault="hang")
 

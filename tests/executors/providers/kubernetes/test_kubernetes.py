@@ -31,7 +31,7 @@ from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.ports import free_port
 from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 slow, proof = pytest.mark.slow, pytest.mark.proof
 
@@ -166,7 +166,7 @@ def test_a_job_goes_on_from_its_checkpoint_after_its_container_was_killed_for_me
 
     project.cluster.kill_container()
 
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert "its pod ran out of memory (the limit is 80Mi)" in project.said()
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
     assert not project.cluster.pods()
@@ -183,7 +183,7 @@ def test_a_takeover_gets_the_checkpoint_of_a_container_that_was_killed_meanwhile
 
     project.up()
 
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert "ran out of memory" in project.said()
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
@@ -289,7 +289,7 @@ def test_a_full_quota_is_a_wait_that_holds_no_other_group_up(project):
         node = re.findall(r"(trial-\d) +\| started", project.said())[-1]
         project.run("exec", node, "--", "touch", "go", code=None)
 
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert "failed" not in project.said() and not project.cluster.pods()
 
 
@@ -321,7 +321,7 @@ def test_up_ends_with_the_cause_if_no_pod_can_start(project, keys, spec, cause):
 
     project.up()
 
-    assert project.process.wait(60) != 0
+    assert project.process.wait(DEADLINE_S) != 0
     assert cause in project.said() and not project.cluster.pods()
 
 
@@ -407,7 +407,7 @@ def test_an_evicted_job_goes_on_from_its_outputs_in_a_new_pod(project):
     project.cluster.admin("create", path, "-f-", stdin=json.dumps(eviction))
 
     project.says("its pod was evicted from box")
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
 
@@ -512,7 +512,10 @@ def test_cp_and_port_forward_and_an_edited_template(project):
 
 
 def fetched(port):
-    with suppress(OSError), closing(HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
+    with (
+        suppress(OSError),
+        closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)) as connection,
+    ):
         connection.request("GET", "/")
         return connection.getresponse().read()
     return None
@@ -533,7 +536,7 @@ def test_a_reconciler_in_a_pod_uses_its_service_account(kubernetes, tmp_path, mo
     group = Group("w", provider="kubernetes", image=IMAGE, command="exec sleep 1000")
 
     with Cluster.start(ClusterShape(groups=[group]), providers=[KubernetesProvider()]) as cluster:
-        cluster.wait_converged(timeout=60)
+        cluster.wait_converged(timeout=DEADLINE_S)
         assert len(kubernetes.pods()) == 1
 
     assert not kubernetes.pods()

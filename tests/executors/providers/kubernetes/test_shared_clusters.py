@@ -8,6 +8,7 @@ import pytest
 from tests.kits.schedulers.kubernetes_cluster import IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
 from tests.kits.schedulers.kueue import FINALIZER, group_template, kueue
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.timeout(300)
 slow, proof = pytest.mark.slow, pytest.mark.proof
@@ -47,7 +48,7 @@ def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
     with kueue(project.cluster, 2):
         project.up()
 
-        assert project.process.wait(90) == 0
+        assert project.process.wait(DEADLINE_S) == 0
         project.cluster.until(lambda: not project.cluster.pods())
 
 
@@ -92,7 +93,7 @@ def test_a_finalizer_that_stays_holds_up_neither_the_end_nor_the_next_run(projec
     try:
         go(project.cluster)
 
-        assert project.process.wait(60) == 0
+        assert project.process.wait(DEADLINE_S) == 0
         project.write(w=f"{JOB}\ncommand = 'echo again'")
         assert "| again" in project.run("up", "--logs")
     finally:
@@ -176,7 +177,7 @@ def test_a_job_keeps_its_pod_and_checkpoint_when_the_container_is_killed(project
 
     project.cluster.kill_container()
 
-    assert project.process.wait(90) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert (project.folder / "outputs/w-0/out").read_text() == "saved\nsecond\n"
     assert not left(project.cluster)
 
@@ -207,7 +208,7 @@ def test_a_second_pod_of_a_job_is_not_taken_for_the_first(project, how):
     project.says("| started", 2)
     cluster.until(lambda: second not in cluster.pods())
     go(cluster)
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert "No such file" not in project.said() and not left(cluster)
 
 
@@ -226,7 +227,7 @@ def test_a_takeover_without_the_setting_keeps_the_pod_and_removes_its_job(projec
     project.shows('"started":true')
     go(project.cluster, before)
 
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert not left(project.cluster)
 
 
@@ -296,7 +297,7 @@ def test_a_log_that_nobody_reads_does_not_hold_the_command_up(project):
     finally:
         project.cluster.run("kill", "-CONT", reader)
 
-    assert project.process.wait(90) == 0
+    assert project.process.wait(DEADLINE_S) == 0
 
 
 # -- disks and disruptions ------------------------------------------------------------------------
@@ -324,7 +325,7 @@ def test_a_pod_that_outgrows_the_limit_of_its_namespace_names_disk_which_makes_r
     room = {"ephemeral-storage": "1Gi"}
     assert pod["spec"]["containers"][0]["resources"] == {"limits": room, "requests": room}
     go(project.cluster)
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
 
 
 @proof

@@ -13,7 +13,7 @@ from cluster_reconciler.messages.boot import time_before_stop
 from tests.kits.log_kit import logged
 from tests.kits.process.lives import live, new
 from tests.kits.process.process_kit import SLEEP, STUBBORN
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["new"]
 
@@ -123,7 +123,7 @@ def test_the_status_names_it(tmp_path):
     keys = {"command": f"echo up; {SLEEP}", "ready": {"output": "up"}, "stop_time": "1m"}
     shape = lambda count: ClusterShape(groups=[Group("g", count=count, before_stop=line, **keys)])
     with Cluster.start(shape(1), providers=[ProcessProvider(tmp_path / "state")]) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         cluster.update_desired(shape(0))
 

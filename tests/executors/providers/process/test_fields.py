@@ -22,6 +22,7 @@ from tests.kits.conformance.subjects import Here
 from tests.kits.node_ends import assert_end, each_end, first_event
 from tests.kits.ports import free_port
 from tests.kits.trace.replay_kit import proved
+from tests.kits.waiting import DEADLINE_S
 
 KINDS = {
     "swarm": (ProcessProvider, "localhost"),
@@ -87,7 +88,7 @@ def test_the_provider_is_asked_if_the_swarm_is_first(start, on_cue, monkeypatch,
     provider, (command, end) = ProcessProvider(), on_cue
     provider.exit_code_of = answer or provider.exit_code_of
     cluster = start(provider, command)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     monkeypatch.setattr(Session, "fail", lambda *_: None)
 
     end()
@@ -116,7 +117,7 @@ def test_a_node_that_is_taken_over_has_host_address_and_port(start, tmp_path):
     def resume():
         provider = ProcessProvider(unattended=60, address="127.0.0.2")
         cluster = start(provider, server, tmp_path / "store", ready=ReadyCheck(port=port))
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         return cluster
 
     resume().close(drain=False)

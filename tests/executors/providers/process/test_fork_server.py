@@ -18,7 +18,7 @@ from cluster_reconciler.executors.providers.process import Containment, fork_cli
 from cluster_reconciler.executors.providers.process.processes import identify
 from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import SLEEP, STUBBORN, command_line, fork_servers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -184,5 +184,5 @@ def test_another_user_than_root_has_forks_without_capabilities(containment, repo
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # TMPDIR may be for root alone.
         os.chown(folder, 65534, 65534)
         command = [sys.executable, "-c", AS_NOBODY, folder, containment]
-        said = subprocess.check_output(command, cwd=repository, text=True, timeout=60)
+        said = subprocess.check_output(command, cwd=repository, text=True, timeout=DEADLINE_S)
     assert said.split() == ["65534", "65534", "0", "1", "0"]

@@ -15,6 +15,7 @@ from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.providers.process.leases import LeaseDirectories
 from cluster_reconciler.executors.providers.process.processes import kill_leases
 from cluster_reconciler.messages import AttemptIdentity
+from tests.kits.waiting import DEADLINE_S
 
 PROGRAM = """
 import itertools, os, sys, time
@@ -86,11 +87,11 @@ def test_no_node_is_doubled_restarted_or_left(tmp_path, start, kills):
         with start(number, "change") as program:
             time.sleep(random.uniform(0, 0.6))
             program.kill()
-            program.communicate(timeout=20)  # No keeper holds its pipes.
+            program.communicate(timeout=DEADLINE_S)  # No keeper holds its pipes.
             assert program.returncode == -signal.SIGKILL
 
     with start(kills, "end") as program:
-        program.communicate(timeout=60)
+        program.communicate(timeout=DEADLINE_S)
 
     began, lost = noted(tmp_path, "began"), noted(tmp_path, "lost")
     assert program.returncode == 0
@@ -108,7 +109,7 @@ def test_a_program_that_is_paused_for_many_beats_keeps_its_nodes(start):
         for number, seconds in ((signal.SIGSTOP, 7), (signal.SIGCONT, 7)):
             program.send_signal(number)
             time.sleep(seconds)
-        program.communicate(timeout=60)
+        program.communicate(timeout=DEADLINE_S)
     assert program.returncode == 0
 
 

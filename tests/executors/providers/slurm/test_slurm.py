@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.request import excluding
 from tests.kits.schedulers.slurm_kit import SERVICE, project
 from tests.kits.ssh.lives_kit import Job
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["project"]
 
@@ -221,7 +221,7 @@ def test_a_gang_meets_and_a_port_and_files_are_reached(project, where):
     forward.wait_for("->")
 
     port = int(re.search(r"127.0.0.1:(\d+)", forward.out + forward.errors)[1])
-    with socket.create_connection(("127.0.0.1", port), 30) as connection:
+    with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as connection:
         connection.sendall(b"GET /port HTTP/1.0\r\n\r\n")
         assert connection.recv(12, socket.MSG_WAITALL) == b"HTTP/1.0 200"
     project.run("down")

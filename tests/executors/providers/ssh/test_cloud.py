@@ -12,7 +12,7 @@ from cluster_reconciler.messages import AttemptIdentity
 from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.hosts import new_key
 from tests.kits.ssh.ssh_kit import await_commands, failure, first, restarts, workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def test_a_lost_answer_and_a_slow_boot_make_one_machine(lab, cloud, start):
     with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
         until(lambda: "refused" in str(cluster.status().nodes[0].waits_for), "it shows")
         lab.hosts[0].power_on()
-        assert cluster.wait_converged(30).warnings == ()
+        assert cluster.wait_converged(DEADLINE_S).warnings == ()
 
     assert (len(lab.hosts), cloud.machines) == (1, {})
 
@@ -39,19 +39,19 @@ def test_a_lost_answer_and_a_slow_boot_make_one_machine(lab, cloud, start):
 @pytest.mark.parametrize(("is_listed", "cause"), [(True, "has stopped"), (False, "does not list")])
 def test_a_machine_that_the_cloud_takes_away_is_replaced_soon(lab, cloud, start, is_listed, cause):
     cluster = start(workers(1), provider=MachinesProvider(cloud))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     (cloud.stopped.add if is_listed else cloud.machines.pop)("h0")
     lab.hosts[0].power_off()
 
     assert cause in failure(cluster)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     assert list(cloud.machines) == ["h1"]
 
 
 def test_a_wrong_listing_costs_no_machine_that_answers(lab, cloud, start):
     cluster = start(workers(1), provider=MachinesProvider(cloud))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     cloud.is_hiding = True
 
@@ -85,7 +85,7 @@ def test_another_key_than_the_pinned_one_is_refused(cloud, start, tmp_path):
 def test_only_the_first_key_is_trusted(lab, cloud, start):
     cloud.trust = {"trust_first_key": True}
     cluster = start(workers(1), provider=MachinesProvider(cloud))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     (lab.folder / "host_key").unlink()
     new_key(lab.folder / "host_key")
@@ -106,14 +106,16 @@ def test_a_wrong_answer_is_named(cloud, start):
 def test_a_slow_address_is_used_and_keeps_no_machine(cloud, start, monkeypatch, returns):
     monkeypatch.setattr(addresses, "ADDRESS_S", 0.05)
     answers = threading.Semaphore(0)
-    cloud.address = lambda machine: answers.acquire(timeout=90) and Cloud.address(cloud, machine)
+    cloud.address = lambda machine: (
+        answers.acquire(timeout=DEADLINE_S) and Cloud.address(cloud, machine)
+    )
     cluster = start(workers(1), provider=MachinesProvider(cloud))
     until(lambda: "has not returned" in str(cluster.status().nodes), "it shows")
     if returns:
         answers.release()
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
-    cluster.drain(20)
+    cluster.drain(DEADLINE_S)
 
     assert cloud.machines == {}
     answers.release()

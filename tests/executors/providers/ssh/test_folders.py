@@ -16,7 +16,7 @@ from cluster_reconciler.executors.node import directories
 from cluster_reconciler.executors.providers.remote.agent import node
 from tests.kits.ssh.hosts import run
 from tests.kits.ssh.ssh_kit import await_commands, workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 def test_copy_leaves_out_what_git_ignores(tmp_path):
@@ -52,7 +52,7 @@ def test_a_stop_does_not_wait_for_the_packing(lab, start, tmp_path):
 
     with start(workers(1), copy=tmp_path / "app") as cluster:
         until(lambda: "the packing of" in str(cluster.status().nodes), "it shows")
-        cluster.drain(20)
+        cluster.drain(DEADLINE_S)
 
     until(lambda: not any("links" in one.name for one in threading.enumerate()), "it ends")
     (tmp_path / "app/empty").unlink()
@@ -62,7 +62,7 @@ def test_a_folder_that_stays_is_named_and_its_node_is_replaced(lab, start, monke
     host, warned = lab.host(), []
     monkeypatch.setattr(node, "logger", SimpleNamespace(warning=lambda *said: warned.append(said)))
     cluster = start(workers(1))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     await_commands([host], [1])
     [place] = host.places()
     (place / "busy").mkdir()
@@ -78,7 +78,7 @@ def test_a_node_whose_folder_was_removed_gets_term(lab, start, is_attached):
     host = lab.host()
     line = "trap 'sleep 0.2 && touch ~/saved; exit' TERM; echo on; sleep 1000 & wait"
     cluster = start(workers(1, line, ready=ReadyCheck(output="on")))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     shutil.rmtree(host.home / ".local")
     (cluster.close if is_attached else host.hang_up)()

@@ -13,6 +13,7 @@ from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ssh import outage_kit
 from tests.kits.ssh.outage_kit import released_build, rename, write_project
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
+from tests.kits.waiting import DEADLINE_S
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -81,7 +82,7 @@ def test_hosts_of_one_name_and_home_keep_their_own_nodes_after_a_rename(lab, sta
     hosts = [lab.isolated_host(), lab.isolated_host()]
     settings = {"store": tmp_path / "run.json", "unattended": 600, "state_dir": tmp_path / "home"}
     first = start(workers(2), **settings)
-    first.wait_converged(30)
+    first.wait_converged(DEADLINE_S)
     first.close(drain=False)
     await_commands(hosts, [1, 1])
     before = [host.processes("sleep") for host in hosts]
@@ -89,7 +90,7 @@ def test_hosts_of_one_name_and_home_keep_their_own_nodes_after_a_rename(lab, sta
     rename(lab, hosts[1], "other")
     cluster = start(workers(2), **settings)
 
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
     cluster.close()
     assert_clean(hosts)
@@ -103,7 +104,7 @@ def test_nodes_of_b118468_are_taken_over_also_on_a_renamed_host(user, lab, tmp_p
     hosts = [lab.isolated_host(), lab.isolated_host()]
     write_project(user.folder, lab, {"w": outage_kit.workers(2)})
     words = [sys.executable, "-m", "cluster_reconciler", "up", "-d"]
-    subprocess.run(words, env=os.environ | {"PYTHONPATH": str(old)}, check=True, timeout=60)
+    subprocess.run(words, env=os.environ | {"PYTHONPATH": str(old)}, check=True, timeout=DEADLINE_S)
     await_commands(hosts, [1, 1])
     before = [host.processes("sleep") for host in hosts]
     assert "started by an older version" in user("hosts drain h0", 2)

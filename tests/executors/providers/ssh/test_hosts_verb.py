@@ -11,7 +11,7 @@ from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -193,7 +193,7 @@ def test_a_drain_stops_no_service_that_has_nowhere_to_go(user, lab, monkeypatch)
     await_commands(hosts, [1, 2])
     assert f"h0 is drained, but the other hosts have no room for {stays}" in user("status")
     assert "no room" not in user("hosts resume h0") + user("status")
-    assert sum(node.restarts for node in connect().wait(30).nodes) == 1
+    assert sum(node.restarts for node in connect().wait(DEADLINE_S).nodes) == 1
 
 
 @pytest.mark.proof
@@ -205,7 +205,7 @@ def test_a_forced_drain_starts_a_job_anew_with_its_outputs(user, lab):
 
     assert "h0 is empty" in user("hosts drain --force h0")
 
-    [result] = connect().wait(30).nodes
+    [result] = connect().wait(DEADLINE_S).nodes
     assert (user.folder / result.outputs / "model").read_text() == "half\nhalf\n"
     with pytest.raises(RequestRefused, match="h9"):
         connect().resume_hosts("h9")

@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.common.outputs import Transfer
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
 from tests.kits.docker.engines import IMAGE, own_engine
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 slow = pytest.mark.slow
 
@@ -43,7 +43,7 @@ class Mac:
     def __call__(self, *words, code=0):
         done = subprocess.run(
             [*PROGRAM, *words], cwd=self.folder, env={**os.environ, **self.more, **self.variables},
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, check=False,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert not self.log.exists(), self.log.read_text()
         assert done.returncode == code, done.stdout + done.stderr

@@ -26,7 +26,7 @@ from tests.kits.process.process_kit import SLEEP
 from tests.kits.ssh.lives_kit import Job, patiently
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, workers
 from tests.kits.trees import as_rsync_brings, described, random_tree
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -327,7 +327,7 @@ def test_an_exit_without_a_reconciler_is_reported_and_counted(
         return cluster, new
 
     def details(cluster, used):
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         return used.describe_node(used.list_leases(1)[0].identity)
 
     first = details(*(both := resume()))
@@ -340,5 +340,5 @@ def test_an_exit_without_a_reconciler_is_reported_and_counted(
 
     with resume()[0] as cluster:
         assert "exited with code 3" in failure(cluster)
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         assert restarts(cluster) == 1

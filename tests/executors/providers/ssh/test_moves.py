@@ -17,7 +17,7 @@ from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.outage_kit import workers, write_project
 from tests.kits.ssh.ssh_kit import await_commands
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -143,4 +143,4 @@ def test_a_wait_for_a_drained_host_names_the_way_out(user, lab, monkeypatch):
 
     assert "h0 is drained; `hosts resume h0`" in user("up -d --timeout 2s", 4)
     assert "room" not in user("hosts resume h0")
-    assert connect().wait(30).converged
+    assert connect().wait(DEADLINE_S).converged

@@ -22,14 +22,14 @@ from tests.kits.ssh.ssh_kit import (
     states,
     workers,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 def test_nodes_are_spread_use_one_login_a_host_and_leave_nothing(lab, start):
     hosts = [lab.host(), lab.host()]
 
     with start(workers(24), slots=20) as cluster:
-        cluster.wait_converged(60)
+        cluster.wait_converged(DEADLINE_S)
         await_commands(hosts, [12, 12])
         assert first(cluster, EventKind.READY) == "running at 127.0.0.1"
 
@@ -47,7 +47,7 @@ def test_a_node_has_its_hosts_environment_and_no_file_has_its_secret(lab, start,
     assert (
         first(cluster, EventKind.OUTPUT, "slot 1") == f"stdout[1] {host.home} 127.0.0.1 *** slot 1"
     )
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     assert not any(b"open-sesame" in p.read_bytes() for p in host.home.rglob("*") if p.is_file())
 
 
@@ -58,7 +58,7 @@ def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
     cluster = start(
         workers(1, f"cd; cat model && echo up && {SLEEP}", ready=ReadyCheck(output="up"))
     )
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     assert "exited with code 1: cat: model" in failure(cluster) and "(on h0)" in failure(cluster)
     await_commands([bad, good], [0, 1])
@@ -72,7 +72,7 @@ def test_a_command_that_fails_on_one_host_is_named_and_moves_on(lab, start):
 def test_a_killed_node_comes_back_once_on_its_host(lab, start, victims, cause):
     hosts = [lab.host(), lab.host()]
     cluster = start(workers(1))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     await_commands(hosts, [1, 0])
     old, pids = hosts[0].processes("sleep"), hosts[0].processes(victims)
 
@@ -80,7 +80,7 @@ def test_a_killed_node_comes_back_once_on_its_host(lab, start, victims, cause):
         subprocess.run(["sh", "-c", f"kill -{number} {' '.join(map(str, pids))}"], check=False)
 
     assert cause in failure(cluster)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     await_commands(hosts, [1, 0])
     assert hosts[0].processes("sleep") != old
 
@@ -93,7 +93,7 @@ def test_a_stop_gives_time_to_save_and_ends_daemons(lab, start):
     )
 
     with start(shape) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
     assert (host.home / "saved").exists()
     assert_clean([host])
@@ -102,7 +102,7 @@ def test_a_stop_gives_time_to_save_and_ends_daemons(lab, start):
 def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeypatch):
     host = lab.host()
     ours = start(workers(3), slots=4)
-    ours.wait_converged(30)
+    ours.wait_converged(DEADLINE_S)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another"))
     theirs = start(workers(3), slots=4)
 
@@ -111,7 +111,7 @@ def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeyp
     assert theirs.leftovers == ()
 
     ours.close()
-    theirs.wait_converged(30)
+    theirs.wait_converged(DEADLINE_S)
     await_commands([host], [3])
 
 
@@ -151,7 +151,7 @@ def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):
     assert "exited with code 3" in failure(cluster)
 
     (app / "run").write_text(f"echo up; {SLEEP}")
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     assert [sorted(os.listdir(place / "work")) for place in host.places()] == [["deep", "run"]] * 2
     assert (host.places()[1] / "work/deep/data").read_bytes() == data
@@ -160,7 +160,7 @@ def test_a_folder_is_copied_as_it_is_at_each_start(lab, start, tmp_path):
 def test_a_closed_connection_costs_no_node_and_no_line(lab, start):
     host = lab.host()
     cluster = start(workers(1, "while sleep 0.02; do echo $((n += 1)); done"))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     host.hang_up()
 
@@ -201,7 +201,7 @@ def test_nodes_end_when_the_reconciler_is_killed_and_the_next_one_cleans_up(lab,
 def test_a_close_without_a_drain_ends_the_nodes(lab, start):
     host = lab.host()
     cluster = start(workers(1))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     cluster.close(drain=False)
 

@@ -13,7 +13,7 @@ from tests.kits.ssh.ssh_kit import (
     states,
     workers,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("impatient")
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("impatient")
 def test_a_partition_of_most_hosts_shows_and_restarts_nothing(lab, start):
     hosts = [lab.isolated_host() for _ in range(5)]
     cluster = start(workers(5), slots=3)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     await_commands(hosts, [1] * 5)
     before = [host.processes("sleep") for host in hosts]
 
@@ -45,7 +45,7 @@ def test_a_node_moves_only_after_it_has_stopped_on_its_silent_host(lab, start, t
     hosts = [lab.isolated_host(), lab.isolated_host()]
     alone = f"trap '' TERM; flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
     cluster = start(workers(1, alone, stop_time=0.5), lost_after=1)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     hosts[0].plug(False)
 
@@ -66,14 +66,14 @@ def test_a_power_cut_during_the_start_costs_one_restart(lab, start):
     (host.home / "word").write_text("mended\n")
     host.power_on()
 
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     assert (restarts(cluster), len(host.places())) == (1, 1)
 
 
 def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, start):
     host = lab.isolated_host()
     cluster = start(workers(1, "until rm ~/end 2>&-; do sleep 0.1; done; echo full >&2; exit 4"))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     host.plug(False)
     until(lambda: states(cluster) == ["unreachable"], "it shows")
 
@@ -88,7 +88,7 @@ def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, s
 def test_a_drain_names_the_node_on_a_silent_host_and_ends_it_later(lab, start):
     hosts = [lab.isolated_host(), lab.isolated_host()]
     cluster = start(workers(2))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     hosts[0].plug(False)
 
     with pytest.raises(DrainIncomplete, match="h0/cr-w-"):
@@ -103,7 +103,7 @@ def test_a_drain_names_the_node_on_a_silent_host_and_ends_it_later(lab, start):
 def test_a_host_that_is_renamed_keeps_its_node(lab, start):
     host = lab.isolated_host()
     cluster = start(workers(1, f"hostname renamed && {SLEEP}"))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     host.hang_up()
 

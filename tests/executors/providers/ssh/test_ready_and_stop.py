@@ -9,6 +9,7 @@ from tests.kits.ports import free_port
 from tests.kits.process.servers import IN_ORDER, master_in, record_in, serve
 from tests.kits.ssh.cloud import Cloud
 from tests.kits.ssh.ssh_kit import workers
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.mark.slow
@@ -25,7 +26,7 @@ def test_a_server_gets_ready_by_its_url_and_outlasts_its_client(lab, start, tmp_
         cluster = start(shape, provider=MachinesProvider(Cloud(lab)))
     else:
         cluster = start(shape, hosts=[lab.host().name], slots=2)
-    cluster.wait_converged(60)
+    cluster.wait_converged(DEADLINE_S)
 
     cluster.drain()
 
@@ -46,7 +47,7 @@ def test_before_stop_runs_first_and_its_failure_is_reported(lab, start, tmp_path
         cluster = start(shape, provider=MachinesProvider(Cloud(lab)))
     else:
         cluster = start(shape, hosts=[lab.host().name])
-    cluster.wait_converged(60)
+    cluster.wait_converged(DEADLINE_S)
 
     with logged("WARNING", "{message}") as warnings:
         cluster.drain()

@@ -11,7 +11,7 @@ from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.gpus.ledger import VISIBLE
 from tests.kits.gpus.kit import A100, PYTHON, Machine
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 SERVE = "echo $CLUSTER_RECONCILER_SLOT > ~/$CLUSTER_RECONCILER_NODE; echo up; exec sleep 1000"
 LONG = RetryPolicy(initial_delay=timedelta(hours=1), max_delay=timedelta(hours=1))
@@ -29,7 +29,7 @@ def shape(*groups, run=1):
 def places(cluster, lab):
     """The host and the slot of each node, once all are ready."""
     homes = {host.name: host.home for host in lab.hosts}
-    nodes = cluster.wait_converged(30).nodes
+    nodes = cluster.wait_converged(DEADLINE_S).nodes
     return {n.node: (n.host, int((homes[n.host] / n.node).read_text())) for n in nodes}
 
 
@@ -97,7 +97,7 @@ def test_groups_get_their_hosts_and_one_without_a_choice_leaves_those_to_them(la
 
     cluster = start(shape(group("any", 3), group("big", 2, hosts="big")), hosts)
 
-    found = {(n.node[:3], n.host, n.address) for n in cluster.wait_converged(30).nodes}
+    found = {(n.node[:3], n.host, n.address) for n in cluster.wait_converged(DEADLINE_S).nodes}
     assert found == {("any", "h1", "127.0.0.1"), ("big", "h0", "fast.lab")}
 
 
@@ -162,7 +162,7 @@ def test_jobs_wait_for_a_place_without_using_a_try(lab, start):
 
     cluster = start(shape(group("job", 3, "echo ran >> ~/log", restart="never")))
 
-    assert {node.result for node in cluster.wait_finished(30).nodes} == {"succeeded"}
+    assert {node.result for node in cluster.wait_finished(DEADLINE_S).nodes} == {"succeeded"}
     assert (host.home / "log").read_text() == "ran\n" * 3
     cluster.close()
     assert not {EventKind.RETRY, EventKind.FAILED} & {one.kind for one in cluster.events(past=True)}
@@ -179,7 +179,7 @@ def test_a_job_that_is_queued_again_gives_its_place_to_the_one_whose_turn_it_is(
 
     cluster = start(shape(group("job", 2, second_try, **keys)))
 
-    assert {node.result for node in cluster.wait_finished(30).nodes} == {"succeeded"}
+    assert {node.result for node in cluster.wait_finished(DEADLINE_S).nodes} == {"succeeded"}
 
 
 def head_and_worker(way):
@@ -196,7 +196,7 @@ def test_a_loopback_address_for_a_node_elsewhere_gets_a_warning(lab, start, way)
 
     cluster = start(head_and_worker(way))
 
-    [warning] = cluster.wait_converged(30).warnings
+    [warning] = cluster.wait_converged(DEADLINE_S).warnings
     assert "=127.0.0.1" in warning and "; give host h0 an `address`" in warning
 
 
@@ -207,7 +207,7 @@ def test_the_address_of_a_host_is_what_a_node_elsewhere_gets(lab, start):
 
     cluster = start(head_and_worker("address:head-0"), hosts)
 
-    assert cluster.wait_converged(30).warnings == ()
+    assert cluster.wait_converged(DEADLINE_S).warnings == ()
     assert (far.home / "peer").read_text() == f"{lab.network}.1\n"
 
 

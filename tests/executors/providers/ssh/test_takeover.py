@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -14,7 +14,7 @@ def resume(start, tmp_path):
 
 
 def leave(cluster):
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     cluster.close(drain=False)
 
 
@@ -39,7 +39,7 @@ def test_a_node_on_a_silent_host_is_kept_and_needs_no_copy(lab, resume, tmp_path
     assert cluster.status(details=False).nodes[0].host == "h0"
     config.write_text(lab.config.read_text())
 
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
 
 
@@ -48,7 +48,7 @@ def test_a_node_on_a_host_that_left_the_list_is_stopped_and_moves(lab, resume):
     hosts = [lab.host(), lab.host()]
     leave(resume(workers(1)))
 
-    resume(workers(1), ["h1"]).wait_converged(30)
+    resume(workers(1), ["h1"]).wait_converged(DEADLINE_S)
 
     await_commands(hosts, [0, 1])
     assert_clean(hosts[:1])
@@ -71,7 +71,7 @@ def test_a_node_on_a_host_that_stays_silent_moves_after_its_end(lab, resume, tmp
     line = f"flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
     leave(resume(shape := workers(1, line, stop_time=0.5), unattended=10, lost_after=1))
 
-    resume(shape, ssh_config=refusing(lab), unattended=0, lost_after=1).wait_converged(60)
+    resume(shape, ssh_config=refusing(lab), unattended=0, lost_after=1).wait_converged(DEADLINE_S)
 
     await_commands(hosts, [0, 1])
     assert not (tmp_path / "doubled").exists()

@@ -13,7 +13,7 @@ from tests.kits.ssh.lives_kit import Job
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.trees import described, random_tree
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -104,7 +104,7 @@ def test_a_slow_upload_outlasts_join_timeout_shows_its_progress_and_goes_on_afte
         assert not (host.home / "size").exists()
         assert cluster.status().nodes[0].until is None
         host.hang_up()
-        [node] = cluster.wait_finished(100).nodes
+        [node] = cluster.wait_finished(DEADLINE_S).nodes
 
     assert (node.result, node.attempt) == ("succeeded", 1)
     assert int((host.home / "size").read_text()) == len(NOISE)

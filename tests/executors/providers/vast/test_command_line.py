@@ -8,7 +8,7 @@ import pytest
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_container import IMAGES, MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -136,7 +136,7 @@ def test_a_job_goes_on_from_its_checkpoint_after_the_credit_has_run_out(project)
     assert not first.ended
     project.fake.credit = 10
 
-    assert project.process.wait(60) == 0
+    assert project.process.wait(DEADLINE_S) == 0
     assert saved(project) == ["first", "second"]
     assert not project.fake.existing()
 
@@ -182,7 +182,7 @@ def test_the_checkpoint_on_an_offline_host_is_waited_for(project, then):
             rental.ports[22].close()
             rental.ports[22] = MappedPort(fake.host, 22, lambda: rental.box)
         (fake.stop if then == "stopped" else fake.wake)(rental.id)
-        assert project.process.wait(90) == 0
+        assert project.process.wait(DEADLINE_S) == 0
         assert saved(project) == ["first", "second"]
     assert not fake.existing()
 

@@ -19,7 +19,7 @@ from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetche
 from tests.kits.docker.docker_kit import IDLE, Lives, Node, seconds, shape
 from tests.kits.docker.engines import root_files
 from tests.kits.trees import as_rsync_brings, described, random_tree
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -293,13 +293,13 @@ def test_a_slow_copy_of_a_folder_with_a_growing_log_outlasts_join_timeout(
     retry = RetryPolicy(join_timeout=seconds(2.5))
 
     with Cluster.start(wanted, providers=[make()], retry=retry) as cluster:
-        assert cluster.wait_converged(timeout=30).nodes[0].restarts == 0
+        assert cluster.wait_converged(timeout=DEADLINE_S).nodes[0].restarts == 0
 
 
 def test_the_status_has_the_figures_of_an_upload(make, tmp_path, monkeypatch):
     def held(*given, progress):
         add_to_tar(*given, progress=progress)
-        assert is_seen.wait(30)
+        assert is_seen.wait(DEADLINE_S)
 
     app = write(tmp_path / "app", {"a": "a" * 2_000_000, "b": "b" * 1_000_000})
     is_seen, add_to_tar = threading.Event(), code.add_to_tar

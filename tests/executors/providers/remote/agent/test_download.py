@@ -22,6 +22,7 @@ from cluster_reconciler.executors.providers.common.outputs import Transfer
 from cluster_reconciler.executors.providers.remote.agent import download
 from tests.kits.file_trees import read, write
 from tests.kits.origin_kit import stamped
+from tests.kits.waiting import DEADLINE_S
 
 
 class Machine:
@@ -73,7 +74,7 @@ class Machine:
 
 def end_of(incoming, outgoing):
     return SimpleNamespace(
-        write=outgoing.put, pieces=lambda: iter(lambda: incoming.get(timeout=30), None)
+        write=outgoing.put, pieces=lambda: iter(lambda: incoming.get(timeout=DEADLINE_S), None)
     )
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster_reconciler import JobsFailed
 from cluster_reconciler.messages import WaitKind
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -33,7 +33,7 @@ def amend(cluster, **keys):
     boot = replace(group.boot, lifecycle=replace(group.boot.lifecycle, **keys))
     shape = replace(cluster.shape, groups=(replace(group, boot=boot),))
     cluster.update_desired(replace(shape, generation=shape.generation + 1))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     cluster.status()  # The pass has ended.
 
 
@@ -53,7 +53,7 @@ def test_a_restart_replaces_a_machine_that_was_given_up_and_keeps_one_that_is_qu
         cluster.restart("job-0")
 
         pods.batch.is_holding = False
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert len(pods.batch.machines) == count + 1
 
 
@@ -63,12 +63,12 @@ def test_a_job_that_has_failed_with_its_machine_and_outputs_can_be_restarted(pod
         pods.await_starts(1)
         pods.batch.kill("m0", "its pod was deleted")
         with pytest.raises(JobsFailed):
-            cluster.wait_finished(30)
+            cluster.wait_finished(DEADLINE_S)
         pods.go()
 
         cluster.restart("job-0")
 
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert pods.output() == "7\n"
 
 
@@ -87,7 +87,7 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, before, takes_over):
         pods.leave(command, **before)
         before = {"fetch_timeout": timeout}
     with pods.running(command, **before) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         if not takes_over:
             to = str(pods.folder / "outputs")
@@ -108,6 +108,6 @@ def test_a_job_keeps_its_files_if_all_outputs_but_its_summary_are_removed_while_
         amend(cluster, outputs=("m",))
         pods.go()
 
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     [kept] = cluster.internals.kept_outputs()
     assert sorted(os.listdir(kept)) == ["model", "state"]

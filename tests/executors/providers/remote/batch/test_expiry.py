@@ -15,7 +15,7 @@ from cluster_reconciler.executors.providers.remote.machines import shared_disk
 from cluster_reconciler.executors.providers.remote.machines.wall_times import Allocation, spread
 from tests.kits.clouds.batch_kit import Batch
 from tests.kits.clouds.expiry_kit import Site
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -77,7 +77,7 @@ def test_a_job_goes_on_from_its_outputs_when_its_limit_is_shortened(site):
         until(lambda: "time_left" in cluster.status().nodes[0].details, "it is shown")
 
         site.batch.change("m0", time_left=0.0)
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
         assert "wall time, and resumes from its outputs" in told(cluster, "was stopped before")
     assert (site.output(), [*site.batch.machines], site.left()) == ("saved\n", ["m0", "m1"], [])
@@ -102,7 +102,7 @@ def test_a_job_that_cannot_go_on_fails_at_its_wall_time(site, command, keys, cau
         site.batch.change("m0", time_left=0.0)
 
         with pytest.raises(JobsFailed, match=f"wall time.*{cause}"):
-            cluster.wait_finished(30)
+            cluster.wait_finished(DEADLINE_S)
     assert [*site.batch.machines] == ["m0"]
 
 
@@ -114,7 +114,7 @@ def test_outputs_that_were_only_brought_back_are_no_progress(site):
             site.batch.change(machine, time_left=0.0)
 
         with pytest.raises(JobsFailed, match="without having written"):
-            cluster.wait_finished(30)
+            cluster.wait_finished(DEADLINE_S)
 
 
 @pytest.mark.proof
@@ -126,7 +126,7 @@ def test_a_gang_moves_together_and_the_checkpoint_of_one_member_counts_for_all(s
         site.await_starts(2)
 
         site.batch.change(site.batch.of("job-1"), time_left=0.0)
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
     assert (len(site.batch.machines), (site.folder / "go").exists()) == (4, True)
 
@@ -165,7 +165,7 @@ def test_a_job_resumes_from_what_it_saves_while_its_machine_is_being_ended(site,
         site.await_starts(1)
 
         site.batch.terminate("m0", "it was preempted", cuts_links=has_disk)
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
         assert told(cluster, "it was preempted" if has_disk else "its machine")
     assert (site.output(), [*site.batch.machines]) == ("saved\n", ["m0", "m1"])
@@ -193,7 +193,7 @@ def test_a_job_that_has_succeeded_unwatched_is_not_run_again(site, is_listed):
         site.batch.machines.clear()
 
     with site.running(command) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
     assert (site.starts(), site.output(), site.lines, site.left()) == (["x"], "42\n", ["42"], [])
 
@@ -209,7 +209,7 @@ def test_a_wall_time_without_a_reconciler_uses_up_no_try(site):
     site.batch.kill("m0", "it has reached its wall time")
 
     with site.running(TRAINS) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
     assert (site.output(), "last words" in site.lines, site.left()) == ("saved\n", True, [])
 
@@ -227,7 +227,7 @@ def test_a_node_failure_leaves_the_outputs_and_the_last_lines(site):
     site.batch.kill("m0", "its node has failed")
 
     with site.running(command, retries=1) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
         assert told(cluster, "its node has failed")
     assert (site.starts(), site.lines, site.left()) == (["x"], ["one", "two"], [])
@@ -291,7 +291,7 @@ def test_a_copy_that_is_cut_off_does_not_replace_the_checkpoint(site, monkeypatc
         site.batch.terminate("m0", "it was preempted", cuts_links=True)
 
         with pytest.raises(JobsFailed, match="the copy is cut off"):
-            cluster.wait_finished(30)
+            cluster.wait_finished(DEADLINE_S)
         assert cluster.status().nodes[0].outputs == str(site.folder / "outputs" / "job-0")
     assert (site.output(), site.left()) == ("saved\n", [])
 

@@ -7,7 +7,7 @@ from cluster_reconciler.executors.machines import CommandAddress
 from cluster_reconciler.executors.providers.common import first_process as words
 from cluster_reconciler.executors.providers.remote.machines import shared_disk
 from tests.kits.clouds.expiry_kit import HOUR, WAITS, Away
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -55,7 +55,7 @@ def test_a_job_is_given_back_after_its_success_which_the_takeover_reads_from_the
 
     assert jobs.batch.await_end("m0") == words.GIVEN_BACK
     with jobs.running(command) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert (jobs.starts(), jobs.output(), jobs.left()) == (["x"], "42\n", [])
 
 
@@ -112,7 +112,7 @@ def test_a_gang_is_given_back_when_its_last_member_has_ended(jobs):
 
     assert [*map(jobs.batch.await_end, ("m0", "m1"))] == [words.GIVEN_BACK] * 2
     with jobs.running(WAITS, **keys) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert jobs.starts() == ["x", "x"]
 
 
@@ -126,7 +126,7 @@ def test_a_job_that_has_ended_unused_uses_up_no_try(jobs):
     jobs.batch.is_holding = False
 
     with jobs.running("touch state") as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
     assert [*jobs.batch.machines] == ["m0", "m1"]
 
@@ -139,7 +139,7 @@ def test_a_success_outlasts_its_pod(pods):
 
     assert pods.batch.await_end("m0") == words.UNATTENDED
     with pods.running(WAITS, outputs=None) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert pods.starts() == ["x"]
 
 
@@ -152,7 +152,7 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_that_it_has_stopped(pods):
 
     assert pods.batch.stays("m0")
     with pods.running(command, fetch_timeout=HOUR) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert (pods.output(), [*pods.batch.machines]) == ("7\n", ["m0"])
 
 
@@ -165,7 +165,7 @@ def test_a_pod_without_any_of_its_outputs_ends_on_time_and_uses_up_no_try(pods):
 
     pods.go()
     with pods.running(command, fetch_timeout=HOUR) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
 
 @pytest.mark.proof
@@ -178,5 +178,5 @@ def test_outputs_that_have_ended_with_their_pod_are_named_as_lost(pods):
     assert pods.batch.await_end("m0") == words.UNATTENDED
     is_told = pytest.raises(JobsFailed, match=r"has succeeded, but they are lost.*`unattended`")
     with pods.running(command, fetch_timeout=0.1) as cluster, is_told:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
     assert pods.starts() == ["x"]

@@ -23,7 +23,7 @@ from cluster_reconciler.messages.codes import AT_SCHEDULER, WaitKind
 from tests.kits.clouds.machines_kit import Told, attempt, failures, providing, spec
 from tests.kits.clouds.queue_kit import HASTY, Scheduler, running, waits
 from tests.kits.ssh.ssh_kit import failure, first, restarts, workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 IN_QUEUE = {"the scheduler: Resources"}
 HASTY_LOGIN = replace(HASTY, endpoint_timeout=timedelta(minutes=1))
@@ -292,14 +292,14 @@ def test_a_job_that_exits_with_0_on_its_machines_end_has_not_succeeded(
             scheduler.change("j0", alive=False, cause="it was preempted")
 
         with pytest.raises(JobsFailed, match="its machine j0 has stopped: it was preempted"):
-            cluster.wait_finished(30)
+            cluster.wait_finished(DEADLINE_S)
 
 
 @pytest.mark.slow
 def test_a_job_that_ends_by_itself_has_its_own_result(tmp_path):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1, "true", lifecycle=Lifecycle(restart="never"))) as cluster:
-        (job,) = cluster.wait_finished(30).nodes
+        (job,) = cluster.wait_finished(DEADLINE_S).nodes
 
     assert (job.result, scheduler.held()) == ("succeeded", [])
 
@@ -308,7 +308,7 @@ def test_a_job_that_ends_by_itself_has_its_own_result(tmp_path):
 def test_a_machine_that_is_being_ended_is_lost_although_it_answers(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         scheduler.change("j0", alive=False, cause="it was evicted")
 
@@ -336,7 +336,7 @@ def test_the_loss_of_a_machine_that_waits_for_its_gang_is_noticed(tmp_path, hast
 def test_an_absent_server_gets_one_warning_and_costs_no_machine(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(2), lease_check=0.05) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         scheduler.is_away = True
         for job in scheduler.jobs:
@@ -359,7 +359,7 @@ def test_a_suspended_machine_is_kept_beyond_lost_after(tmp_path, hasty, monkeypa
     scheduler, ahead = Scheduler(tmp_path), [0.0]
     monkeypatch.setattr(outage_timeout, "monotonic", lambda: monotonic() + ahead[0])
     with running(scheduler, workers(1)) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         scheduler.change("j0", waiting="it is suspended", is_queued=True)
         scheduler.cut("j0")
         until(lambda: waits(cluster) == {"the scheduler: it is suspended"}, "it shows")
@@ -376,7 +376,7 @@ def test_a_fetch_that_fails_says_whether_the_server_is_away(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
     with Cluster.start(workers(1), providers=[provider], retry=HASTY_LOGIN) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         [held] = provider.list_leases(1)
 
         def fault():
@@ -402,7 +402,7 @@ def test_a_link_is_tried_at_once_when_its_outage_is_over(tmp_path, hasty, monkey
     monkeypatch.setattr(link, "RELAYED_FIRST_PAUSE_S", 3600)
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         scheduler.is_away = outage == "server"
         scheduler.change("j0", is_queued=outage == "suspension")
         scheduler.cut("j0")

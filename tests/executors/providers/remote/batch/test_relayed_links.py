@@ -16,7 +16,7 @@ from tests.kits.process.process_kit import SLEEP, command_line
 from tests.kits.schedulers.held_kit import Held, first_process
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.ssh_kit import first, restarts, states
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ def held(tmp_path, monkeypatch):
 
 def running(held, command=SLEEP, **settings):
     cluster = held.start(command, **settings)
-    cluster.wait_converged(60)
+    cluster.wait_converged(DEADLINE_S)
     return cluster
 
 
@@ -74,7 +74,7 @@ def test_a_close_ends_the_machine(held):
     cluster.close(drain=False)
     held.provider.close()
 
-    assert held.processes["m0"].wait(60) == UNATTENDED
+    assert held.processes["m0"].wait(DEADLINE_S) == UNATTENDED
 
 
 def die_with_a_node(folder, lifecycle):
@@ -96,7 +96,7 @@ def test_the_machine_of_a_dead_reconciler_ends_after_unattended(held):
 
     die_with_a_node(held.folder, None)
 
-    assert machine.wait(60) == UNATTENDED
+    assert machine.wait(DEADLINE_S) == UNATTENDED
     assert machine.stderr.read() == b"no reconciler was there for 0.05 s\n"
 
 

@@ -28,7 +28,7 @@ from tests.kits.clouds.machines_kit import (
     spec,
 )
 from tests.kits.ssh.ssh_kit import workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("own_state")
 
@@ -43,7 +43,7 @@ def test_twenty_nodes_under_a_rate_limit_get_twenty_machines():
     cloud.sold.add("o3")
 
     with running(cloud, workers(20)) as cluster:
-        assert cluster.wait_converged(60).counts.ready == 20
+        assert cluster.wait_converged(DEADLINE_S).counts.ready == 20
         assert failures(cluster) == []
 
     assert (len(cloud.made), cloud.machines, cloud.calls["offers"]) == (20, {}, 1)
@@ -78,7 +78,7 @@ def test_no_create_begins_after_down():
 
     with running(cloud, workers(40)) as cluster:
         until(lambda: str(cluster.status().nodes).count("its turn") == 39, "39 wait")
-        cluster.drain(20)
+        cluster.drain(DEADLINE_S)
 
     assert (cloud.orders, cloud.machines) == (["o0"], {})
 

@@ -23,7 +23,7 @@ from tests.kits.clouds import timer_kit
 from tests.kits.clouds.rack import Rack
 from tests.kits.clouds.timer_kit import Cloud, hand_over
 from tests.kits.ssh.ssh_kit import first, restarts
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 slow = pytest.mark.slow
 HOUR = 3600
@@ -154,7 +154,7 @@ def test_a_machine_with_a_full_disk_lasts_until_its_last_reconciler_is_killed(
     cloud, start, tmp_path
 ):
     cluster = start(shape(), unattended=HOUR)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     (box,) = cloud.boxes
     box.run("cat /dev/zero >~/all", check=False)
     cluster.close(drain=False)
@@ -199,7 +199,7 @@ def test_renewals_go_on_in_the_setup_and_after_a_reboot(cloud, start):
 @slow
 def test_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
     cluster = start(shape(budget=Budget(total=2000.0)), unattended=HOUR)
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     await_left(cloud.boxes[0], 2000)
 
     cluster.update_desired(two := shape(budget=Budget(total=2000.0), count=2))

@@ -32,7 +32,7 @@ from tests.kits.clouds.machines_kit import (
     spec,
 )
 from tests.kits.ssh.ssh_kit import failure, first, restarts, workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.fixture(autouse=True)
@@ -118,12 +118,12 @@ def test_not_found_comes_only_from_a_listing_that_began_after_the_question():
             del cloud.list
             found = cloud.list(tags)
             entered.set()
-            goes_on.wait(30)
+            goes_on.wait(DEADLINE_S)
             return found
 
         cloud.list = slow
         threading.Thread(target=provider.list_leases, args=[1]).start()
-        entered.wait(30)
+        entered.wait(DEADLINE_S)
         booting(other, 1)
         threading.Timer(0.05, goes_on.set).start()
 
@@ -135,7 +135,7 @@ def test_a_listing_that_hangs_keeps_no_machine(kind, monkeypatch):
     monkeypatch.setattr(listing, "SOON_S", 0.05)
     cloud, ends = kind(), threading.Event()
     cloud.boots, cloud.settle_time = True, 60
-    cloud.list = lambda tags: ends.wait(60) and []
+    cloud.list = lambda tags: ends.wait(DEADLINE_S) and []
     with providing(cloud) as provider:
         leases = booting(provider, 1)
         assert look(provider, leases) == [EndpointLookup()]
@@ -176,7 +176,7 @@ def test_a_fault_of_address_after_a_login_costs_no_machine(answer):
 
     cloud.address = address
     with running(cloud, workers(1)) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         assert (failures(cluster), len(cloud.made)) == ([], 1)
 
 
@@ -202,7 +202,7 @@ def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
     with running(cloud, workers(1)) as cluster:
         until(lambda: "Permission denied" in str(cluster.status().nodes), "it shows")
         key.touch()
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         assert (failures(cluster), len(cloud.made)) == ([], 1)
 
 
@@ -214,7 +214,7 @@ def test_a_login_that_is_refused_during_the_boot_costs_no_machine(tmp_path):
 def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_listed):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(2), lease_check=600) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         cloud.change("m0", alive=False, cause="it was outbid")
         if not is_listed:
@@ -223,7 +223,7 @@ def test_a_broken_link_leads_to_a_look_and_the_cause_is_named(tmp_path, is_liste
 
         cause = "has stopped: it was outbid" if is_listed else "is gone"
         assert f"its machine m0 {cause}" in failure(cluster)
-        cluster.wait_converged(15)
+        cluster.wait_converged(DEADLINE_S)
         assert [*cloud.machines] == ["m1", "m2"]
 
 
@@ -232,7 +232,7 @@ def test_an_offline_machine_gets_lost_after_to_answer(tmp_path, hasty):
     cloud = Cuttable(tmp_path)
     provider = MachinesProvider(cloud, lost_after=3)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY, lease_check=600) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         listings = cloud.calls["list"]
 
         cloud.change("m0", alive=False, is_offline=True, cause="its host is offline")
@@ -258,7 +258,7 @@ def offline_job(tmp_path, price, *, total=None, gang=0, kept=3600):
     shape = workers(gang or 1, f"sh -c '{line}'", lifecycle=job)
     provider = MachinesProvider(cloud, lost_after=1, unattended=60)
     with Cluster.start(shape, providers=[provider], retry=RETRY, lease_check=600) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         provider._leases.timers.spending = SimpleNamespace(seconds_left=lambda: total)
         for machine in cloud.machines:
             cloud.change(machine, price=1.0)
@@ -309,7 +309,7 @@ def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_
         fetch_timeout=timedelta(seconds=seconds),
     )  # fmt: skip
     with running(cloud, workers(1, lifecycle=job)) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         cloud.change("m0", alive=False, can_resume=True)
         cloud.cut("m0")
@@ -324,21 +324,21 @@ def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(tmp_
 def test_a_real_loss_of_all_machines_is_mended_soon(tmp_path):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(3), lease_check=600) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
         for machine in [*cloud.machines]:
             del cloud.machines[machine]
             cloud.cut(machine)
 
         until(lambda: len(cloud.made) == 6, "all are replaced")
-        assert cluster.wait_converged(15).warnings == ()
+        assert cluster.wait_converged(DEADLINE_S).warnings == ()
 
 
 @pytest.mark.slow
 def test_a_broken_link_and_an_empty_listing_cost_no_machine_while_another_answers(tmp_path, hasty):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(2), lease_check=600) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         listings = cloud.calls["list"]
 
         cloud.is_blind = True
@@ -379,7 +379,7 @@ def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_
     cloud.settle_time = 3
     provider = MachinesProvider(cloud, unattended=60)
     earlier = Cluster.start(workers(3), providers=[provider], retry=RETRY, store=store)
-    earlier.wait_converged(30)
+    earlier.wait_converged(DEADLINE_S)
     earlier.close(drain=False)
     for machine in [*cloud.machines]:
         del cloud.machines[machine]
@@ -387,7 +387,7 @@ def test_machines_that_ended_without_a_reconciler_are_replaced_after_one_settle_
 
     with running(cloud, workers(3), store=store) as cluster:
         until(lambda: len(cloud.made) == 6, "all are replaced")
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
     assert cloud.made[-1] - cloud.made[3] < cloud.settle_time
 
@@ -421,7 +421,7 @@ def test_exits_restarts_and_a_new_env_stay_on_the_machine(tmp_path):
 
     def await_log(words):
         until(lambda: log.read_text().split() == [*words], f"{words} have run")
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
     with running(cloud, shape("a")) as cluster:
         await_log("aaa")
@@ -448,7 +448,7 @@ def test_a_mistyped_output_does_not_cost_the_result(tmp_path, monkeypatch):
     command = "echo weights > 'model[1]'; echo done > log; truncate -s 101 data"
 
     with running(Cloud(), workers(1, command, lifecycle=job)) as cluster:
-        cluster.wait_finished(30)
+        cluster.wait_finished(DEADLINE_S)
 
     files = {str(one.relative_to(out)): one.read_text() for one in out.rglob("*") if one.is_file()}
     assert files == {"w-0/log": "done\n", "rescued/w-0/model[1]": "weights\n"}
@@ -461,7 +461,7 @@ def test_a_job_without_outputs_has_its_files_rescued_for_a_time(monkeypatch, sec
     command = "test $CLUSTER_RECONCILER_INDEX = 1 || echo weights > model"
 
     with running(Cloud(), workers(2, command, lifecycle=Lifecycle(restart="never"))) as cluster:
-        assert cluster.wait_finished(30).counts.succeeded == 2
+        assert cluster.wait_finished(DEADLINE_S).counts.succeeded == 2
 
     rescued = [*(default_state_dir() / "unfetched").iterdir()]
     assert [(one / "model").read_text() for one in rescued] == found
@@ -477,7 +477,7 @@ def test_a_job_with_only_a_summary_has_its_other_files_rescued(tmp_path, reuse):
     shape = replace(shape, groups=(replace(shape.groups[0], parallel=1),))
 
     with running(Cloud(), shape) as cluster:
-        assert cluster.wait_finished(30).counts.succeeded == 2
+        assert cluster.wait_finished(DEADLINE_S).counts.succeeded == 2
 
     assert [one.name for one in default_state_dir().glob("unfetched/*/*")] == ["model"] * 2
     assert [one.name for one in out.glob("w-*/*")] == ["m"] * 2

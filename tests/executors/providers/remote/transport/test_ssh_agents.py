@@ -15,7 +15,7 @@ from tests.kits.ssh.agents import agent_with
 from tests.kits.ssh.hosts import new_key
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, states, workers
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 FILE = """name = "train"
 [providers.ssh]
@@ -40,7 +40,7 @@ def typed(lab):
         done = subprocess.run(
             [sys.executable, "-m", "cluster_reconciler", *words], cwd=lab.folder, text=True,
             env={**os.environ, "SSH_AUTH_SOCK": agent.path if agent else ""}, input="",
-            capture_output=True, timeout=60, check=False,
+            capture_output=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -90,7 +90,7 @@ def test_an_agent_with_the_key_is_tried_at_once_also_after_one_without(
     with agent_with(key) as old, agent_with(tmp_path / "other") as wrong, agent_with(key) as new:
         monkeypatch.setenv("SSH_AUTH_SOCK", old.path)
         cluster = start(workers(1))
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
         old.end()
         lab.hosts[0].hang_up()
         until(lambda: states(cluster) == ["unreachable"], "it is noticed")

@@ -14,6 +14,7 @@ from tests.kits.ssh.configurations import JUMP, plain
 from tests.kits.ssh.hosts import new_key
 from tests.kits.ssh.logins import refusal, said_by
 from tests.kits.ssh.ssh_kit import workers
+from tests.kits.waiting import DEADLINE_S
 
 NEEDS_SSH = "needs the program `ssh`"
 
@@ -31,7 +32,7 @@ def test_a_node_runs_without_the_program(lab, start, monkeypatch):
     lab.host()
     monkeypatch.setenv("PATH", str(lab.folder))
 
-    assert start(workers(1)).wait_converged(30).counts.ready == 1
+    assert start(workers(1)).wait_converged(DEADLINE_S).counts.ready == 1
 
 
 @pytest.mark.slow
@@ -39,7 +40,7 @@ def test_a_node_runs_without_the_library(lab, start, monkeypatch):
     lab.host()
     monkeypatch.setitem(sys.modules, "asyncssh", None)
 
-    assert start(workers(1)).wait_converged(30).counts.ready == 1
+    assert start(workers(1)).wait_converged(DEADLINE_S).counts.ready == 1
 
 
 def test_without_both_the_message_says_what_to_install(no_ssh, monkeypatch):

@@ -11,6 +11,7 @@ from tests.kits.ssh.hosts import QUICK, Lab, new_key, run
 from tests.kits.ssh.logins import PASSES, refusal, said_by
 from tests.kits.ssh.ssh_kit import workers
 from tests.kits.variants import proofs
+from tests.kits.waiting import DEADLINE_S
 
 KNOWN, CA, BOTH = "* {host_key}", "@cert-authority * {ca}", "* {rsa}* {host_key}"
 
@@ -47,7 +48,10 @@ def configured(lab, settings, known):
 
 def ssh_logs_in(host, config):
     words = ["ssh", "-F", config, "-oUpdateHostKeys=no", "-oKexAlgorithms=curve25519-sha256"]
-    return subprocess.run([*words, host, "true"], input="", timeout=30, check=False).returncode == 0
+    return (
+        subprocess.run([*words, host, "true"], input="", timeout=DEADLINE_S, check=False).returncode
+        == 0
+    )
 
 
 @pytest.mark.parametrize(

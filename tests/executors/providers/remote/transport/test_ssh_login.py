@@ -15,7 +15,7 @@ from tests.kits.ssh.agents import agent_with
 from tests.kits.ssh.hosts import new_key, run
 from tests.kits.ssh.ssh_kit import await_commands, first, restarts, workers
 from tests.kits.variants import proofs
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 NO_NAME = "gpu..lab"
 """With its empty label, no name server is asked."""
@@ -51,7 +51,7 @@ def test_the_users_own_files_are_used_and_what_ssh_skips_is_skipped(lab, start, 
     )
     (host.home / ".bashrc").write_text("echo 7; echo '{}'; printf 'Welcome \\377'")
 
-    assert start(workers(1), ["gpu"], ssh_config=None).wait_converged(30).counts.ready == 1
+    assert start(workers(1), ["gpu"], ssh_config=None).wait_converged(DEADLINE_S).counts.ready == 1
 
 
 @pytest.mark.parametrize("only", ["yes", "no"])
@@ -64,7 +64,7 @@ def test_a_key_with_a_passphrase_comes_from_a_full_agent(lab, start, monkeypatch
         monkeypatch.setenv("SSH_AUTH_SOCK", agent.path)
         run("ssh-keygen", "-p", "-a", "1", "-N", "a passphrase", "-f", lab.key)
 
-        assert start(workers(1)).wait_converged(30).counts.ready == 1
+        assert start(workers(1)).wait_converged(DEADLINE_S).counts.ready == 1
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_a_jump_host_is_used(lab, start, way):
     jump, target = lab.host(), lab.host()
     lab.configure(way.format(lab.config))
 
-    start(workers(1), ["h1"]).wait_converged(30)
+    start(workers(1), ["h1"]).wait_converged(DEADLINE_S)
 
     assert (jump.logins(), len(jump.places()), len(target.places())) == (1, 0, 1)
 
@@ -141,7 +141,7 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
         silent, closed = f"127.0.0.1:{server.getsockname()[1]}", f"127.0.0.1:{free_port()}"
 
         with start(workers(1), [silent, closed, "h0", "h1"]) as cluster:
-            assert cluster.wait_converged(30).nodes[0].details["host"] == "h1"
+            assert cluster.wait_converged(DEADLINE_S).nodes[0].details["host"] == "h1"
 
             assert "Connection refused" in first(
                 cluster, EventKind.WARNING, f"{closed}: connection:"
@@ -158,7 +158,7 @@ def test_hosts_that_refuse_say_nothing_or_stall_do_not_hold_up_the_others(lab, s
 def test_a_name_that_is_unknown_for_a_while_costs_no_node(lab, start, impatient):
     host, tries, settings = lab.host(), lab.folder / "tries", lab.config.read_text()
     cluster = start(workers(1))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
     await_commands([host], [1])
     tries.touch()
     lab.configure_first(f'Match exec "echo >>{tries}"\nHostName {NO_NAME}')

@@ -18,7 +18,7 @@ from tests.kits.ports import free_port
 from tests.kits.ssh.configurations import lock, open_master, second_factor
 from tests.kits.ssh.logins import PASSES, refusal, said_by
 from tests.kits.ssh.ssh_kit import await_commands, first, restarts, workers
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 slow = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def test_settings_for_the_users_own_sessions_have_no_effect(lab, start):
         f"ControlMaster yes\nControlPersist yes\nControlPath {lab.folder}/master"
     )
 
-    start(workers(1)).wait_converged(30)
+    start(workers(1)).wait_converged(DEADLINE_S)
 
     await_commands([host], [1])
     assert not ran.exists() and not (lab.folder / "master").exists()
@@ -84,7 +84,7 @@ def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
     master = open_master(lab)
 
     with start(workers(1)) as cluster:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
 
     assert (master.poll(), lab.hosts[0].logins()) == (None, 1)
 
@@ -92,7 +92,7 @@ def test_the_users_master_carries_the_run_and_outlives_it(lab, start):
 @slow
 def test_nodes_outlast_the_end_of_the_master_if_another_is_opened(lab, start, impatient):
     master, cluster = open_master(lab), start(workers(1))
-    cluster.wait_converged(30)
+    cluster.wait_converged(DEADLINE_S)
 
     master.terminate()
     assert "a second factor" in first(cluster, EventKind.WARNING, "login")
@@ -113,7 +113,7 @@ def test_a_master_that_hangs_is_named_and_passed_over(lab, start, monkeypatch, h
     cluster = start(workers(1))
 
     if has_own_login:
-        cluster.wait_converged(30)
+        cluster.wait_converged(DEADLINE_S)
     else:
         assert "ControlMaster of h0 does not answer; remove it" in first(cluster, EventKind.WARNING)
     assert master.poll() is None
