@@ -79,7 +79,7 @@ def new(tmp_path):
         yield make
 
 
-def test_a_save_that_a_full_disk_has_cut_is_not_copied(new):
+def test_a_checkpoint_truncated_by_a_full_disk_is_not_copied(new):
     (job := new()).lab.small_host(20)
     job.write("fill 8 ckpt/step-1; after 1; fill 30 ckpt/step-2; after end")
     job.up()
@@ -92,7 +92,7 @@ def test_a_save_that_a_full_disk_has_cut_is_not_copied(new):
     assert "may be incomplete" in job.run("down")[1] + job.said()
 
 
-def test_a_slow_copy_leaves_the_command_the_room_for_its_saves(new):
+def test_a_slow_copy_does_not_hold_the_disk_space_of_a_deleted_checkpoint(new):
     host = (job := new()).lab.small_host(100)
     SlowLine(job.lab, host, 10**6)
     job.write(
@@ -108,7 +108,7 @@ def test_a_slow_copy_leaves_the_command_the_room_for_its_saves(new):
     job.ends_well()
 
 
-def test_older_copies_make_room_for_a_new_one_and_for_the_result(new):
+def test_older_checkpoint_copies_are_deleted_when_the_local_disk_is_full(new):
     (job := new()).lab.host()
     job.write("for n in 1 2 3; do fill 10 ckpt/last; after $n; done; fill 1 model")
     job.up_on_a_disk_of(25)
@@ -120,7 +120,7 @@ def test_older_copies_make_room_for_a_new_one_and_for_the_result(new):
     job.ends_well()
 
 
-def test_a_removed_copy_is_made_again_and_what_the_user_keeps_stays(new):
+def test_a_deleted_checkpoint_copy_is_fetched_again_and_a_renamed_copy_is_kept(new):
     (job := new()).lab.host()
     job.write("echo 1 >ckpt/last; after end; echo done >model")
     job.up()
@@ -134,7 +134,7 @@ def test_a_removed_copy_is_made_again_and_what_the_user_keeps_stays(new):
     assert (best / "ckpt/last").read_text() == "1\n"
 
 
-def test_a_plain_start_keeps_the_newest_copy_of_the_run_before(new):
+def test_a_new_run_keeps_the_last_checkpoint_copy_of_the_previous_run(new):
     (job := new()).lab.host()
     job.write("echo first >ckpt/last; after end")
     job.up()
@@ -151,7 +151,7 @@ def test_a_plain_start_keeps_the_newest_copy_of_the_run_before(new):
     assert kept.read_text() == "first\n" and str(kept.parents[1]) in job.said()
 
 
-def test_the_folder_of_a_save_that_has_only_begun_is_neither_copied_nor_put_back(new):
+def test_a_checkpoint_folder_that_has_no_files_yet_is_not_copied(new):
     (job := new()).lab.host()
     job.write("mkdir ckpt/step-1; echo 1 >ckpt/step-1/w; mkdir -p ckpt/step-2/rank0; after end")
     job.up()
@@ -161,7 +161,7 @@ def test_the_folder_of_a_save_that_has_only_begun_is_neither_copied_nor_put_back
     assert "may be incomplete" in job.run("down")[1] + job.said()
 
 
-def test_a_retry_does_not_pass_off_the_torn_save_of_the_try_before(new):
+def test_a_partial_checkpoint_left_by_a_crash_is_not_copied_during_the_retry(new):
     (job := new()).lab.host()
     job.write(
         "date +%N >ckpt/args.json; if [ -e ckpt/last ]; then sleep 9; echo whole >ckpt/last\n"
@@ -176,7 +176,7 @@ def test_a_retry_does_not_pass_off_the_torn_save_of_the_try_before(new):
     assert [(one / "ckpt/last").read_text() for one in job.copies()] == ["whole\n"] * 2
 
 
-def test_a_copy_goes_on_after_a_cut_link_and_a_kill(new):
+def test_a_checkpoint_copy_resumes_after_a_disconnect_and_after_a_takeover(new):
     host = (job := new()).lab.host()
     line = SlowLine(job.lab, host, 4 * 10**6)
     job.write("fill 40 ckpt/last; cp ckpt/last $SIGNS; after end; echo done >model")
@@ -197,7 +197,7 @@ def test_a_copy_goes_on_after_a_cut_link_and_a_kill(new):
     )
 
 
-def test_more_files_than_descriptors_and_links_and_a_huge_file(new):
+def test_a_checkpoint_with_thousands_of_files_links_and_a_sparse_file_is_copied(new):
     job = new()
     job.lab._add("127.0.0.1", free_port(), ("prlimit", "--nofile=256"), "")
     job.write(
@@ -216,7 +216,7 @@ def test_more_files_than_descriptors_and_links_and_a_huge_file(new):
     assert (copy / "huge").stat().st_size == 50 * 2**30
 
 
-def test_both_keys_change_without_a_restart(new):
+def test_apply_changes_the_checkpoint_settings_without_restarting_the_job(new):
     (job := new()).lab.host()
     script = "echo begins; echo 1 >ckpt/a; echo 1 >b; after 1; echo 2 >b; after end; echo 1 >model"
 
@@ -240,7 +240,7 @@ def test_both_keys_change_without_a_restart(new):
     assert job.said().count("| begins") == 1 and not job.copies()
 
 
-def test_two_runs_share_a_folder_and_each_keeps_two_copies(new):
+def test_two_runs_with_the_same_outputs_folder_each_keep_two_checkpoint_copies(new):
     one, two = new("one"), new("two")
     one.lab.host()
     for job, name in (one, "one"), (two, "two"):

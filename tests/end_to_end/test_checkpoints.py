@@ -53,7 +53,7 @@ def saved_step(project):
 
 
 @pytest.mark.parametrize("outbids", [1, pytest.param(4, marks=pytest.mark.proof)])
-def test_a_spot_job_that_is_outbid_keeps_its_steps_and_its_only_try(tmp_path, outbids):
+def test_an_outbid_spot_job_resumes_from_its_checkpoint_without_using_a_retry(tmp_path, outbids):
     steps = 12 if outbids > 1 else 30
     with project_at_vast(tmp_path, speed=20) as project:
         (project.folder / "train.py").write_text(TRAIN.replace("STEPS", str(steps)))
@@ -117,7 +117,7 @@ def test_copies_survive_a_takeover_send_only_changes_and_serve_up_failed(tmp_pat
         assert not copies()
 
 
-def test_all_ranks_start_from_the_weights_that_one_has_saved(user):
+def test_every_rank_of_a_retried_gang_gets_the_checkpoint_files_of_all_ranks(user):
     (user.folder / "code").mkdir()
     (user.folder / "code/rank.sh").write_text(RANK)
     given = f"--copy code --checkpoints out --outputs result --env SAVED={user.folder}/saved"

@@ -94,7 +94,9 @@ def assert_a_job_survives(running, scheduler, folder):
 
 
 @pytest.mark.slow
-def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up):
+def test_a_dask_job_gives_the_right_result_when_a_local_worker_is_killed(
+    example, port, tmp_path, up
+):
     (tmp_path / "dask.toml").write_text(example)
     running = up("dask.toml", PATH=PATH, TMPDIR=str(tmp_path))
     running.wait_for("3 nodes are running")
@@ -108,7 +110,9 @@ def test_a_job_is_right_although_a_worker_is_killed(example, port, tmp_path, up)
 
 
 @pytest.mark.slow
-def test_the_same_on_ssh_hosts(example, port, tmp_path, up):
+def test_a_dask_job_gives_the_right_result_when_a_worker_on_an_ssh_host_is_killed(
+    example, port, tmp_path, up
+):
     with Lab(tmp_path / "lab", QUICK) as lab:
         # Given hosts with addresses of their own, and the example without its # signs
         hosts = [lab.isolated_host() for _ in range(3)]

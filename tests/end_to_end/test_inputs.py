@@ -56,7 +56,7 @@ def stored():
 
 
 @pytest.mark.parametrize("provider", ["process", "ssh", "docker"], indirect=True)
-def test_a_job_has_its_inputs_before_its_setup_and_its_variables(user, provider):
+def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user, provider):
     command = 'cat seen models/base.pt; echo "$HF_TOKEN ${#HF_TOKEN} $MODE $WORD"; ! test -e .env'
     (user.folder / "cluster.toml").write_text(
         f'[groups.w]\ncommand = {json.dumps(command)}\nrestart = "never"\nenv.WORD = "env"\n{KEYS}'
@@ -111,7 +111,7 @@ def test_a_job_outlives_a_takeover_that_cannot_read_its_env_file(user, key):
     user("down")
 
 
-def test_a_plain_service_gets_no_env_file_in_its_copy(user):
+def test_the_env_file_is_left_out_of_the_code_copied_for_a_service(user):
     user.write(count=1, command="ls -A; echo up $MODE; exec sleep 300", more=KEYS)
 
     user("up -d")
@@ -149,7 +149,7 @@ def test_a_setup_goes_on_through_a_change_of_setup_time_and_a_takeover(user):
 
 
 @pytest.mark.parametrize("provider", ["docker"], indirect=True)
-def test_an_input_is_not_hidden_by_a_mount(user, provider):
+def test_a_job_fails_if_a_mount_would_hide_one_of_its_inputs(user, provider):
     (user.folder / "cluster.toml").write_text(
         '[groups.w]\ncommand = "true"\nrestart = "never"\ninputs.data = "code/data"\n'
         f'mounts = ["./other:{OWN_FOLDER}/data"]\n{provider}'

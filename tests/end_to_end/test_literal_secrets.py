@@ -25,7 +25,7 @@ SHAPE = 'run_id = 7\n[retry]\ninitial_delay = "1h"\n' + "".join(
 SECRETS = ("hunter2secret", "8839201775", "pwpw12345", "kkkk12345", "tttt12345")
 
 
-def test_the_secrets_in_every_part_of_a_boot_are_found_and_nothing_else():
+def test_literal_secrets_are_found_in_the_command_its_arguments_and_its_checks():
     boot = BootSpec(
         verify_commands=("test -w .", "curl -H 'Authorization: Bearer bbbb12345' localhost"),
         start_swactor_command="serve --password hunter2secret --port 8080",
@@ -35,7 +35,7 @@ def test_the_secrets_in_every_part_of_a_boot_are_found_and_nothing_else():
     assert set(literal_secrets(boot)) == {"bbbb12345", "hunter2secret", "tttt12345"}
 
 
-def test_references_and_variables_are_no_secrets():
+def test_references_to_variables_are_not_treated_as_literal_secrets():
     boot = BootSpec(
         start_swactor_command='serve --password "$PASSWORD" --token ${TOKEN}',
         env={"PASSWORD": "env:PASSWORD"},
@@ -44,7 +44,7 @@ def test_references_and_variables_are_no_secrets():
 
 
 @pytest.mark.parametrize("form", [[], ["--json"]], ids=["for_people", "for_programs"])
-def test_nothing_that_is_told_or_kept_of_a_node_shows_what_its_shape_writes_out(
+def test_a_secret_written_in_the_shape_file_appears_in_no_output_log_or_state_file(
     tmp_path, command, form
 ):
     # given nodes that fail, when all that there is about them is printed

@@ -156,7 +156,7 @@ def test_a_job_outlasts_a_frozen_reconciler(night, kind):
 
 
 @pytest.mark.parametrize("kind", ["ssh"])
-def test_a_night_on_a_host_with_a_frozen_and_a_killed_reconciler(night):
+def test_an_ssh_job_runs_once_although_one_reconciler_is_killed_and_the_next_is_frozen(night):
     # given a job that has lost its first reconciler, and gets "finish" from an option
     night.write(top="unattended = 1")
     first = night.up("--unattended=finish")
@@ -178,7 +178,7 @@ def test_a_night_on_a_host_with_a_frozen_and_a_killed_reconciler(night):
 
 
 @pytest.mark.parametrize("kind", [*proofs("ssh")])
-def test_a_reconciler_that_wakes_collects_from_a_host(night):
+def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_host(night):
     night.write(more="fetch_timeout = 2")
     up = night.up()
 
@@ -193,7 +193,7 @@ def test_a_reconciler_that_wakes_collects_from_a_host(night):
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
-def test_apply_lets_a_running_job_finish(night, kind):
+def test_applying_unattended_finish_lets_a_running_job_outlive_its_reconciler(night, kind):
     night.write(top="")
     up = night.up()
     assert not night.info()["finishes_jobs"]
@@ -212,7 +212,7 @@ def test_apply_lets_a_running_job_finish(night, kind):
 
 
 @pytest.mark.parametrize("kind", [*proofs("process")])
-def test_without_the_key_a_job_ends_with_its_reconciler_again(night):
+def test_removing_unattended_finish_makes_a_job_stop_with_its_reconciler(night):
     night.write()
     up = night.up()
 
@@ -243,7 +243,7 @@ def test_wait_does_not_take_over_with_an_edited_file(night):
 
 @pytest.mark.parametrize("kind", [*proofs("ssh")])
 @pytest.mark.parametrize("returns", [True, False])
-def test_a_silent_job_starts_elsewhere_only_when_the_user_says_so(night, returns):
+def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone(night, returns):
     # given a job on a host that is silent at a takeover, beside a free one
     night.hosts = [silent := night.lab.isolated_host()]
     night.write(top=f"{FINISH}\nretry.endpoint_timeout = 2\nretry.join_timeout = 5")
@@ -277,7 +277,7 @@ def test_a_silent_job_starts_elsewhere_only_when_the_user_says_so(night, returns
 
 @pytest.mark.parametrize("kind", [*proofs("ssh")])
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_host_that_falls_silent_during_a_start_keeps_its_job(night, is_killed):
+def test_a_job_runs_once_although_its_host_becomes_unreachable_during_the_start(night, is_killed):
     # given a host that falls silent before it can tell that the job's command has begun
     night.hosts = [silent := night.lab.isolated_host()]
     check = f"touch {night.seen}/checks; until test -f {night.seen}/cut; do sleep 0.1; done"

@@ -161,7 +161,7 @@ def slow_link(box):
     ],
     indirect=["cloud"],
 )
-def test_in_the_morning_the_model_is_there_and_was_made_once(cloud, how):
+def test_an_unattended_job_runs_once_and_its_result_is_fetched_from_the_stopped_machine(cloud, how):
     box = start(cloud)
     assert "5s later its machine stops, and keeps the results" in cloud.project.said()
     leave(cloud, "frozen" if how == "frozen" else "killed")
@@ -178,7 +178,7 @@ def test_in_the_morning_the_model_is_there_and_was_made_once(cloud, how):
 @proof
 @CLOUDS
 @pytest.mark.parametrize("limit", ["", "time_limit = '25s'"], ids=["budget", "time_limit"])
-def test_a_keeper_that_stalls_holds_its_machine_until_its_deadline(cloud, limit):
+def test_a_machine_with_a_frozen_keeper_keeps_running_until_the_jobs_deadline(cloud, limit):
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}{limit}")
     leave(cloud, "killed")
     found = box.run("""grep -rhos '"keeper": *[0-9]*' --include state.json ~ /home""")
@@ -200,7 +200,7 @@ def test_a_keeper_that_stalls_holds_its_machine_until_its_deadline(cloud, limit)
 
 @proof
 @CLOUDS
-def test_a_long_night_is_shown_and_estimated_at_the_price_of_the_disk(cloud):
+def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cloud):
     cloud.set_price(36.0)  # A cent a second.
     box, project = start(cloud), cloud.project
     leave(cloud, "killed")
@@ -222,7 +222,7 @@ def test_a_long_night_is_shown_and_estimated_at_the_price_of_the_disk(cloud):
 
 @proof
 @pytest.mark.parametrize(("cloud", "how"), [("vast", "up"), ("ec2", "frozen")], indirect=["cloud"])
-def test_a_weekend_does_not_spend_the_total_and_the_queued_job_runs(cloud, how):
+def test_a_long_stop_does_not_use_up_the_budget_and_the_queued_job_still_runs(cloud, how):
     cloud.set_price(36.0)
     top = "budget = { total = 0.80, margin = '5s' }"
     box = start(cloud, f"{RETRIES}count = 2\nparallel = 1", top, JOB.replace("until", SECOND))
@@ -240,7 +240,7 @@ def test_a_weekend_does_not_spend_the_total_and_the_queued_job_runs(cloud, how):
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("is_away", [False, True], ids=["watched", "takeover"])
-def test_a_result_on_an_offline_host_outlasts_fetch_timeout(cloud, is_away):
+def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is_away):
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
     if is_away:
@@ -265,7 +265,7 @@ def test_a_result_on_an_offline_host_outlasts_fetch_timeout(cloud, is_away):
 @proof
 @pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
 @pytest.mark.parametrize("top", ["", "unattended = 'finish'"], ids=["default", "finish"])
-def test_a_policy_without_the_right_to_stop_suffices(cloud, top):
+def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
     cloud.fake.allowed.discard("ec2:StopInstances")
     cloud.write(f"{top}\n{BUDGET}", f"command = 'echo ran >model'\n{RETRIES}")
 
@@ -277,7 +277,7 @@ def test_a_policy_without_the_right_to_stop_suffices(cloud, top):
 
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_apply_refuses_to_take_the_last_limit_away(cloud):
+def test_apply_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
     box, project = start(cloud), cloud.project
     cloud.write("unattended = 'finish'", JOB + RETRIES)
 
@@ -292,7 +292,7 @@ def test_apply_refuses_to_take_the_last_limit_away(cloud):
 @proof
 @CLOUDS
 @pytest.mark.parametrize("outputs", [OUTPUTS, ""], ids=["outputs", "none"])
-def test_a_failure_waits_too_and_is_told_with_its_exit_code(cloud, outputs):
+def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outputs):
     box = start(cloud, f"restart = 'never'\ntime_limit = '1h'\n{outputs}", top="")
     leave(cloud, "killed")
 
@@ -306,7 +306,7 @@ def test_a_failure_waits_too_and_is_told_with_its_exit_code(cloud, outputs):
 
 @proof
 @CLOUDS
-def test_a_hanging_job_saves_before_the_budget_ends_and_its_checkpoint_waits(cloud):
+def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cloud):
     cloud.set_price(36.0)
     start(cloud, top="budget = { total = 0.30 }")
     leave(cloud, "killed")
@@ -322,7 +322,7 @@ def test_a_hanging_job_saves_before_the_budget_ends_and_its_checkpoint_waits(clo
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("cause", ["taken", "broken"])
-def test_a_machine_without_its_gpus_outlasts_fetch_timeout(cloud, cause):
+def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(cloud, cause):
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
     leave(cloud, "killed")
@@ -347,7 +347,7 @@ def test_a_machine_without_its_gpus_outlasts_fetch_timeout(cloud, cause):
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("outputs", [OUTPUTS, ""], ids=["outputs", "none"])
-def test_the_user_can_give_up_a_machine_that_does_not_start(cloud, outputs):
+def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, outputs):
     box = start(cloud, f"restart = 'on-failure'\n{outputs}")
     leave(cloud, "killed")
     end_and_stop(cloud, box)
@@ -370,7 +370,7 @@ def arrived(cloud):
 
 @proof
 @CLOUDS
-def test_a_started_machine_stays_for_a_long_fetch_and_stops_when_that_is_left(cloud):
+def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies(cloud):
     box, project = start(cloud, LARGE_OUTPUTS, job=LARGE_JOB), cloud.project
     leave(cloud, "killed")
     with slow_link(box):
@@ -390,7 +390,7 @@ def test_a_started_machine_stays_for_a_long_fetch_and_stops_when_that_is_left(cl
 
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_without_finish_a_fetch_outlasts_a_standstill_beyond_fetch_timeout(cloud):
+def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_timeout(cloud):
     project = cloud.project
     top = "unattended = '1h'\nretry.operation_timeout = '15s'"
     cloud.write(top, f"{LARGE_JOB}{LARGE_OUTPUTS}fetch_timeout = '20s'")
@@ -430,7 +430,7 @@ def test_a_budget_that_ends_during_a_fetch_stops_the_machine_until_down(cloud):
 
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_without_finish_the_whole_files_of_a_fetch_outlast_the_budget(cloud):
+def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(cloud):
     cloud.set_price(36.0)
     cloud.write("budget = { total = 0.25, margin = '10s' }", LARGE_JOB + LARGE_OUTPUTS)
     cloud.project.up()
@@ -446,7 +446,7 @@ def test_without_finish_the_whole_files_of_a_fetch_outlast_the_budget(cloud):
 
 @proof
 @CLOUDS
-def test_a_silent_job_is_not_given_up_and_its_result_is_read_after_its_stop(cloud):
+def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops(cloud):
     box, project = start(cloud), cloud.project
     box.run("kill -STOP $(pidof sshd sshd-session)")
     project.until(lambda: "its job may still run" in project.run("status")[1], "it is silent")
@@ -460,7 +460,7 @@ def test_a_silent_job_is_not_given_up_and_its_result_is_read_after_its_stop(clou
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("how", ["frozen", "up"])
-def test_without_finish_the_quote_is_true_and_a_loss_is_put_down_to_the_timer(cloud, how):
+def test_without_finish_an_unattended_machine_destroys_itself_as_announced(cloud, how):
     project = cloud.project
     cloud.write("unattended = '3s'", f"{JOB}restart = 'never'\ntime_limit = '8h'\n{OUTPUTS}")
     said = project.run("up", "-d")[1]
@@ -482,7 +482,9 @@ def test_without_finish_the_quote_is_true_and_a_loss_is_put_down_to_the_timer(cl
 @proof
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("unattended", ["finish", "1h"])
-def test_after_the_key_has_expired_the_timer_ends_the_machine_and_the_estimate(cloud, unattended):
+def test_a_machine_destroys_itself_and_stops_adding_cost_after_the_api_key_expires(
+    cloud, unattended
+):
     cloud.set_price(36.0)
     project = cloud.project
     cloud.write(f"unattended = '{unattended}'\n{BUDGET}", JOB + RETRIES)
@@ -503,7 +505,7 @@ def test_after_the_key_has_expired_the_timer_ends_the_machine_and_the_estimate(c
 
 @slow
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_a_job_without_any_limit_is_refused(cloud):
+def test_an_unattended_job_without_a_total_budget_or_time_limit_is_refused(cloud):
     cloud.write("unattended = 'finish'\nbudget = { per_hour = 1.00 }", JOB + RETRIES)
 
     code, said = cloud.project.run("up")

@@ -45,7 +45,7 @@ def first_task(project, top=BUDGET):
 
 
 @slow
-def test_tasks_take_turns_on_rented_machines_and_none_sees_the_files_of_another(project):
+def test_tasks_reuse_vast_machines_without_seeing_each_others_files(project):
     write_code(project.folder)
     project.write(IMAGE + GRID, BUDGET)
 
@@ -60,7 +60,7 @@ def test_tasks_take_turns_on_rented_machines_and_none_sees_the_files_of_another(
 
 
 @slow
-def test_they_take_turns_on_ssh_hosts(tmp_path, monkeypatch):
+def test_tasks_reuse_their_machines_on_ssh_hosts(tmp_path, monkeypatch):
     (folder := tmp_path / "project").mkdir()
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -77,7 +77,7 @@ def test_they_take_turns_on_ssh_hosts(tmp_path, monkeypatch):
 
 
 @slow
-def test_they_take_turns_on_the_machines_of_a_plug_in(user, shop):
+def test_tasks_reuse_the_machines_of_a_plug_in_provider(user, shop):
     (folder := user.folder / "code").mkdir()
     write_code(folder)
     (folder / "cluster.toml").touch()
@@ -92,7 +92,7 @@ def test_they_take_turns_on_the_machines_of_a_plug_in(user, shop):
 
 
 @proof
-def test_they_take_turns_at_ec2(tmp_path):
+def test_tasks_reuse_ec2_instances(tmp_path):
     with project_at_ec2(tmp_path) as project:
         write_code(project.folder)
         project.write(f"name = 'train'\n{BUDGET}\n[groups.worker]\n{GRID}")
@@ -105,7 +105,7 @@ def test_they_take_turns_at_ec2(tmp_path):
 
 
 @slow
-def test_in_the_morning_a_stopped_machine_gives_its_result_and_the_rest_goes_on(project):
+def test_a_takeover_fetches_from_a_stopped_machine_and_runs_the_remaining_task(project):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.kill()
     machine.box.run("touch /run/go")
@@ -119,7 +119,7 @@ def test_in_the_morning_a_stopped_machine_gives_its_result_and_the_rest_goes_on(
 
 
 @proof
-def test_a_reconciler_that_has_slept_does_the_same(project):
+def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_remaining_task(project):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.process.send_signal(signal.SIGSTOP)
     machine.box.run("touch /run/go")
@@ -206,7 +206,7 @@ def test_a_task_does_not_wait_long_for_an_idle_machine_that_has_gone_silent(proj
 
 
 @proof
-def test_a_task_that_changes_a_file_of_the_setup_costs_its_machine(project):
+def test_a_machine_is_not_reused_after_a_task_changes_a_file_made_by_setup(project):
     project.write(
         f"{TWO}setup = 'echo 0 >state'\ncommand = 'cp state model; echo 1 >state'", BUDGET
     )

@@ -192,7 +192,9 @@ def project(site, tmp_path):
         made.run("down")
 
 
-def test_the_nodes_of_a_release_are_taken_over_and_its_jobs_finish_once(release, site, project):
+def test_nodes_started_by_an_older_release_are_taken_over_and_no_job_runs_twice(
+    release, site, project
+):
     where = "import cluster_reconciler.decider as it; print(it.__file__)"
     assert project.python("-c", where, build=release).startswith(str(release))
     reconciler = project.json("up -d", release)["run"]["pid"]

@@ -54,7 +54,7 @@ def on_kind(kind, keys=""):
 
 
 @pytest.mark.parametrize("kind", sorted(ONCE_FREE))
-def test_a_file_that_only_the_plug_in_accepts_uses_it(site, kind):
+def test_a_plug_in_named_like_a_built_in_kind_is_used_if_only_it_accepts_the_settings(site, kind):
     loading = loading_of(on_kind(kind, 'queue = "long"'))
 
     assert loading.loaded.providers["lab"] == ProviderEntry(
@@ -64,7 +64,7 @@ def test_a_file_that_only_the_plug_in_accepts_uses_it(site, kind):
     assert notice.is_notice and "providers.lab.queue" in notice.text
 
 
-def test_a_file_that_both_accept_uses_the_built_in_kind_and_says_so(site):
+def test_the_built_in_kind_wins_with_a_notice_if_a_plug_in_also_accepts_the_settings(site):
     loading = loading_of(on_kind("slurm"))
 
     assert loading.loaded.providers["lab"].kind == "slurm"
@@ -88,13 +88,13 @@ def test_a_stored_provider_keeps_its_kind(kind):
 
 
 @pytest.mark.parametrize("kind", sorted(ONCE_FREE))
-def test_what_was_stored_as_a_plug_in_stays_one_when_its_name_is_built_in(kind):
+def test_a_stored_plug_in_provider_is_not_replaced_by_a_new_built_in_kind_of_its_name(kind):
     stored = ProviderEntry("free").stored() | {"kind": kind}
 
     assert ProviderEntry.restored(ProviderEntry, stored).kind == f"plug-in:{kind}"
 
 
-def test_a_run_of_the_built_in_kind_keeps_it_after_a_mistake_in_the_file(site, tmp_path):
+def test_a_mistyped_key_does_not_switch_a_run_from_the_built_in_kind_to_a_plug_in(site, tmp_path):
     record = tmp_path / "state/cluster-reconciler/runs/7-abcdef/run.json"
     record.parent.mkdir(parents=True)
     run = {"providers": {"lab": ProviderEntry("slurm").stored()}}
@@ -132,7 +132,9 @@ DB = '[groups.db]\ncommand = "exec sleep 300"\n'
     ],
     ids=["own-key", "both-accept", "no-table", "no-group", "beside-a-reference", "other-prefixes"],
 )
-def test_a_run_of_b118468_keeps_its_node_and_ends_it(site, tmp_path, text, takes_over):
+def test_a_node_started_by_release_b118468_can_be_taken_over_and_stopped(
+    site, tmp_path, text, takes_over
+):
     if (old := released_build("b118468", tmp_path / "old")) is None:
         pytest.skip("needs the repository's history")
 

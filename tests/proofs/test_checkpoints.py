@@ -7,7 +7,7 @@ from tests.proofs.checkpoints import WAYS, prove
 
 
 @pytest.mark.slow
-def test_no_copy_is_torn(tmp_path, monkeypatch):
+def test_no_copy_contains_a_partly_written_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
     found = prove(tmp_path, 2, SEED)

@@ -68,7 +68,7 @@ NOT_IN_QUICK = [
     [*NOT_IN_QUICK, *proofs(*((one,) for one in POINTS if one not in NOT_IN_QUICK))],
     ids=lambda one: f"{one[0]}{'-adopting' * one[1]}",
 )
-def test_no_fault_at_an_operation_leaks_doubles_wedges_or_alarms(operation):
+def test_the_cluster_recovers_from_every_fault_injected_at_an_operation(operation):
     places, without_session = POINTS[operation]
 
     wrong = [lived(cases) for cases in cases_at(places)]
@@ -81,7 +81,7 @@ def test_no_fault_at_an_operation_leaks_doubles_wedges_or_alarms(operation):
     assert sorted(text for text in wrong if text) == sorted(idle)
 
 
-def test_every_fault_stands_at_every_operation_that_it_fits():
+def test_the_cases_cover_every_applicable_pair_of_fault_and_operation():
     enumerated = {
         (*operation, cases[0].plants[0].fault.name)
         for operation, (places, _) in POINTS.items()
@@ -99,7 +99,7 @@ def test_every_fault_stands_at_every_operation_that_it_fits():
     assert len({fault.name for fault in FAULTS}) == len(FAULTS)
 
 
-def test_a_pair_of_faults_is_found_by_its_name():
+def test_a_case_with_two_faults_can_be_looked_up_by_name():
     name = "one-node/1/reply-lost+3/shape-to-zero-after"
     assert case_named(name).name == name
     assert case_named(name).live().struck == 2
@@ -113,12 +113,12 @@ def test_a_pair_of_faults_is_found_by_its_name():
         ("one-node/1/reply-found", "no fault is called 'reply-found'"),
     ],
 )
-def test_an_unknown_case_is_named(name, said):
+def test_an_unknown_case_name_raises_an_error_that_names_the_wrong_part(name, said):
     with pytest.raises(ValueError, match=f"^{said}$"):
         case_named(name)
 
 
-def test_a_failed_case_is_told_with_the_command_that_replays_it(monkeypatch, capsys):
+def test_a_failed_case_is_printed_with_the_command_that_replays_it(monkeypatch, capsys):
     name = "one-node/2/pass-lost"
     found = case_named(name)
     found.live()

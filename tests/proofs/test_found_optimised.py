@@ -14,7 +14,7 @@ PROOFS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("proof", PROOFS)
-def test_checks_that_python_would_leave_out_are_refused(repository, proof):
+def test_a_proof_refuses_to_run_when_assertions_are_disabled(repository, proof):
     command = [sys.executable, "-O", "-m", f"tests.proofs.{proof}", *PROOFS[proof]]
     ended = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
 

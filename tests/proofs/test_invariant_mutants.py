@@ -208,12 +208,12 @@ def switched_off(check):
     return becoming(check, (lambda *_values, **_options: None).__code__)
 
 
-def test_without_a_fault_the_story_ends():
+def test_the_scenario_breaks_no_invariant_when_no_bug_is_injected():
     assert seen() is None
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_only_the_check_of_the_invariant_sees_the_fault(fault):
+def test_each_injected_bug_is_detected_by_exactly_one_invariant_check(fault):
     function, text, instead, check = FAULTS[fault]
     module = check.__module__.rpartition(".")[2]
     with ExitStack() as stack:

@@ -66,17 +66,17 @@ FAULTS = {
 
 @pytest.mark.parametrize("seed", range(16))
 @pytest.mark.proof  # The quick proofs do this and more.
-def test_a_scenario_with_kills_keeps_all_laws_and_finishes(seed):
+def test_simulated_jobs_finish_correctly_despite_reconciler_kills(seed):
     assert run(with_kills(draw_jobs(seed)), Mode.LIVENESS).failure is None
 
 
-def test_the_command_replays_the_traces_of_a_scenario(capsys):
+def test_the_simulation_command_also_replays_the_traces_that_it_records(capsys):
     assert main(["--jobs", "--kills", "--seed", "50"]) == 0
     assert "law: a line replayed" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("plant", FAULTS)
-def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monkeypatch):
+def test_the_job_simulation_detects_an_injected_bug_with_invariant_checks_off(plant, monkeypatch):
     said, first = FAULTS[plant]
     plant(monkeypatch.setattr)
 
@@ -111,12 +111,12 @@ BUDGET_FAULTS = {
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_scenario_with_kills_keeps_its_budget(seed):
+def test_a_simulated_run_stays_within_its_budget_despite_reconciler_kills(seed):
     assert run(with_kills(draw_rented(seed)), Mode.LIVENESS).failure is None
 
 
 @pytest.mark.parametrize("plant", BUDGET_FAULTS)
-def test_a_law_of_the_budget_finds_its_fault(plant, monkeypatch):
+def test_the_simulation_detects_an_injected_budget_bug(plant, monkeypatch):
     said, first = BUDGET_FAULTS[plant]
     plant(monkeypatch.setattr)
 
@@ -127,13 +127,13 @@ def test_a_law_of_the_budget_finds_its_fault(plant, monkeypatch):
 
 
 @pytest.mark.proof  # The quick proofs do this and more.
-def test_a_service_has_a_way_home_from_a_kill_at_any_place():
+def test_a_service_can_recover_from_a_reconciler_kill_in_any_state():
     _, found = searched(replace(one_with_lives("service", faults=1), kills=1), states_max=1_500)
 
     assert found.ways_home == found.states >= 1_500
 
 
-def test_the_search_finds_a_job_that_goes_without_its_outputs(monkeypatch):
+def test_the_search_detects_a_machine_destroyed_before_its_outputs_are_fetched(monkeypatch):
     setting = one_with_lives("job", faults=0)
     assert searched(setting)[1].left == 0
     skip_the_fetch(monkeypatch.setattr)

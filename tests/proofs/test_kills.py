@@ -36,18 +36,18 @@ def first_failure(seeds, mode):
     return next(filter(None, failures), None)
 
 
-def test_lives_with_kills_keep_all_laws():
+def test_simulated_clusters_converge_despite_reconciler_kills():
     assert first_failure(range(4, 8), Mode.LIVENESS) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1177206205, 1177206235, 3614114994])
-def test_a_found_node_whose_addresses_are_lost_is_never_started_without_them(seed):
+def test_a_takeover_never_starts_a_node_without_the_addresses_that_it_refers_to(seed):
     assert first_failure([seed], Mode.SAFETY) is None
 
 
 @pytest.mark.proof  # The quick proofs do this and more.
-def test_one_node_has_a_way_home_from_a_kill_at_any_place():
+def test_a_node_can_recover_from_a_reconciler_kill_in_any_state():
     _, found = searched(ONE_KILL)
 
     assert found.left == 0
@@ -56,7 +56,7 @@ def test_one_node_has_a_way_home_from_a_kill_at_any_place():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", list(FAULTS)[:2])
-def test_the_search_finds_a_planted_fault(monkeypatch, fault):
+def test_the_search_detects_an_injected_takeover_bug(monkeypatch, fault):
     monkeypatch.setattr(*FAULTS[fault])
 
     with pytest.raises(Broken, match=r"two machines|nobody knows of|ready and alive"):
@@ -65,7 +65,7 @@ def test_the_search_finds_a_planted_fault(monkeypatch, fault):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_simulation_finds_a_planted_fault(monkeypatch, fault):
+def test_the_simulation_detects_an_injected_takeover_bug(monkeypatch, fault):
     monkeypatch.setattr(*FAULTS[fault])
 
     assert first_failure(range(400), Mode.SAFETY).kind in ("InvariantBroken", "AssertionError")

@@ -22,7 +22,7 @@ LEAK = "host.RuntimeHost.retire = lambda self, identity: None"
 
 @pytest.mark.proof  # tests/actors/runtime/test_large_shapes.py has a shorter one.
 @pytest.mark.parametrize(("fault", "grown"), [("", "nothing"), (LEAK, "blocks")])
-def test_failing_nodes_let_nothing_grow_unless_there_is_a_leak(repository, fault, grown):
+def test_hours_of_node_failures_grow_memory_only_if_a_leak_is_injected(repository, fault, grown):
     command = [sys.executable, "-c", PROGRAM.format(fault), "--nodes=5", "--hours=6"]
 
     ran = subprocess.run(

@@ -30,14 +30,14 @@ def changes(source):
     return before, [mutant.after for mutant in mutants(source)]
 
 
-def test_a_comparison_is_exchanged_for_its_neighbours_and_answered_by_force():
+def test_a_comparison_is_mutated_to_other_operators_and_to_constants():
     assert changes("def is_due(at, now):\n    return at <= now\n") == (
         "return at <= now",
         ["return at < now", "return at > now", "return None", "return True"],
     )
 
 
-def test_a_member_is_exchanged_for_the_next_one_and_an_operand_is_left_out():
+def test_a_condition_is_mutated_by_swapping_enum_members_and_dropping_operands():
     assert changes("def f(c):\n    if c is Colour.BLUE or c:\n        g(c)\n") == (
         "if c is Colour.BLUE or c: g(c)",
         [
@@ -54,7 +54,7 @@ def test_a_member_is_exchanged_for_the_next_one_and_an_operand_is_left_out():
     )
 
 
-def test_an_argument_is_none_and_one_of_any_number_is_left_out():
+def test_a_call_is_mutated_by_passing_none_and_by_dropping_variadic_arguments():
     before = "return g(_earliest(a.x, h(a)), len(a), 'no') if isinstance(a, int) else min(a, b)"
     _, found = changes(f"def f(a):\n    {before}\n")
 
@@ -78,7 +78,7 @@ def test_an_argument_is_none_and_one_of_any_number_is_left_out():
     assert before.replace("min(a, b)", "b") in found
 
 
-def test_every_function_of_the_decider_that_takes_any_number_is_known_to_do_so():
+def test_the_mutation_tool_lists_every_variadic_function_of_the_decider():
     variadic = {
         function.name
         for file in Path(steps.__file__).parent.glob("*.py")
@@ -88,7 +88,7 @@ def test_every_function_of_the_decider_that_takes_any_number_is_known_to_do_so()
     assert variadic <= set(OF_ANY_NUMBER)
 
 
-def test_a_table_at_the_top_loses_each_row_and_exchanges_neighbours():
+def test_a_module_level_table_is_mutated_by_dropping_and_swapping_rows():
     table = "ROWS = (Row('a', m.one), Row('b', m.two))"
     assert [mutant.after for mutant in mutants(table)][:4] == [
         "ROWS = (Row('b', m.two),)",
@@ -98,7 +98,7 @@ def test_a_table_at_the_top_loses_each_row_and_exchanges_neighbours():
     ]
 
 
-def test_what_says_nothing_of_behaviour_is_left_alone():
+def test_docstrings_imports_types_and_assertions_are_not_mutated():
     source = '''"""A module."""
 import os
 from typing import Final
@@ -115,7 +115,7 @@ def f(a: "int") -> None:
 
 
 @pytest.mark.slow
-def test_every_mutant_is_a_module_of_its_own():
+def test_every_mutant_has_a_unique_key_and_differs_from_the_original():
     source = Path(steps.__file__).read_text()
     found = mutants(source)
 
@@ -157,7 +157,7 @@ pathlib.Path("found.json").write_text(json.dumps({m.after: what for m, what in f
 
 
 @pytest.mark.proof
-def test_each_mutant_is_run_and_told_apart(tmp_path):
+def test_each_mutant_is_classified_as_killed_survived_timed_out_or_untested(tmp_path):
     add = {"src/cluster_reconciler/decider/planted.py": PLANTED, "tests/test_planted.py": TESTS}
     assert run_in_a_copy(tmp_path, "-c", PROGRAM, add=add) == 0
 
@@ -175,7 +175,7 @@ def test_each_mutant_is_run_and_told_apart(tmp_path):
     assert {after: found[after] for after in expected} == expected
 
 
-def test_a_survivor_without_a_reason_is_named():
+def test_the_report_flags_a_surviving_mutant_that_has_no_recorded_reason():
     known = known_survivors(
         "| file | function | before and after | reason |\n|---|---|---|---|\n"
         "| m.py | f | `a | b` | `a` | both are the same |\n"
@@ -191,7 +191,7 @@ def test_a_survivor_without_a_reason_is_named():
     ]
 
 
-def test_the_sets_and_the_survivors_name_code_that_exists(repository):
+def test_the_lists_of_mutated_files_and_surviving_mutants_refer_to_existing_code(repository):
     named = {file for one in SETS.values() for file in one.files}
     assert {file for file in named if not (repository / file).is_file()} == set()
 

@@ -58,12 +58,14 @@ LEFT_BEHIND = (2583, 4023)
 
 
 @pytest.mark.parametrize("seed", [*range(16), *LEFT_BEHIND])
-def test_a_night_with_kills_keeps_all_laws_and_finishes(seed):
+def test_simulated_unattended_jobs_finish_correctly_despite_reconciler_kills(seed):
     assert run(with_kills(draw_night(seed)), Mode.LIVENESS).failure is None
 
 
 @pytest.mark.parametrize("plant", FAULTS)
-def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monkeypatch):
+def test_the_unattended_simulation_detects_an_injected_bug_with_invariant_checks_off(
+    plant, monkeypatch
+):
     said, first = FAULTS[plant]
     plant(monkeypatch.setattr)
 

@@ -100,7 +100,7 @@ MACHINE = ("a running operation is withdrawn", "every node is clean", "every joi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", SIMULATION)
-def test_the_simulation_finds_it(fault, monkeypatch):
+def test_the_simulation_detects_an_injected_bug(fault, monkeypatch):
     lives = map(draw, sorted(range(SEEDS), key=lambda seed: seed != TRIED_FIRST.get(fault)))
     if fault == "a drained driver takes shapes":
         lives = [life for life in lives if "drain" in str(life.moves)]
@@ -116,7 +116,7 @@ def test_the_simulation_finds_it(fault, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", SEARCH)
-def test_the_search_finds_it_and_tells_the_shortest_path(fault, monkeypatch):
+def test_the_search_detects_an_injected_bug_and_prints_the_steps_to_it(fault, monkeypatch):
     plant(fault, monkeypatch.setattr)
     search = Search(one_node(faults=2), states_max=20_000)
 
@@ -129,7 +129,7 @@ def test_the_search_finds_it_and_tells_the_shortest_path(fault, monkeypatch):
 
 
 @pytest.mark.parametrize(("fault", "case", "said"), DISPATCH_POINTS)
-def test_a_fault_at_a_dispatch_point_finds_it(fault, case, said, monkeypatch):
+def test_a_fault_at_a_dispatch_point_exposes_an_injected_bug(fault, case, said, monkeypatch):
     found = case_named(case)
     found.live()
     plant(fault, monkeypatch.setattr)
@@ -140,19 +140,19 @@ def test_a_fault_at_a_dispatch_point_finds_it(fault, case, said, monkeypatch):
 
 
 @pytest.mark.parametrize("fault", MACHINE)
-def test_the_state_machine_finds_it(fault, monkeypatch):
+def test_the_hypothesis_state_machine_detects_an_injected_bug(fault, monkeypatch):
     plant(fault, monkeypatch.setattr)
     with pytest.raises(AssertionError):
         run_examples(200, phases=(Phase.generate,))
 
 
-def test_every_fault_is_found():
+def test_every_injectable_bug_is_assigned_to_a_proof():
     found = {*SIMULATION, *SEARCH, *MACHINE, *(fault for fault, _, _ in DISPATCH_POINTS)}
     assert found == FAULTS.keys() - {"a lost create is no reason to look"}
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_functions_of_each_fault_exist(fault):
+def test_the_functions_that_each_injected_bug_replaces_still_exist(fault):
     """Most searches are too long for every run, so a rename would go unnoticed."""
     replaced = []
 

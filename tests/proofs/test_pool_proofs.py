@@ -56,7 +56,7 @@ def scenario(seed):
 
 @pytest.mark.parametrize("plant", FAULTS)
 @pytest.mark.slow
-def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monkeypatch):
+def test_the_pool_simulation_detects_an_injected_bug_with_invariant_checks_off(plant, monkeypatch):
     said, first = FAULTS[plant]
     plant(monkeypatch.setattr)
 
@@ -77,7 +77,7 @@ def test_a_law_finds_its_fault_without_the_invariants_of_the_decider(plant, monk
         (forget_results, "spare", 1, "repeats a success"),
     ],
 )
-def test_the_search_finds_it_too(plant, name, kills, said, monkeypatch):
+def test_the_search_detects_an_injected_pool_bug(plant, name, kills, said, monkeypatch):
     plant(monkeypatch.setattr)
     monkeypatch.setattr(guard, "check_plan", lambda *_: None)
     monkeypatch.setattr(Rig, "_check_awake", lambda _: None)

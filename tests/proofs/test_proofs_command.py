@@ -24,13 +24,13 @@ def test_a_failure_is_shown_and_the_next_proof_runs(proofs, capsys):
     assert "passes ... passed" in said
 
 
-def test_a_choice_and_the_quick_form(proofs, capsys):
+def test_proofs_can_be_selected_by_name_and_listed_in_their_quick_form(proofs, capsys):
     assert command.main(["two"]) == 0
     assert command.main(["--quick", "--list"]) == 0
     assert capsys.readouterr().out.endswith("passes\n            python -m platform --quick\n")
 
 
-def test_only_a_long_run_draws_a_seed_and_it_can_be_repeated(monkeypatch, capsys):
+def test_a_full_run_uses_a_random_or_given_seed_and_a_quick_run_uses_seed_zero(monkeypatch, capsys):
     runs = []
     monkeypatch.setattr(command, "run", lambda line, _output, seed: runs.append((line, seed)))
     monkeypatch.setattr(command.secrets, "randbits", lambda _bits: 77)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 @pytest.mark.proof  # `tests.proofs --quick` has this search.
-def test_every_state_of_one_node_with_two_faults_has_a_way_home():
+def test_one_node_can_converge_from_every_state_reachable_with_two_faults():
     _, found = searched(one_node(faults=2))
 
     assert found.left == 0
@@ -26,7 +26,7 @@ def test_every_state_of_one_node_with_two_faults_has_a_way_home():
 
 
 @pytest.mark.proof  # `tests.proofs --quick` has this search.
-def test_of_two_nodes_with_one_place_each_gets_its_turn():
+def test_neither_of_two_nodes_starves_when_only_one_operation_may_run_at_a_time():
     search, found = searched(two_nodes(1, 1), states_max=800)
     check_fairness(search, at_most=20)
 
@@ -49,7 +49,7 @@ def test_two_nodes_that_are_lost_together_are_repaired_one_after_the_other():
     assert found.ways_home == found.states
 
 
-def test_from_places_beyond_the_bound_the_way_home_is_walked():
+def test_a_search_that_hits_its_state_limit_still_checks_that_every_state_can_converge():
     _, found = searched(one_node(), states_max=300)
 
     assert found.left > 0
@@ -57,7 +57,7 @@ def test_from_places_beyond_the_bound_the_way_home_is_walked():
 
 
 @pytest.mark.slow
-def test_the_command_tells_the_path_and_how_to_play_it_again(monkeypatch, capsys):
+def test_a_failed_search_prints_its_steps_and_a_command_that_replays_them(monkeypatch, capsys):
     plant("provisioners forget lost creates", monkeypatch.setattr)
 
     assert main(["one", "--faults", "2"]) == 1
@@ -67,7 +67,7 @@ def test_the_command_tells_the_path_and_how_to_play_it_again(monkeypatch, capsys
     assert capsys.readouterr().out.splitlines()[:8] == first[2:10]
 
 
-def test_the_command_says_which_bound_it_hit(capsys):
+def test_an_incomplete_search_reports_which_limit_it_reached(capsys):
     assert main(["one", "--states", "200"]) == 0
     assert "NOT closed: --states was reached" in capsys.readouterr().out
 

@@ -24,13 +24,13 @@ COMMAND = (sys.executable, "-m", "tests.proofs.simulation")
 
 @pytest.mark.parametrize("mode", Mode)
 @pytest.mark.parametrize("seed", range(12))
-def test_a_life_holds_what_is_claimed_of_it(seed, mode):
+def test_a_simulated_run_passes_its_safety_and_liveness_checks(seed, mode):
     outcome = run(draw(seed), mode)
     assert outcome.failure is None, f"{outcome.failure}\n{replay_command(outcome)}"
 
 
 @pytest.mark.slow
-def test_a_seed_is_the_same_life_in_every_process(repository):
+def test_a_seed_gives_the_same_simulation_in_every_process(repository):
     found = set()
     for hash_seed, workers in (("0", 1), ("1", 2)):
         told = subprocess.run(
@@ -46,12 +46,12 @@ def test_a_seed_is_the_same_life_in_every_process(repository):
     assert len(found) == 1
 
 
-def test_the_fingerprint_tells_lives_apart():
+def test_the_digest_of_a_simulation_is_repeatable_and_differs_between_seeds():
     first, again, other = (run(draw(seed), Mode.SAFETY, digest=True).digest for seed in (4, 4, 5))
     assert first == again != other
 
 
-def test_a_choice_depends_on_the_seed_and_its_name_alone():
+def test_a_random_choice_depends_only_on_the_seed_and_the_choices_name():
     names = [f"choice/{number}" for number in range(50)]
     one, other = Chance(7), Chance(7)
     forwards = {name: one.number(name) for name in names}
@@ -60,7 +60,7 @@ def test_a_choice_depends_on_the_seed_and_its_name_alone():
     assert forwards != {name: Chance(8).number(name) for name in names}
 
 
-def test_an_interrupted_command_says_what_was_done(repository):
+def test_an_interrupted_simulation_prints_its_totals_so_far(repository):
     running = subprocess.Popen(
         (*COMMAND, "--seeds=1000000", "--workers=2"),
         cwd=repository,
@@ -77,7 +77,7 @@ def test_an_interrupted_command_says_what_was_done(repository):
     assert running.returncode == 130
 
 
-def test_a_command_replays_a_part_of_a_life(capsys):
+def test_the_keep_option_replays_only_the_selected_moves_and_faults(capsys):
     life = draw(3)
     kept = [move.name for move in life.moves[::2]]
     faults = list(run(life, Mode.SAFETY).fired)[::2]
@@ -89,7 +89,7 @@ def test_a_command_replays_a_part_of_a_life(capsys):
     assert f"lives: 1 in safety; {part.moves} moves, {part.messages} messages handled" in told
 
 
-def test_kinds_that_many_lives_never_had_are_named():
+def test_the_totals_list_faults_and_moves_that_never_occurred_in_many_runs():
     totals = Totals()
     assert totals.missing() == []
     totals.lives.update(dict.fromkeys(Mode, ENOUGH))
@@ -97,7 +97,9 @@ def test_kinds_that_many_lives_never_had_are_named():
     assert totals.missing()[:2] == [every_kind()[0], "move: reshape"]
 
 
-def test_a_failure_is_made_smaller_and_replayed_by_one_command(monkeypatch, capsys):
+def test_a_failing_simulation_is_shrunk_and_printed_with_a_command_that_replays_it(
+    monkeypatch, capsys
+):
     # Given a life that fails
     plant("a lost create has made nothing", monkeypatch.setattr)
     lives = (run(draw(seed), Mode.SAFETY) for seed in range(3, 60))
@@ -114,7 +116,7 @@ def test_a_failure_is_made_smaller_and_replayed_by_one_command(monkeypatch, caps
     assert len(command[-1].split(",")) <= 8
 
 
-def test_a_shape_that_is_desired_after_the_drain_is_found():
+def test_the_oracle_fails_if_nodes_are_still_desired_after_a_drain():
     world = SimulatedWorld(draw(3))
     oracle = Oracle(world)
     world.settle()

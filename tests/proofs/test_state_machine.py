@@ -19,7 +19,7 @@ EXAMPLES = int(os.environ.get("STATE_MACHINE_EXAMPLES", "0"))
 
 
 @pytest.mark.timeout(0 if EXAMPLES else 120)
-def test_whatever_happens_nothing_is_lost_or_doubled_and_all_ends_well():
+def test_a_cluster_converges_without_leaked_or_duplicate_machines_after_random_faults():
     before, examples = Cluster.compared, EXAMPLES or 40
     run_examples(examples)
 

@@ -45,7 +45,9 @@ def edit(laptop, old, new):
     laptop.write("cluster.toml", (laptop.project / "cluster.toml").read_text().replace(old, new))
 
 
-def test_a_host_that_is_off_starts_nothing_here_and_after_its_reboot_up_takes_over(laptop, go):
+def test_subcommands_fail_while_the_controller_is_off_and_up_takes_over_after_its_reboot(
+    laptop, go
+):
     laptop("up", "-d")
     waiting = laptop.start("events", "-f")
     waiting.wait_for("has started")
@@ -66,7 +68,7 @@ def test_a_host_that_is_off_starts_nothing_here_and_after_its_reboot_up_takes_ov
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_a_name_that_leads_to_another_host_ends_and_starts_nothing(laptop, go):
+def test_up_and_down_are_refused_when_the_controllers_name_points_to_another_host(laptop, go):
     laptop("up", "-d")
     before = laptop.lab.config.read_text()
     laptop.lab.configure_first(f"Host h0\n Port {laptop.lab.host().port}")
@@ -82,7 +84,7 @@ def test_a_name_that_leads_to_another_host_ends_and_starts_nothing(laptop, go):
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_a_closed_pipe_does_not_cut_a_verb_short(laptop, go):
+def test_up_still_fetches_the_outputs_when_its_stdout_is_closed(laptop, go):
     edit(laptop, "until", "sleep 2; until")
     go.touch()
     line = ["sh", "-c", '"$@" up 2>&1 | true', "sh", *PROGRAM]
@@ -92,7 +94,7 @@ def test_a_closed_pipe_does_not_cut_a_verb_short(laptop, go):
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_the_record_stays_until_the_outputs_are_home(laptop, go):
+def test_a_run_stays_bound_to_its_controller_until_its_outputs_are_fetched(laptop, go):
     laptop("up", "-d")
     go.touch()
     until(lambda: any(laptop.there.glob("ended-runs/*")))
@@ -111,7 +113,7 @@ def test_the_record_stays_until_the_outputs_are_home(laptop, go):
     assert str(laptop.state) in json.loads(laptop("status", "--json").stdout)["run"]["folder"]
 
 
-def test_a_dead_host_of_the_run_is_forgotten_as_the_controller_advises(laptop):
+def test_gc_forget_through_a_controller_forgets_a_dead_worker_host(laptop):
     # given a run that has ended without a host that died
     worker = laptop.lab.host()
     laptop.write(
@@ -131,7 +133,7 @@ def test_a_dead_host_of_the_run_is_forgotten_as_the_controller_advises(laptop):
     assert "no node was given up" in laptop("gc", "--forget", worker.name, code=2).said
 
 
-def test_a_run_that_is_up_here_does_not_start_there_too(laptop, go):
+def test_a_run_that_is_up_locally_is_not_also_started_on_a_controller(laptop, go):
     edit(laptop, "controller", "# controller")
     laptop("up", "-d")
     edit(laptop, "# controller", "controller")
@@ -143,7 +145,7 @@ def test_a_run_that_is_up_here_does_not_start_there_too(laptop, go):
     assert list(laptop.there.glob("runs/*")) == []
 
 
-def test_a_subcommand_in_another_project_leaves_the_only_run_alone(laptop, go):
+def test_down_in_another_project_does_not_stop_the_run_on_the_controller(laptop, go):
     laptop("up", "-d")
     laptop.write("../other/cluster.toml", JOB.format(go=go).replace("train", "other"))
 
@@ -162,7 +164,7 @@ def test_a_host_without_a_suitable_python_says_how_to_get_one(laptop, go):
 
 
 @pytest.mark.parametrize("megabytes", [2, 60])
-def test_a_full_disk_refuses_the_release_or_the_project(shared_lab, tmp_path, megabytes):
+def test_up_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, megabytes):
     host = shared_lab.small_host(megabytes)
     with laptop_in(tmp_path, shared_lab, host) as laptop:
         laptop.write("cluster.toml", JOB.format(go="/").replace("h0", host.name))
@@ -204,7 +206,7 @@ def test_another_release_with_a_plug_in_is_installed_beside_the_one_that_runs(la
 
 
 @pytest.mark.parametrize("shell", ["tcsh", "fish", "zsh", "dash"])
-def test_any_login_shell_will_do(shared_lab, tmp_path, shell):
+def test_a_job_runs_through_a_controller_with_any_login_shell(shared_lab, tmp_path, shell):
     if not (program := shutil.which(shell)):
         pytest.skip(f"needs {shell}")
     host = shared_lab.host(f'ForceCommand echo Welcome; exec {program} -c "$SSH_ORIGINAL_COMMAND"')
@@ -215,7 +217,7 @@ def test_any_login_shell_will_do(shared_lab, tmp_path, shell):
         assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_a_host_with_another_python_gets_its_own_libraries(laptop, go):
+def test_a_controller_with_another_python_version_downloads_its_own_dependencies(laptop, go):
     """Needs a package index, and CONTROLLER_PYTHON with the path of such a Python."""
     if not (python := os.environ.get("CONTROLLER_PYTHON")):
         pytest.skip("needs CONTROLLER_PYTHON")

@@ -118,7 +118,7 @@ outputs = ["model"]
 
 @pytest.mark.proof
 @pytest.mark.timeout(300)
-def test_the_budget_stops_a_rented_job_and_says_so_without_the_laptop(laptop, tmp_path):
+def test_the_controller_stops_a_rented_job_at_its_budget_and_sends_notifications(laptop, tmp_path):
     (folder := tmp_path / "cloud").mkdir()
     with project_at_vast(folder, speed=20, load=0.1, lag=0.1) as project, webhook() as hook:
         # given a job that never ends, at a cent for each second

@@ -46,7 +46,7 @@ def await_end(laptop):
     until(lambda: not any(laptop.there.glob("runs/*")))
 
 
-def test_the_mirror_of_another_file_neither_replaces_nor_removes_a_result(laptop, go):
+def test_uploading_for_another_shape_file_keeps_an_unfetched_result_on_the_controller(laptop, go):
     # given an old result here, a new one that only the host has, and files that name the old one
     go.touch()
     edit(laptop, "outputs =", 'outputs_to = "runs"\noutputs =')
@@ -69,7 +69,7 @@ def test_the_mirror_of_another_file_neither_replaces_nor_removes_a_result(laptop
     laptop("up", "data.toml")
 
 
-def test_an_input_among_the_outputs_does_not_come_back_as_a_result(laptop, go):
+def test_an_input_inside_the_outputs_folder_is_not_overwritten_by_a_fetch(laptop, go):
     laptop.write("outputs/base-1/weights", "old")
     edit(laptop, "restart", 'inputs = { base = "outputs/base-1" }\nrestart')
     laptop("up", "-d")
@@ -82,7 +82,9 @@ def test_an_input_among_the_outputs_does_not_come_back_as_a_result(laptop, go):
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_a_second_laptop_with_the_same_path_takes_nothing_away(laptop, go):
+def test_a_second_laptop_with_the_same_project_path_cannot_replace_the_run_or_its_results(
+    laptop, go
+):
     second = {"XDG_STATE_HOME": f"{laptop.state}-second"}
     laptop("up", "-d")
 
@@ -99,7 +101,7 @@ def test_a_second_laptop_with_the_same_path_takes_nothing_away(laptop, go):
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_without_a_record_wait_fails_if_the_outputs_cannot_come(laptop, go):
+def test_wait_without_local_state_fails_if_it_cannot_fetch_the_outputs(laptop, go):
     lost = {"XDG_STATE_HOME": f"{laptop.state}-lost"}
     go.touch()
     laptop("up", "-d")
@@ -115,7 +117,7 @@ def test_without_a_record_wait_fails_if_the_outputs_cannot_come(laptop, go):
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_a_run_whose_record_is_lost_is_taken_over_by_its_name(laptop, go):
+def test_a_run_can_be_taken_over_by_name_after_the_laptops_state_is_lost(laptop, go):
     lost = {"XDG_STATE_HOME": f"{laptop.state}-lost"}
     laptop("up", "-d")
     laptop.host.power_off()
@@ -128,7 +130,7 @@ def test_a_run_whose_record_is_lost_is_taken_over_by_its_name(laptop, go):
     laptop("down", **lost)
 
 
-def test_of_two_starts_at_once_under_two_names_of_a_host_one_is_refused(laptop, go):
+def test_only_one_of_two_concurrent_starts_succeeds_even_with_different_host_aliases(laptop, go):
     laptop.write("other.toml", JOB.format(go=go).replace("h0", f"{getpass.getuser()}@h0"))
 
     starts = [laptop.start("up", "-d", file) for file in ("cluster.toml", "other.toml")]
@@ -139,7 +141,9 @@ def test_of_two_starts_at_once_under_two_names_of_a_host_one_is_refused(laptop, 
 
 
 @pytest.mark.parametrize("case", ["plain", "no outputs", "after a week"])
-def test_up_brings_the_results_of_an_ended_run_home_and_repeats_nothing(laptop, go, case):
+def test_up_after_an_unfetched_run_fetches_its_results_instead_of_running_it_again(
+    laptop, go, case
+):
     starts = go.with_name("starts")
     edit(laptop, "until", f"echo >> {starts}; until")
     if case == "no outputs":
@@ -160,7 +164,7 @@ def test_up_brings_the_results_of_an_ended_run_home_and_repeats_nothing(laptop, 
     assert starts.read_text() == "\n\n"
 
 
-def test_a_run_that_was_handed_to_a_moved_project_is_not_repeated(laptop, go):
+def test_a_finished_run_is_not_repeated_after_its_project_folder_was_moved(laptop, go):
     laptop("up", "-d")
     laptop.project = laptop.project.rename(laptop.project.with_name("moved"))
     laptop("apply", "-y", "-r", "train", "cluster.toml")
@@ -184,7 +188,7 @@ def test_up_starts_at_once_after_a_run_in_which_nothing_has_succeeded(laptop, go
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_up_fetches_the_results_of_an_end_that_it_completes(laptop, go):
+def test_up_fetches_the_results_of_a_run_whose_shutdown_was_interrupted_by_a_reboot(laptop, go):
     # given a reboot after the job's end, while its notification holds up the run's
     told = go.with_name("told")
     edit(laptop, "[groups", f'notify = "mkdir {told} && sleep 600"\n[groups')
@@ -200,7 +204,7 @@ def test_up_fetches_the_results_of_an_end_that_it_completes(laptop, go):
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_the_mirror_stays_as_it_is_until_a_change_is_accepted(laptop, go):
+def test_other_uploads_of_the_project_wait_while_apply_asks_for_confirmation(laptop, go):
     # given an `apply` at its question, which adds a node that is not ready yet
     laptop("up", "-d")
     laptop.write("input", "shown")
@@ -225,7 +229,7 @@ def test_the_mirror_stays_as_it_is_until_a_change_is_accepted(laptop, go):
     assert laptop.outputs("result") == {"job-0": "shown"}
 
 
-def test_a_file_that_git_excludes_on_the_laptop_is_in_no_copy_and_no_notice(laptop, go):
+def test_a_file_in_git_info_exclude_is_left_out_of_the_copy_without_a_warning(laptop, go):
     subprocess.run(["git", "init", "-q"], cwd=laptop.project, check=True)
     laptop.write(".git/info/exclude", "cluster.toml\n")
     (laptop.project / "empty").mkdir()
@@ -236,7 +240,7 @@ def test_a_file_that_git_excludes_on_the_laptop_is_in_no_copy_and_no_notice(lapt
     assert laptop.outputs("result") == {"job-0": "empty input"}
 
 
-def test_a_laptop_that_vanishes_in_a_transfer_holds_up_no_later_one(laptop, go):
+def test_an_interrupted_upload_or_download_does_not_block_the_next_transfer(laptop, go):
     go.touch()
     laptop("doctor")
     (laptop.project / "input").write_bytes(data := os.urandom(1_000_000) * 300)
@@ -257,7 +261,7 @@ def test_a_laptop_that_vanishes_in_a_transfer_holds_up_no_later_one(laptop, go):
     assert list(laptop.project.glob("outputs/.fetching-*")) == []
 
 
-def test_checkpoints_come_home_and_wait_takes_over_after_a_reboot(laptop, go):
+def test_checkpoints_are_fetched_and_wait_takes_over_after_the_controller_reboots(laptop, go):
     # given a job on another host, which is left to finish
     worker = laptop.lab.host()
     (laptop.host.home / ".ssh").symlink_to(laptop.lab.folder)
@@ -285,7 +289,7 @@ def test_checkpoints_come_home_and_wait_takes_over_after_a_reboot(laptop, go):
         (laptop.host.home / ".ssh").unlink()
 
 
-def test_rescued_files_come_home_and_the_keys_of_ec2_stay_in_memory(shared_lab, tmp_path):
+def test_rescued_files_reach_the_laptop_and_the_controller_stores_no_aws_key(shared_lab, tmp_path):
     with project_at_ec2(tmp_path / "cloud") as project:
         known = (f"{k}={v}" for k, v in project.cloud.variables.items() if "ACCESS" not in k)
         line = f'exec env {" ".join(known)} sh -c "$SSH_ORIGINAL_COMMAND"'

@@ -137,7 +137,7 @@ def test_a_terminal_gets_questions_shells_and_ctrl_c(laptop):
 
 
 @pytest.mark.proof
-def test_a_new_result_moves_the_earlier_one_and_fetch_brings_back_what_is_gone(laptop):
+def test_a_second_run_archives_the_first_result_and_fetch_restores_a_deleted_result(laptop):
     laptop.write("cluster.toml", JOB)
     for text, words in ("one", ["up"]), ("two", ["up", "-d"]):
         laptop.write("input", text)
@@ -187,7 +187,9 @@ def test_run_detaches_at_ctrl_c_and_is_found_again(laptop, tmp_path):
 
 
 @pytest.mark.proof
-def test_a_price_is_asked_on_the_laptop_whose_key_stays_in_memory(laptop, tmp_path):
+def test_the_price_is_confirmed_on_the_laptop_and_the_controller_stores_no_api_key(
+    laptop, tmp_path
+):
     (folder := tmp_path / "cloud").mkdir()
     with project_at_vast(folder) as project:
         table = f"[providers.vast]\n{project.fake.table()}\n[groups.job]\nimage = 'a'\ngpu = 'RTX 4090:1'"

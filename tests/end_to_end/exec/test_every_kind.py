@@ -30,7 +30,7 @@ def user(kind, tmp_path_factory):
         yield made
 
 
-def test_a_command_has_the_nodes_folder_and_environment_and_its_words_stay_text(user):
+def test_exec_uses_the_nodes_folder_and_environment_and_passes_arguments_unchanged(user):
     script = 'cat mark; echo "$WORD"; printf "[%s]" "$@"; echo fault >&2; exit 7'
 
     done = user("exec w-1 -- sh -c", script, "sh", ODD, "", "--", b"\xff", code=7)
@@ -39,13 +39,13 @@ def test_a_command_has_the_nodes_folder_and_environment_and_its_words_stay_text(
     assert done.stderr == b"fault\n"
 
 
-def test_bytes_pass_through_unchanged(user):
+def test_exec_passes_binary_input_and_output_unchanged(user):
     data = os.urandom(3_000_000)
 
     assert user("exec w-0 -- cat", given=data).stdout == data
 
 
-def test_a_shell_has_the_terminal_with_its_size_and_keys(user):
+def test_an_interactive_shell_gets_the_terminals_size_resizes_and_ctrl_c(user):
     with user.at_terminal("exec w-0") as terminal:
         terminal.type("echo $TERM $(stty size) $(cat mark)\n")
         terminal.shows("vt220 30 100 w-0")
@@ -84,7 +84,7 @@ def test_a_timeout_ends_a_command_that_ignores_a_hang_up(user):
     user("exec w-0 -- sh -c '! kill -0 $(cat late)'")
 
 
-def test_a_group_gets_the_same_input_and_the_node_that_failed_is_named(user):
+def test_exec_on_a_group_sends_stdin_to_every_node_and_names_the_node_that_failed(user):
     script = b'printf "$(cat mark)"; echo fault >&2; [ $(cat mark) = w-0 ] || exit 4'
 
     done = user("exec w --parallel 1 -- sh", given=script, code=4)
@@ -109,7 +109,7 @@ def test_a_folder_goes_to_a_group_and_comes_back(user):
     assert (user.folder / "marks/w-0/mark").read_text() == "w-0\n"
 
 
-def test_tmux_goes_on_until_the_node_is_restarted(user, kind):
+def test_a_tmux_session_survives_exec_and_ends_when_the_node_restarts(user, kind):
     if kind == "docker" or not shutil.which("tmux"):
         pytest.skip("needs tmux on the node")
     tmux = "exec w-0 -- tmux -S ./tmux"
@@ -122,7 +122,7 @@ def test_tmux_goes_on_until_the_node_is_restarted(user, kind):
     assert not sleepers()
 
 
-def test_a_port_carries_connections_side_by_side_and_each_may_close_its_half(user):
+def test_port_forward_supports_concurrent_and_half_closed_connections(user):
     with echo_server() as port, user.starts(f"port-forward w-0 0:{port}") as process:
         url, _, target = process.stdout.readline().decode().split()
         address = "127.0.0.1", int(url.removeprefix("http://127.0.0.1:"))

@@ -35,27 +35,27 @@ def run(tmp_path_factory):
             yield connect("lab")
 
 
-def test_a_result_has_the_exit_code_and_both_streams(run):
+def test_exec_returns_the_exit_code_stdout_and_stderr(run):
     result = run.exec("w-1", ["sh", "-c", "cat mark -; echo fault >&2; exit 3"], input="é")
 
     assert result == ExecResult("w-1", 3, "w-1\né", "fault\n")
 
 
-def test_files_take_bytes_as_they_are(run):
+def test_exec_streams_binary_data_from_and_to_file_objects(run):
     data, copy = bytes(range(256)) * 1000, io.BytesIO()
 
     assert run.exec("w-0", ["cat"], input=io.BytesIO(data), stdout=copy).ok
     assert copy.getvalue() == data
 
 
-def test_input_that_cannot_be_read_is_not_taken_for_its_end(run):
+def test_exec_raises_if_its_input_cannot_be_read(run):
     (closed := io.BytesIO()).close()
 
     with pytest.raises(NodeError, match="w-0: the input cannot be read"):
         run.exec("w-0", ["cat"], input=closed)
 
 
-def test_check_and_timeout_raise_with_the_result(run):
+def test_a_failed_or_timed_out_command_raises_an_error_that_holds_the_result(run):
     with pytest.raises(CommandFailed, match="w-0: sh has ended with exit code 1: why") as failed:
         run.exec("w-0", ["sh", "-c", "echo why >&2; false"], check=True)
     with pytest.raises(CommandFailed, match="w-0: stopped after 50ms") as late:
@@ -64,7 +64,7 @@ def test_check_and_timeout_raise_with_the_result(run):
     assert (failed.value.result.exit_code, late.value.result.timed_out) == (1, True)
 
 
-def test_a_group_gives_a_result_for_each_node(run):
+def test_exec_all_returns_a_result_for_each_node(run):
     assert [one.stdout for one in run.exec_all("w", ["cat", "mark"])] == ["w-0\n", "w-1\n"]
 
 
@@ -77,12 +77,12 @@ def test_a_group_gives_a_result_for_each_node(run):
         ("w", ["true"], RequestRefused, "w is a group"),
     ],
 )
-def test_a_wrong_call_is_refused(run, node, command, error, told):
+def test_exec_refuses_invalid_arguments(run, node, command, error, told):
     with pytest.raises(error, match=told):
         run.exec(node, command)
 
 
-def test_copies_go_both_ways(run, tmp_path):
+def test_an_uploaded_file_can_be_downloaded_and_a_node_without_it_is_reported(run, tmp_path):
     (tmp_path / "a").write_text("text")
 
     assert run.upload("w-0", tmp_path / "a", "b") == [CopyResult("w-0", 1, 4)]
@@ -92,7 +92,7 @@ def test_copies_go_both_ways(run, tmp_path):
     assert (tmp_path / "w-0/b").read_text() == "text"
 
 
-def test_a_forward_ends_with_its_block(run):
+def test_port_forward_closes_its_connections_when_the_with_block_ends(run):
     with echo_server() as port, socket.socket() as idle:
         with run.port_forward("w-0", port) as forward:
             idle.connect(forward.address)
@@ -105,13 +105,13 @@ def test_a_forward_ends_with_its_block(run):
             next(iter(lambda: idle.recv(1), b""))
 
 
-def test_a_provider_without_the_ability_is_named(tmp_path, monkeypatch):
+def test_exec_is_refused_if_the_provider_does_not_support_it(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with started(serve="other"), pytest.raises(RequestRefused, match="memory has no `open_node`"):
         connect("other").exec("g-0", ["true"])
 
 
-def test_an_old_reconciler_is_named(tmp_path, monkeypatch):
+def test_exec_is_refused_if_the_reconciler_is_too_old_to_support_it(tmp_path, monkeypatch):
     monkeypatch.setattr(server, "Request", protocol.Status | protocol.Down)
     folder = RunFolder(tmp_path / "runs" / "1-a")
     assert folder.acquire()

@@ -79,25 +79,27 @@ def hint_in(text):
     ],
     ids=lambda value: str(value)[:30],
 )  # fmt: skip
-def test_a_refusal_has_its_cause_and_a_way_on(user, capfd, line, code, told):
+def test_an_invalid_command_line_is_refused_with_the_cause_and_a_hint(
+    user, capfd, line, code, told
+):
     (user.folder / "12:30.log").touch()
 
     assert main(shlex.split(line)) == code
     assert told in capfd.readouterr().err
 
 
-def test_a_command_line_in_one_word_gets_a_hint_that_works(user):
+def test_a_shell_line_passed_as_one_argument_fails_with_a_hint_that_works(user):
     failed = user("exec lab w-0 -- 'cat mark | tr w x'", code=127)
 
     assert user(hint_in(failed.said)).out == "x-0\n"
 
 
-def test_the_exit_code_130_of_a_command_is_no_signal(user):
+def test_exit_code_130_is_passed_on_and_not_turned_into_sigint(user):
     user("exec w-0 -- sh -c 'exit 130'", code=130)
 
 
 @pytest.mark.parametrize("name", ["w-0", "w"])
-def test_a_closed_pipe_ends_it_quietly(user, name):
+def test_exec_exits_silently_when_its_stdout_is_closed(user, name):
     with user.starts(f"exec {name} -- yes") as process:
         process.stdout.readline()
         process.stdout.close()
@@ -105,13 +107,13 @@ def test_a_closed_pipe_ends_it_quietly(user, name):
         assert (process.stderr.read(), process.wait()) == (b"", 141)
 
 
-def test_a_group_leaves_out_nodes_without_a_machine_and_waits_for_no_input(user):
+def test_exec_on_a_group_skips_nodes_without_a_machine_and_does_not_wait_for_stdin(user):
     with user.starts("exec job -- echo here", stdin=subprocess.PIPE) as process:
         assert (process.stdout.read(), process.wait()) == (b"job-1 | here\n", 0)
         assert b"left out 2 nodes without a machine: 1 succeeded, 1 queued" in process.stderr.read()
 
 
-def test_a_group_leaves_out_nodes_that_wait_for_a_place(tmp_path):
+def test_exec_and_cp_on_a_group_skip_nodes_that_wait_for_a_slot(tmp_path):
     with user_with_run(tmp_path, "ssh") as user:
         user("scale w=3 --no-wait")
         until(lambda: len(connect().status(details=False).nodes) == 3)
@@ -121,7 +123,7 @@ def test_a_group_leaves_out_nodes_that_wait_for_a_place(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
-def test_the_advice_for_a_failed_job_lets_one_in(tmp_path, kind):
+def test_following_the_hint_for_a_failed_job_makes_exec_possible(tmp_path, kind):
     command = "echo trace >core; false"
     with user_with_run(tmp_path, kind) as user:
         shape = (tmp_path / "cluster.toml").read_text().replace("count = 2", "count = 1")
@@ -167,7 +169,7 @@ def test_the_terminal_is_restored_when_the_user_leaves_a_command_that_hangs(user
         assert terminal.is_as_before
 
 
-def test_the_second_ctrl_c_hangs_up(user):
+def test_a_second_ctrl_c_disconnects_from_a_command_that_ignores_the_first(user):
     script = "trap 'echo no' INT; echo begun; while :; do sleep 0.05; done"
     with user.starts("exec w-0 -- sh -c", script) as process:
         for line in b"begun\n", b"no\n":
@@ -177,7 +179,7 @@ def test_the_second_ctrl_c_hangs_up(user):
         assert process.wait() == -signal.SIGINT
 
 
-def test_several_sources_need_a_folder(user):
+def test_cp_with_several_sources_requires_a_folder_as_its_target(user):
     for name in "a:1", "b":
         (user.folder / name).write_text(name)
 
@@ -188,7 +190,7 @@ def test_several_sources_need_a_folder(user):
     assert user("exec w-0 -- cat mark a:1 b").out == "w-0\na:1b"
 
 
-def test_a_long_copy_shows_progress_and_the_next_goes_on_after_its_interruption(user):
+def test_an_interrupted_cp_keeps_the_old_file_and_can_be_repeated(user):
     connect().exec("w-0", ["sh", "-c", "echo new >huge"], check=True)
     (target := user.folder / "kept").mkdir()
     (target / "huge").write_text("old")
@@ -214,7 +216,7 @@ def test_a_busy_local_port_gets_a_hint(user):
     assert hint_in(said) == f"port-forward w-0 0:{port}"
 
 
-def test_more_streams_than_the_socket_has_clients_stay_open_and_hold_up_nobody(user):
+def test_forwarded_connections_do_not_count_against_the_control_sockets_client_limit(user):
     run = connect()
     with ExitStack() as stack:
         forward = stack.enter_context(run.port_forward("w-0", stack.enter_context(echo_server())))
@@ -269,7 +271,7 @@ def test_a_forward_outlasts_a_silent_port_the_node_and_the_reconciler(tmp_path):
         assert (process.wait(), process.stderr.read()) == (0, b"run lab has ended\n")
 
 
-def test_a_result_can_be_saved_while_down_cannot_fetch_it(tmp_path):
+def test_cp_can_save_outputs_while_down_is_unable_to_fetch_them(tmp_path):
     more = 'restart_on = "same-machine"\noutputs = ["mark"]\noutputs_to = "blocked/outputs"'
     with user_with_run(tmp_path, more=more) as user:
         (tmp_path / "blocked").write_text("a file is in the way")

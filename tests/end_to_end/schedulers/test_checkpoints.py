@@ -23,7 +23,7 @@ exec 3>ckpt; echo saving; sleep 1000
 
 
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_on_a_scheduler(kind, tmp_path):
+def test_a_job_cancelled_during_a_save_resumes_from_its_last_complete_checkpoint(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         alice.write(f"{JOB}provider = 'cluster'")
         up = alice.up("--logs")
@@ -39,7 +39,7 @@ def test_on_a_scheduler(kind, tmp_path):
         assert not alice.left()
 
 
-def test_on_ec2(tmp_path):
+def test_an_ec2_job_preempted_during_a_save_resumes_from_its_last_complete_checkpoint(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write(f"{JOB}spot = true")
         project.up()

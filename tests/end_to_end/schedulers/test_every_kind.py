@@ -108,7 +108,7 @@ def table(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_gang_and_random_trees_on_own_machines(table, tmp_path):
+def test_a_gang_succeeds_and_files_return_unchanged_locally_over_ssh_and_in_docker(table, tmp_path):
     write_code(tmp_path)
     write_trees(tmp_path)
     (tmp_path / "cluster.toml").write_text(f"{JOB}{ROUND_TRIP}\n[providers.cluster]\n{table}")
@@ -121,7 +121,7 @@ def test_a_gang_and_random_trees_on_own_machines(table, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_the_same_on_a_scheduler_as_a_user_who_is_not_root(kind, tmp_path):
+def test_a_gang_succeeds_and_files_return_unchanged_on_a_scheduler_without_root(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         write_code(alice.folder)
         write_trees(alice.folder)
@@ -138,6 +138,6 @@ def test_the_same_on_a_scheduler_as_a_user_who_is_not_root(kind, tmp_path):
 @pytest.mark.proof
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_thirty_kills_lose_double_and_leave_nothing(kind, tmp_path):
+def test_killing_the_reconciler_thirty_times_loses_repeats_and_leaks_no_job(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         assert not kills_on(alice, 30)

@@ -64,7 +64,7 @@ def test_a_training_survives_a_wall_time_of_one_minute(alice):
     assert_resumed(alice, up, "wall time, and resumes from its outputs")
 
 
-def test_a_limit_that_is_shortened_counts(alice):
+def test_a_job_saves_and_resumes_when_its_wall_time_is_shortened_while_it_runs(alice):
     up = training(alice, "retries = 0\ntime = '1h'")
 
     alice.run("scontrol", "update", f"JobId={alice.machines()[0]}", "TimeLimit=1")
@@ -110,7 +110,7 @@ def succeed_unwatched(alice):
 
 
 @pytest.mark.parametrize("verb", ["up", "down"])
-def test_a_success_that_nobody_has_seen_outlasts_its_job(alice, verb):
+def test_a_job_that_succeeded_unattended_keeps_its_result_after_its_allocation_ends(alice, verb):
     succeed_unwatched(alice)
 
     alice(verb)

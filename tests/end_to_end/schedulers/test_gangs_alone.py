@@ -63,7 +63,7 @@ def failures(alice):
     return [(one["node"], one["text"]) for one in events if one["kind"] == "failed"]
 
 
-def test_a_queued_gang_sets_up_runs_and_ends_and_its_results_are_found(alice):
+def test_a_queued_gang_runs_without_a_reconciler_and_wait_collects_its_results(alice):
     # given a gang in the queue whose last member is slow to set up, and no reconciler
     setup = "[ $RANK = 2 ] && sleep 2; echo setup >>~/runs; printf %s $KEY | wc -c >made"
     command = f"{BEGINS}; {FACTS} $(cat made) >result; echo token $KEY"
@@ -111,7 +111,7 @@ def test_a_member_that_fails_ends_the_job_with_its_exit_code(alice, part):
 
 
 @proof
-def test_the_next_reconciler_tries_a_gang_again_that_has_failed_alone(alice):
+def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
     # given
     command = (
         f"{BEGINS}; [ $CLUSTER_RECONCILER_TRY = 2 ] || {{ [ $RANK = 0 ] && sleep 600; exit 3; }}"
@@ -152,7 +152,7 @@ def test_a_takeover_restarts_nothing_even_if_a_member_is_done(alice, first):
 
 @proof
 @pytest.mark.parametrize("provider", ["", "state_dir = '/dev/shm/own'"])
-def test_with_a_reconciler_each_try_begins_when_all_are_set_up(alice, provider):
+def test_no_member_starts_its_command_until_every_setup_has_succeeded(alice, provider):
     # given a setup that fails once, with and without a shared disk
     setup = (
         "if [ $RANK = 1 ]; then sleep 2; [ $CLUSTER_RECONCILER_TRY = 2 ]; fi && echo setup >>~/runs"
@@ -186,7 +186,7 @@ Node.store_start = store_start
 
 @proof
 @pytest.mark.parametrize("is_over", [False, True])
-def test_no_command_begins_unless_the_starts_of_all_are_stored(alice, is_over):
+def test_no_member_starts_its_command_unless_all_start_requests_are_stored(alice, is_over):
     # given a reconciler that has died between the two
     gang(alice, f"{BEGINS}; {FACTS} >result", setup="echo setup$RANK >>~/runs")
     alice.run(*up_with(STORES_ONE), code=9)
@@ -233,7 +233,7 @@ def test_a_gang_that_is_cancelled_in_the_queue_loses_no_try(alice, is_watched):
 @pytest.mark.parametrize(
     ("edit", "count", "stays"), [("", 2, True), ('env.X = "1"', 2, False), ("", 3, False)]
 )
-def test_an_edit_replaces_the_stored_starts(alice, edit, count, stays):
+def test_a_gang_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, count, stays):
     # given
     gang(alice, "echo old >result")
     up = submit(alice, 2)
@@ -259,7 +259,7 @@ def test_an_edit_replaces_the_stored_starts(alice, edit, count, stays):
 
 
 @proof
-def test_down_withdraws_the_starts(alice):
+def test_down_cancels_a_queued_gang_and_leaves_nothing_behind(alice):
     gang(alice, BEGINS)
     submit_and_leave(alice, 2)
 
@@ -305,7 +305,7 @@ def test_queued_jobs_are_submitted_again_when_together_changes(alice, was_gang):
 
 
 @proof
-def test_a_running_gang_that_is_dissolved_is_no_gang_any_more(alice):
+def test_removing_together_restarts_the_members_without_the_gangs_variables(alice):
     # given
     gang(alice, f"{BEGINS}; sleep 600", more="")
     up = alice.up()
@@ -334,7 +334,9 @@ def test_a_gang_with_more_members_than_hosts_loses_no_try(alice):
     [(2, 'sbatch = "--hold --nodes=1"'), (4, f'{HELD}\npartition = "p"')],
     ids=["asked for", "too few hosts"],
 )
-def test_members_with_a_job_each_need_a_reconciler_and_the_status_says_so(alice, count, more):
+def test_status_warns_that_a_gang_of_separate_slurm_jobs_needs_a_reconciler_to_start(
+    alice, count, more
+):
     # given
     gang(alice, "echo ${MASTER_ADDR:?} >result", count, more=more, setup="true")
     up = alice.up()

@@ -108,7 +108,7 @@ def test_slurm_records_the_exit_code_of_a_job_that_a_reconciler_follows(alice, t
 
 @proof
 @pytest.mark.parametrize("export", ["ALL", "NONE"])
-def test_a_failed_setup_is_the_result_and_the_command_does_not_run(alice, export):
+def test_a_failed_setup_fails_the_job_without_running_its_command(alice, export):
     # given
     write(
         alice,
@@ -131,7 +131,7 @@ def test_a_failed_setup_is_the_result_and_the_command_does_not_run(alice, export
 
 
 @proof
-def test_a_job_that_slurm_has_forgotten_has_its_result_and_a_clear_event(tmp_path):
+def test_the_exit_code_is_recovered_after_slurm_has_purged_the_job(tmp_path):
     with Slurm(tmp_path, "MinJobAge=2") as slurm, Alice(slurm) as alice:
         # given a job that has ended alone an hour ago
         write(alice, f'{HELD}\ncommand = "exit 7"\nrestart = "never"')
@@ -191,7 +191,7 @@ def test_a_retry_on_the_same_machine_does_not_repeat_the_setup(alice):
 
 @proof
 @pytest.mark.parametrize(("edit", "stays"), [("echo new$X", True), ("echo $X", False)])
-def test_an_edit_replaces_the_stored_start(alice, edit, stays):
+def test_a_job_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, stays):
     # given
     group = HELD + '\ncommand = "{} >>~/runs"\nenv.X = "{}"\nrestart = "never"'
     write(alice, group.format("echo old", ""))
@@ -233,7 +233,7 @@ def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
 
 
 @proof
-def test_down_withdraws_a_stored_start(alice):
+def test_down_cancels_a_queued_job_and_leaves_nothing_behind(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"\noutputs = ["m"]')
     submit_and_leave(alice)
@@ -246,7 +246,7 @@ def test_down_withdraws_a_stored_start(alice):
 
 
 @proof
-def test_a_lost_state_file_repeats_nothing(alice):
+def test_a_finished_job_is_not_repeated_after_the_state_file_is_lost(alice):
     # given
     write(
         alice,
@@ -300,7 +300,7 @@ def test_without_finish_the_status_says_that_a_queued_job_needs_a_reconciler(ali
 
 @proof
 @pytest.mark.parametrize("is_there", [True, False])
-def test_its_workdir_is_looked_at_when_its_turn_comes(alice, is_there):
+def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted(alice, is_there):
     # given an output that appears while the job is queued
     alice.run("mkdir", "lab")
     group = 'workdir = "lab"\ncommand = "echo new >b"\nrestart = "never"\noutputs = ["a", "b"]'
@@ -362,7 +362,9 @@ def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
 
 @proof
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_an_old_file_is_no_result_of_an_output_that_is_added_later(alice, is_queued):
+def test_an_output_added_by_apply_is_reported_missing_if_its_file_predates_the_job(
+    alice, is_queued
+):
     # given
     alice.run("sh", "-c", "mkdir lab; echo old >lab/model")
     command = "echo command >>~/runs; until [ -e ~/go ]; do sleep 0.1; done; echo new >b"
@@ -394,7 +396,7 @@ Node.store_start = store_start
 
 
 @proof
-def test_a_job_whose_turn_comes_during_its_upload_runs(alice):
+def test_a_job_that_slurm_starts_during_the_upload_runs_once(alice):
     # given
     write(alice, 'copy = "."\ncommand = "echo command >>~/runs"\nrestart = "never"')
     earlier = alice.cluster.jobs("all")
@@ -434,7 +436,7 @@ def test_a_setup_that_outlasts_the_wall_time_uses_up_a_try(alice):
 
 
 @proof
-def test_a_job_that_can_never_start_ends_the_first_up_despite_slow_listings(alice):
+def test_up_fails_for_a_job_that_can_never_start_even_with_a_long_poll_interval(alice):
     write(alice, 'time = "5h"\ncommand = "true"\nrestart = "never"')
     with (alice.folder / "cluster.toml").open("a") as file:
         file.write('poll_interval = "11s"\n')
@@ -445,7 +447,7 @@ def test_a_job_that_can_never_start_ends_the_first_up_despite_slow_listings(alic
 
 
 @proof
-def test_a_job_that_turns_out_late_never_to_start_ends_the_first_up(alice):
+def test_up_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(alice):
     # given a hold, which hides that the time is above the partition's limit
     write(alice, f'{HELD}\ntime = "5h"\ncommand = "true"\nrestart = "never"')
     up = submit(alice)
@@ -501,7 +503,7 @@ detached.launch_in = launch_late
 
 
 @proof
-def test_a_wait_that_another_takeover_overtakes_repeats_nothing(alice):
+def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     run_to_the_end(alice, submit_and_leave(alice))
@@ -514,7 +516,7 @@ def test_a_wait_that_another_takeover_overtakes_repeats_nothing(alice):
 
 
 @proof
-def test_a_mistyped_option_of_sbatch_ends_the_first_up(alice):
+def test_up_fails_and_names_a_mistyped_sbatch_option(alice):
     write(alice, 'sbatch = "--exlusive"\ncommand = "true"\nrestart = "never"')
 
     code = alice.up().outer.wait(30)

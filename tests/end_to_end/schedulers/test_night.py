@@ -31,7 +31,9 @@ test $RANK = 1 || echo weights >model
 
 @pytest.mark.parametrize("kind", ["slurm", "kubernetes"])
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_the_model_waits_for_the_morning(tmp_path, kind, number):
+def test_a_gang_finishes_without_its_reconciler_and_its_outputs_are_fetched_later(
+    tmp_path, kind, number
+):
     with alice_on(kind, tmp_path) as alice:
         # given a gang that has no second try, and whose machines wait only briefly otherwise
         alice.write(SHAPE)

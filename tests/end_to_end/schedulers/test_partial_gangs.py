@@ -52,7 +52,7 @@ def test_two_gangs_that_block_each_other_finish_with_their_checkpoints(kind, tmp
             assert (alice.folder / f"outputs/{name}-0/result").read_text() == "1\n2\n"
 
 
-def test_a_gang_larger_than_the_cluster_lets_go_also_after_a_takeover(kind, tmp_path):
+def test_a_gang_larger_than_the_cluster_releases_its_machines_even_after_a_takeover(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         # given a gang that has two of its three machines
         alice.write(gangs(g=3))

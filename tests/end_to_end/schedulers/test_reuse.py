@@ -16,7 +16,7 @@ test $CLUSTER_RECONCILER_INDEX = 0 && exit; echo training; sleep 600'''
 
 
 @pytest.mark.parametrize("kind", ["slurm", "kubernetes"])
-def test_tasks_take_turns_and_none_sees_the_files_of_another(tmp_path, kind):
+def test_tasks_reuse_machines_without_seeing_each_others_files(tmp_path, kind):
     with alice_on(kind, tmp_path) as alice:
         write_code(alice.folder)
         alice.write(GROUP + GRID)
@@ -28,7 +28,7 @@ def test_tasks_take_turns_and_none_sees_the_files_of_another(tmp_path, kind):
 
 
 @pytest.mark.parametrize("kind", ["slurm", "kubernetes"])
-def test_a_task_whose_machine_is_ended_does_not_get_the_success_of_the_one_before(tmp_path, kind):
+def test_a_cancelled_task_fails_although_the_previous_task_on_its_machine_succeeded(tmp_path, kind):
     with alice_on(kind, tmp_path) as alice:
         alice.write(f"{TWO}retries = 0\n{SECOND_STAYS}")
         up = alice.up("--logs")
@@ -42,7 +42,9 @@ def test_a_task_whose_machine_is_ended_does_not_get_the_success_of_the_one_befor
         assert alice.left() == []
 
 
-def test_a_later_task_loses_no_try_at_the_wall_time(tmp_path):
+def test_a_task_that_hits_the_wall_time_of_a_reused_machine_restarts_without_using_a_retry(
+    tmp_path,
+):
     with alice_on("slurm", tmp_path) as alice:
         line = "test $CLUSTER_RECONCILER_INDEX = 0 || ! mkdir ~/once || sleep 600; echo done >model"
         alice.write(f"{TWO}retries = 0\ntime = '1m'\ncommand = '{line}'")

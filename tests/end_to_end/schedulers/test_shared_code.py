@@ -57,7 +57,7 @@ def test_the_code_is_sent_once_and_no_task_sees_the_files_of_another(tmp_path):
 @pytest.mark.proof
 @pytest.mark.parametrize("verb", ["down", "gc cluster.toml --yes"])
 @pytest.mark.parametrize("jobs", ["run", "have ended"])
-def test_it_is_removed_after_a_kill(tmp_path, verb, jobs):
+def test_down_and_gc_remove_the_shared_code_after_the_reconciler_is_killed(tmp_path, verb, jobs):
     with alice_on("slurm", tmp_path, hosts=2) as alice:
         write_app(alice)
         alice.write(f"unattended = '1h'\n{SWEEP}count = 2\ncommand = 'echo up; sleep 600'")
@@ -77,7 +77,7 @@ def test_it_is_removed_after_a_kill(tmp_path, verb, jobs):
 
 
 @pytest.mark.proof
-def test_nothing_stays_on_a_disk_that_only_one_host_has(tmp_path):
+def test_no_code_is_left_behind_when_the_state_dir_is_local_to_each_host(tmp_path):
     with alice_on("slurm", tmp_path, hosts=2) as alice:
         write_app(alice)
         alice.write(f"{SWEEP}count = 2\ncommand = '{LOOK_AND_SPOIL}'")
@@ -92,7 +92,7 @@ def test_nothing_stays_on_a_disk_that_only_one_host_has(tmp_path):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_queued_jobs_have_no_copy_and_make_their_own_without_a_reconciler(tmp_path, is_lost):
+def test_queued_jobs_copy_the_shared_code_when_they_start_without_a_reconciler(tmp_path, is_lost):
     with alice_on("slurm", tmp_path, hosts=3) as alice:
         home, held = alice.cluster.home, SWEEP.replace("--exclusive", "--exclusive --hold")
         write_app(alice)

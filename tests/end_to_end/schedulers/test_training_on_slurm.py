@@ -46,7 +46,7 @@ def alice(tmp_path):
 
 @needs_lightning
 @pytest.mark.parametrize("launch", LAUNCHES)
-def test_two_hosts_do_one_training(alice, repository, launch):
+def test_each_launcher_runs_one_distributed_training_across_two_hosts(alice, repository, launch):
     keys, command = LAUNCHES[launch]
     shutil.copy(repository / "examples/recipes/lightning/train.py", alice.folder)
     alice.write(f"{TRAINS}{keys}\ncommand = '''{command}'''")

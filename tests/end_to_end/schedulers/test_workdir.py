@@ -29,7 +29,7 @@ def test_steps_run_in_the_project_and_only_their_own_files_are_results(tmp_path)
 
 
 @pytest.mark.proof
-def test_tasks_that_take_turns_leave_their_files_in_the_project(tmp_path):
+def test_tasks_on_a_reused_machine_leave_their_files_in_the_workdir(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         line = "echo $SLURM_JOB_ID >$CLUSTER_RECONCILER_NODE.id"
         keys = "count = 3\nparallel = 1\nreuse = true\nsetup = 'echo once >>set-up'"
@@ -46,7 +46,7 @@ def test_tasks_that_take_turns_leave_their_files_in_the_project(tmp_path):
 
 
 @pytest.mark.proof
-def test_a_cancelled_job_goes_on_with_its_files_and_nothing_is_put_back_over_them(tmp_path):
+def test_a_retry_does_not_overwrite_the_workdir_with_fetched_outputs(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         first = "echo 1 >first; echo 1 >ckpt; echo training; sleep 600"
         line = f"if test -e first; then cat ckpt >model; else {first}; fi"
@@ -83,7 +83,7 @@ def test_gc_after_a_kill_leaves_the_project_alone(tmp_path):
 
 
 @pytest.mark.proof
-def test_with_login_the_folder_is_one_of_the_cluster(project, slurm):
+def test_with_a_login_host_the_workdir_is_a_path_on_the_cluster(project, slurm):
     slurm.run("sh", "-c", "mkdir there; echo data >there/set", user=True)
     job = "restart = 'never'\noutputs = ['model']\ncommand = 'cp set model'"
     project.write(f"workdir = '~/there'\n{job}", project.through_login())
